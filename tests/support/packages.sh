@@ -8,6 +8,7 @@
 #   docker-registry            an image registry
 #   git                        repositories, to build images from them
 #   haproxy                    a proxy that finds the tasks of a service by DNS
+#   nginx, postgresql, redis   the programs in the lab's images for examples/shop
 #   prometheus                 reads and checks the metrics
 #   chromium                   opens the web console
 #   binutils                   an assembler, to check machine code in Shoal
@@ -32,6 +33,9 @@ need docker docker.io
 need docker-registry docker-registry
 need git git
 need haproxy haproxy
+need nginx nginx-light
+need redis-server redis-server
+compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
 need as binutils
 need ctr containerd
 need podman podman
@@ -67,7 +71,7 @@ if apt-cache show docker-cli >/dev/null 2>&1; then
     missing=("${missing[@]/#docker.io/docker-cli}")
 fi
 # Keep Debian from starting these programs as services.
-if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|prometheus' && [ ! -e /usr/sbin/policy-rc.d ]; then
+if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|nginx-light|postgresql|prometheus|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then
     printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
     chmod +x /usr/sbin/policy-rc.d
     trap 'rm -f /usr/sbin/policy-rc.d' EXIT
