@@ -10,7 +10,10 @@ from lab.machine import Machine
 from lab.namespaces import LabError
 
 PRESENT = Path(__file__).resolve().parents[1]  # the folder with the current code
-COMMITS = {"0.1.0": "5dd9990d05481a1641f4b9ad7d3ac57480685454"}
+COMMITS = {
+    "0.1.0": "5dd9990d05481a1641f4b9ad7d3ac57480685454",
+    "0.2.0": "2d99656c274e87a66da7c5843631400dfe215ffc",
+}
 _PACKAGES = ("common", "manager", "node", "worker")  # the Python packages that a daemon needs
 
 
