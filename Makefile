@@ -1,10 +1,18 @@
 # Shoal. `make` lists what you can do.
 SHELL := /bin/bash
 # The first Python that is new enough and has the system calls that Shoal needs. Conda's Python lacks them.
-PYTHON ?= $(shell for p in python3.13 python3.12 python3.11 python3 /usr/bin/python3; do \
+# The distribution's comes first: the package runs with it, and it is faster than one that pyenv has compiled.
+PYTHON ?= $(shell for p in /usr/bin/python3 python3.13 python3.12 python3.11 python3; do \
 	command -v $$p >/dev/null && $$p -c 'import os, sys, venv, ensurepip; os.memfd_create, os.P_PIDFD; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && { command -v $$p; break; }; done)
 VENV := .venv
 BIN := $(VENV)/bin
+MAKEFLAGS += --no-print-directory
+# After `su` without a dash, root lacks these directories.
+export PATH := $(PATH):/usr/sbin:/sbin
+
+# The two halves of `make test`.
+LAB_TESTS := tests/integration tests/compat tests/upgrade/test_documented_order.py
+OTHER_TESTS := tests/unit tests/sim tests/kernel
 
 # Keep compiled modules, even if the environment says otherwise. The tests start hundreds of daemons and
 # commands, and each of them would compile all modules again.
@@ -43,19 +51,37 @@ check: lint ## lint, unit and simulation tests: no root needed
 	$(BIN)/pytest -q -n auto tests/unit tests/sim
 
 .PHONY: packages
-packages: ## install the Debian packages that the tests and the demo need (root)
+packages: ## install the Debian packages that the tests need (root)
 	@./tests/support/packages.sh
 
-# The integration tests start in the order of tests/integration/conftest.py: the longest files first. In the
-# order of xdist, one core would have nothing to do at the end.
+# Lab tests mostly wait and the others mostly compute, so both halves run at the same time. The output of the
+# second half is held back until the first has ended.
 .PHONY: test
-test: packages lint ## run all tests that can run on this machine, and say which ones cannot (root)
+test: ## run all tests that can run on this machine, and say which ones cannot (root)
+	@./tests/support/packages.sh base
+	@$(MAKE) --jobs --output-sync=line lint test-programs conda-programs
+	@log=$$(mktemp); trap 'rm -f $$log' EXIT; \
+		$(MAKE) --jobs --keep-going lab-tests other-tests LOG=$$log; status=$$?; cat $$log; exit $$status
+
+# Only one apt-get can run at a time, so all that may call it is in this target.
+.PHONY: test-programs
+test-programs: packages
 	@./tests/support/buildx.sh
 	@./console/build.sh
+
+.PHONY: conda-programs
+conda-programs: setup
 	@./tests/support/traefik.sh
-	$(BIN)/pytest -q -rs -n auto tests/unit tests/sim tests/kernel
-	$(BIN)/pytest -q -rs -n 2 --dist loadfile --no-loadscope-reorder tests/integration tests/compat \
-		tests/upgrade/test_documented_order.py
+
+# The files start in the order of tests/integration/conftest.py, the longest first. In the order of xdist, one
+# worker would still be busy long after the others.
+.PHONY: lab-tests
+lab-tests:
+	$(BIN)/pytest -q -rsfE -n 3 --dist loadfile --no-loadscope-reorder $(LAB_TESTS)
+
+.PHONY: other-tests
+other-tests:
+	@{ echo "$(BIN)/pytest -q -rsfE $(OTHER_TESTS)"; $(BIN)/pytest -q -rsfE $(OTHER_TESTS); } >$(LOG) 2>&1
 
 .PHONY: upgrade-test
 upgrade-test: packages setup ## upgrade clusters of the released version in every order, while a service is used (root)
@@ -102,7 +128,9 @@ sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, o
 	SEEDS=$${SEEDS:-2000} $(BIN)/pytest -q tests/sim -k "$${TEST:-test}"
 
 .PHONY: demo
-demo: packages setup ## show a cluster of three machines on this computer: an update, lost machines (root)
+demo: ## show a cluster of three machines on this computer: an update, lost machines (root)
+	@./tests/support/packages.sh base
+	@$(MAKE) setup
 	@$(BIN)/python -m lab demo
 
 .PHONY: lab

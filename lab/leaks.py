@@ -10,6 +10,8 @@ import msgspec
 from lab import cgroups, process
 
 _OURS = ("node.main", "shoald", "keeper", "lab/init.py", "worker/runtime", "worker.runtime")
+# The names of the network namespaces that tests without a lab create, maybe while a lab runs
+TEST_NAMESPACES = "shn"
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -32,7 +34,9 @@ def snapshot(prefix: str = "") -> Snapshot:
     return Snapshot(
         processes=frozenset(_processes(prefix)),
         mounts=frozenset(_mounts(prefix)),
-        namespaces=frozenset(_names(Path("/run/netns"))),
+        namespaces=frozenset(
+            name for name in _names(Path("/run/netns")) if not name.startswith(TEST_NAMESPACES)
+        ),
         links=frozenset(_names(Path("/sys/class/net"))),
         cgroups=frozenset(_cgroups(prefix)),
         tables=frozenset(_tables()),

@@ -1,49 +1,62 @@
 #!/usr/bin/env bash
 # Installs the Debian packages that the tests and the demo use, if they are missing.
+#   python3, python3-venv      run Shoal; pip needs ca-certificates
 #   iproute2, busybox-static   the lab's machines and images
 #   nftables, conntrack        show the kernel's firewall rules and connections
-#   iptables, firewalld        the firewalls of other programs
-#   procps                     ps, for `docker top` with options
+#   iptables, firewalld        the firewalls of other programs; firewalld needs dbus-daemon
+#   procps                     sysctl; and ps, for `docker top` with options
 #   docker.io, docker-cli      the docker command, as a client
 #   docker-registry            an image registry
 #   git                        repositories, to build images from them
 #   haproxy                    a proxy that finds the tasks of a service by DNS
 #   nginx, postgresql, redis   the programs in the lab's images for examples/shop
 #   prometheus                 reads and checks the metrics
-#   chromium                   opens the web console
+#   npm, chromium              build and open the web console
+#   systemd                    runs the package's unit; also systemd-networkd
+#   e2fsprogs                  makes a small disk that tests can fill
 #   binutils                   an assembler, to check machine code in Shoal
 #   containerd, podman         engines that run containers with shoal-runtime
 #   crun, runc, tini           other OCI runtimes, and an init program for containers
-# With the argument "vm", also the packages for virtual machines (`lab.vm`); with "vm arm64", also those that
-# emulate a 64-bit Arm processor.
+# With the argument "base", only Python and what a lab needs. With "vm", also the packages for virtual machines
+# (`lab.vm`); with "vm arm64", also those that emulate a 64-bit Arm processor.
 set -euo pipefail
 
 missing=()
 need() { # PROGRAM PACKAGE
     command -v "$1" >/dev/null 2>&1 || PATH=$PATH:/usr/sbin:/sbin command -v "$1" >/dev/null 2>&1 || missing+=("$2")
 }
+if command -v apt-get >/dev/null 2>&1; then
+    /usr/bin/python3 -c 'import venv, ensurepip' 2>/dev/null || missing+=(python3 python3-venv)
+    [ -e /etc/ssl/certs/ca-certificates.crt ] || missing+=(ca-certificates)
+fi
 need ip iproute2
 need busybox busybox-static
 need nft nftables
-need conntrack conntrack
-need iptables-nft iptables
-need firewalld firewalld
 need ps procps
-need docker docker.io
-need docker-registry docker-registry
-need git git
-need haproxy haproxy
-need nginx nginx-light
-need redis-server redis-server
-compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
-need as binutils
-need ctr containerd
-need podman podman
-need crun crun
-need runc runc
-need tini tini
-need prometheus prometheus
-need chromium chromium
+if [ "${1:-}" != base ]; then
+    need conntrack conntrack
+    need iptables-nft iptables
+    need firewalld firewalld
+    need docker-registry docker-registry
+    need git git
+    need haproxy haproxy
+    need nginx nginx-light
+    need redis-server redis-server
+    compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
+    need as binutils
+    need ctr containerd
+    need podman podman
+    need crun crun
+    need runc runc
+    need tini tini
+    need prometheus prometheus
+    need chromium chromium
+    need docker docker.io
+    need dbus-daemon dbus-daemon
+    need systemctl systemd
+    need mkfs.ext4 e2fsprogs
+    need npm npm
+fi
 if [ "${1:-}" = vm ]; then
     need qemu-system-x86_64 qemu-system-x86
     need qemu-img qemu-utils
@@ -56,7 +69,6 @@ if [ "${1:-}" = vm ]; then
         need arch-test arch-test
     fi
 fi
-python3 -c 'import venv, ensurepip' 2>/dev/null || missing+=(python3-venv)
 
 [ ${#missing[@]} -eq 0 ] && exit 0
 if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null 2>&1; then

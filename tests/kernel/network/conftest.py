@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from common.clock import SystemClock
+from lab.leaks import TEST_NAMESPACES
 from tests.kernel.network.rig import Lab
 from worker.network.controller import auditor
 
@@ -25,7 +26,7 @@ async def make_lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     labs: list[Lab] = []
 
     async def make(count: int) -> Lab:
-        lab = Lab(f"shn{os.getpid()}", tmp_path, random.Random(5), SystemClock())
+        lab = Lab(f"{TEST_NAMESPACES}{os.getpid()}", tmp_path, random.Random(5), SystemClock())
         labs.append(lab)
         await lab.start(count)
         return lab
