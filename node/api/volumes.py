@@ -33,6 +33,8 @@ class VolumeUpdate(Model, frozen=True, kw_only=True):
     """The body of `PUT /volumes/{name}`."""
 
     spec: ClusterVolumeSpec
+    # Since 29.0, the docker command repeats the parameter `version` here. The parameter counts.
+    version: dict[str, int] | None = None
 
 
 class VolumeRoutes:

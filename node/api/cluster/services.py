@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.errors import Invalid, Unavailable
+from common.errors import Unavailable
 from common.model.base import to_builtins
 from common.model.service import Service, ServiceSpec
 from node.api.cluster import log_options
@@ -87,8 +87,8 @@ class ServiceRoutes:
     async def update(self, request: web.Request) -> web.StreamResponse:
         auth, auth_from = params.registry_auth(request), request.query.get("registryAuthFrom", "")
         rollback = request.query.get("rollback", "")
-        if rollback not in ("", "previous"):
-            raise Invalid(f"rollback = {rollback!r} is not known; the only value is previous")
+        if rollback == "none":  # the docker command sends this with each update, since 29.0
+            rollback = ""
         spec = await params.read(request, ServiceSpec)
         if not rollback:  # a rollback uses the earlier spec, not the one in the request
             log_options.check(spec)

@@ -68,6 +68,19 @@ async def test_a_service_can_return_to_a_revision_of_its_history(services: Servi
     assert not {"Revision", "Revisions"} & set((await answer(served.index))[0])
 
 
+async def test_rollback_none_is_a_plain_update(services: Services) -> None:
+    """The docker command sends it with each update, since 29.0."""
+    one = await services.create(build.service("web", image="web:1").spec)
+    body = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "web:2"}}}
+    query = f"?version={one.version.index}&rollback="
+    with pytest.raises(Invalid, match="rollback = 'next' is not known; use previous or none"):
+        await answer(routes(services).update, query + "next", body)
+    await answer(routes(services).update, query + "none", body)
+    newest, _ = await answer(routes(services).history)
+    image = newest["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    assert (newest["Cause"], image) == ("update", "web:2")
+
+
 def test_the_history_names_the_changed_fields_of_a_spec() -> None:
     old = {"Labels": {"a": "1"}, "TaskTemplate": {"ContainerSpec": {"Image": "a", "Env": ["A=1"]}}}
     new = {"Labels": {"a": "1"}, "TaskTemplate": {"ContainerSpec": {"Image": "b"}, "Force": 1}}
