@@ -47,6 +47,7 @@ from manager.store.store import Store, Tx, View
 
 PREDEFINED = ("bridge", "host", "none", "null")
 HOST = "host"
+_FAILED = "rollback of a failed update"  # cause of a revision, given by the orchestrator
 
 
 class ServiceStatus(Model, frozen=True, kw_only=True):
@@ -175,7 +176,7 @@ class Services:
         of `update`.
         """
         if rollback not in ("", "previous"):
-            raise Invalid(f"rollback = {rollback!r} is not known; the only value is previous")
+            raise Invalid(f"rollback = {rollback!r} is not known; use previous or none")
         if auth_from not in pull_credentials.SOURCES:
             raise Invalid(
                 f"registryAuthFrom = {auth_from!r} is not known; use spec or previous-spec"
@@ -327,26 +328,39 @@ def _spec_before(service: Service) -> ServiceSpec:
 
     This is usually `previous_spec`. But an update that changed nothing has set `previous_spec` to
     the current spec. In this case, return the spec of the last revision that differs from the
-    current one. A revision before the move of a volume does not always differ, because the move
-    sets the new node in all revisions.
+    current one and has not failed.
     """
     name = service.spec.name
-    earlier = [
-        (revision, spec)
-        for revision, spec in revisions.history(service)[1:]
-        if replace(spec, mode=service.spec.mode) != service.spec
-    ]
     if service.previous_spec not in (None, service.spec):
         return service.previous_spec
-    if service.previous_spec is not None and earlier:
-        return earlier[0][1]
+    if service.previous_spec is not None and (found := _last_kept(service, _FAILED)):
+        return found[1]
     text = f"service {name} has no previous spec to roll back to"
-    if earlier:
+    if revisions.present(service).cause == _FAILED:
+        text += ": its failed update is rolled back already"
+    if found := _last_kept(service, _FAILED, "rollback"):
         text += (
             f"; `service history {name}` lists earlier ones, and `service rollback --to "
-            f"{earlier[0][0].number} {name}` brings one back"
+            f"{found[0].number} {name}` brings back the last one that was not rolled back"
         )
     raise Invalid(text)
+
+
+def _last_kept(service: Service, *rollbacks: str) -> tuple[Revision, ServiceSpec] | None:
+    """Return the newest revision that differs from the current one, and that no rollback undid.
+
+    `rollbacks` are the causes of the rollbacks that count. A rollback undoes all revisions since
+    the one that it restores: there are several if an update followed a paused one.
+    """
+    restored: ServiceSpec | None = None
+    for revision, stored in revisions.history(service):
+        spec = replace(stored, mode=service.spec.mode)
+        if restored not in (None, spec):
+            continue
+        if spec != service.spec:
+            return revision, stored
+        restored = spec if revision.cause in rollbacks else None
+    return None
 
 
 def _first_run(spec: ServiceSpec, now: dt.datetime) -> JobStatus | None:

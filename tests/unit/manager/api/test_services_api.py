@@ -42,6 +42,7 @@ from common.model.task import (
     TaskState,
 )
 from manager.api.services import status_of
+from manager.specs import revisions
 from tests.support import build
 from tests.unit.manager.api.conftest import World
 
@@ -580,6 +581,49 @@ async def test_the_previous_spec_equals_the_present_one_after_no_change(world: W
     assert again.previous_spec == again.spec == two.spec
     back = await world.api.services.update("web", again.version.index, spec(), rollback="previous")
     assert back.spec == one.spec
+
+
+@pytest.mark.parametrize(
+    ("history", "advised"),
+    [
+        ("a b bad b!", 1),
+        ("a bad a!", None),
+        ("a b bad b! worse b!", 1),
+        ("a b paused bad b!", 1),
+        ("a b unwanted b? bad b!", 1),
+        ("a bad a! b worse b!", 3),
+    ],
+)
+async def test_a_refused_rollback_never_advises_a_revision_that_was_rolled_back(
+    world: World, history: str, advised: int | None
+) -> None:
+    """`history` has images: ! marks the rollback of a failed update, ? one by the user."""
+    service = await with_history(world, history)
+    with pytest.raises(Invalid, match="rolled back already") as refusal:
+        await world.api.services.update("web", service.version.index, spec(), rollback="previous")
+    assert re.findall(r"--to (\d+)", str(refusal.value)) == ([str(advised)] if advised else [])
+
+
+async def test_a_rollback_after_an_update_without_a_change_skips_a_failed_revision(
+    world: World,
+) -> None:
+    service = await with_history(world, "a b bad b!")
+    same = await world.api.services.update("web", service.version.index, service.spec)
+    back = await world.api.services.update("web", same.version.index, spec(), rollback="previous")
+    assert back.spec.task_template.container_spec.image == "a"
+
+
+async def with_history(world: World, history: str) -> Service:
+    first, *later = history.split()
+    service = await world.api.services.create(spec(image=first))
+    for word in later:
+        cause = {"!": "rollback of a failed update", "?": "rollback"}.get(word[-1], "update")
+        template = service.spec.task_template
+        container = replace(template.container_spec, image=word.rstrip("!?"))
+        changed = replace(service.spec, task_template=replace(template, container_spec=container))
+        service = revisions.with_revision(service, changed, cause, service.created_at)
+    await world.put(service)
+    return world.api.services.get("web")
 
 
 async def test_a_refused_rollback_names_a_revision_to_return_to(world: World) -> None:
