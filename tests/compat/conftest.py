@@ -5,7 +5,7 @@ import os
 import pytest
 
 from tests.integration.conftest import cluster, lab_allowed
-from tests.support.docker_cli import CLIENTS
+from tests.support.docker_cli import CLIENTS, newest
 
 __all__ = ["cluster", "lab_allowed"]
 
@@ -16,9 +16,10 @@ def debian(lab_allowed: None) -> str:
     return _program(CLIENTS[0] if CLIENTS else None)
 
 
-@pytest.fixture(scope="module", params=CLIENTS or [None], ids=lambda path: str(path).strip("/"))
-def program(request: pytest.FixtureRequest, lab_allowed: None) -> str:
-    return _program(request.param)
+@pytest.fixture(scope="module", params=["debian", "newest"])
+def program(request: pytest.FixtureRequest, debian: str) -> str:
+    """Return the path of Debian's docker command, and then that of the newest one."""
+    return debian if request.param == "debian" else newest()
 
 
 def _program(path: str | None) -> str:

@@ -4,9 +4,21 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from lab.machine import Machine
 
 CLIENTS = [path for path in ("/usr/bin/docker", "/usr/local/bin/docker") if Path(path).exists()]
+# tests/support/newest_docker.sh installs this docker command, and its plugins beside it.
+NEWEST = Path(__file__).parents[2] / ".venv/newest-docker/docker"
+NEWEST_PLUGINS = NEWEST.with_name("cli-plugins")
+
+
+def newest() -> str:
+    """Return the path of the newest docker command. Skips the test if it is not installed."""
+    if not NEWEST.exists():
+        pytest.skip("the newest docker command is not installed: tests/support/newest_docker.sh")
+    return str(NEWEST)
 
 
 class Docker:
@@ -21,6 +33,10 @@ class Docker:
             "DOCKER_HOST": machine.host,
             "DOCKER_CLI_HINTS": "false",
         }
+        plugins = home / ".docker/cli-plugins"
+        if program == str(NEWEST) and not plugins.exists():
+            plugins.parent.mkdir(parents=True, exist_ok=True)
+            plugins.symlink_to(NEWEST_PLUGINS)
 
     def run(self, *arguments: str, data: bytes | None = None) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(
