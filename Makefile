@@ -72,6 +72,7 @@ test-programs: packages
 .PHONY: conda-programs
 conda-programs: setup
 	@./tests/support/traefik.sh
+	@./tests/support/newest_docker.sh
 
 # The files start in the order of tests/integration/conftest.py, the longest first. In the order of xdist, one
 # worker would still be busy long after the others.
