@@ -1,6 +1,6 @@
 // Keeps the services, nodes and problems of the cluster up to date, for the whole page.
 
-import { useEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 import { followObjects } from "./daemon/streams";
 import type { Changes, NodeRow, Problem, ServiceRow } from "./daemon/types";
 
@@ -57,7 +57,8 @@ export function followCluster(): void {
 /** Return the cluster, and draw the calling component again whenever it changes. */
 export function useCluster(): Cluster {
   const [, redraw] = useState(0);
-  useEffect(() => {
+  // useEffect runs after the next frame, and would miss the changes until then.
+  useLayoutEffect(() => {
     const listener = (): void => redraw((count) => count + 1);
     listeners.add(listener);
     return () => void listeners.delete(listener);

@@ -2,7 +2,7 @@
 
 import { Component, render } from "preact";
 import type { ComponentChildren, ComponentType, JSX } from "preact";
-import { useEffect, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 import "./style.css";
 import { followCluster, useCluster } from "./cluster";
 import { currentToken, signIn } from "./daemon/session";
@@ -59,7 +59,7 @@ function Page(): JSX.Element {
   const [name = "problems", object, rest] = usePlace();
   const { lost, isLoaded, problems } = useCluster();
   const [isJumping, setJumping] = useState(false);
-  useEffect(() => {
+  useLayoutEffect(() => {
     const listen = (event: KeyboardEvent): void => {
       if ((event.ctrlKey || event.metaKey) && event.key === "k") {
         event.preventDefault();

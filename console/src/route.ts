@@ -1,6 +1,6 @@
 // Reads and sets the part of the page's address that names the view: #/services/web/logs.
 
-import { useEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 
 /** Return the parts of the address after "#/". The first one names the view. */
 export const currentPlace = (): string[] =>
@@ -15,7 +15,8 @@ export function goTo(...place: string[]): void {
 
 export function usePlace(): string[] {
   const [place, setPlace] = useState(currentPlace);
-  useEffect(() => {
+  // useEffect runs after the next frame, and would miss a change until then.
+  useLayoutEffect(() => {
     const follow = (): void => setPlace(currentPlace());
     addEventListener("hashchange", follow);
     return () => removeEventListener("hashchange", follow);

@@ -130,13 +130,13 @@ def test_leaving_the_shell_page_ends_the_shell(page, machine):
     page.goto(f"{page.url.partition('#')[0]}#/shell/web")
     screen = page.locator(".xterm-rows")
     expect(screen).to_contain_text("#", timeout=WAIT_MS)
-    page.keyboard.type("echo $((40+2)); sleep 4242\n")
-    expect(screen).to_contain_text("42", timeout=WAIT_MS)
+    page.keyboard.type("echo sum=$((40+2)); sleep 4242\n")
+    expect(screen).to_contain_text("sum=42", timeout=WAIT_MS)
 
     def sleeps():
         return "sleep 4242" in machine.exec("ps", "-e", "-o", "args")
 
-    assert sleeps()
+    wait_until(sleeps, "the command starts", 30)
     page.get_by_role("link", name="Nodes", exact=True).click()
     wait_until(lambda: not sleeps(), "the shell ends", 30)
 
@@ -157,9 +157,23 @@ def test_a_compose_file_can_be_deployed_as_a_stack(page):
 def test_ctrl_k_finds_and_opens_a_service(page):
     page.keyboard.press("Control+k")
     page.keyboard.type("web")
-    expect(page.locator(".found .chosen")).to_contain_text("web", timeout=WAIT_MS)
+    expect(page.get_by_role("dialog").get_by_role("searchbox")).to_have_value("web")
+    # "web" is also in the image of the other service.
+    expect(page.locator(".found .chosen")).to_contain_text("service web ", timeout=WAIT_MS)
     page.keyboard.press("Enter")
     expect(page.get_by_role("heading", level=1)).to_contain_text("web", timeout=WAIT_MS)
+
+
+def test_the_search_has_the_focus_before_the_next_key_can_arrive(page):
+    # A key is a new task of the browser. This script only lets the microtasks run.
+    focused = page.evaluate(
+        """async () => {
+            dispatchEvent(new KeyboardEvent("keydown", { key: "k", ctrlKey: true }));
+            for (let turn = 0; turn < 10; turn++) await null;
+            return document.activeElement.type;
+        }"""
+    )
+    assert focused == "search"
 
 
 @pytest.mark.parametrize("view", ["", "services", "services/web", "stacks", "nodes", "nodes/m1",

@@ -1,7 +1,7 @@
 // Dialogs for changes of the cluster. They show the plan of a change before the user confirms it.
 
 import type { ComponentChildren, JSX } from "preact";
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import type { Plan } from "../daemon/types";
 import { ErrorText } from "./basics";
 import { counted } from "./format";
@@ -16,7 +16,8 @@ export function Dialog(props: {
   children: ComponentChildren;
 }): JSX.Element {
   const dialog = useRef<HTMLDialogElement>(null);
-  useEffect(() => dialog.current?.showModal(), []);
+  // The dialog takes the focus before the next key arrives. With useEffect, the first keys would be lost.
+  useLayoutEffect(() => dialog.current?.showModal(), []);
   return (
     <dialog ref={dialog} onClose={props.onClose} aria-label={props.title}>
       <h2>{props.title}</h2>
