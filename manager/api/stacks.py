@@ -5,6 +5,7 @@ After that, changed services are updated, as their update settings say.
 """
 
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -155,8 +156,8 @@ class Stacks:
     def _check(self, spec: StackSpec) -> None:
         validate.name("stack", spec.name)
         for group in (spec.services, spec.networks, spec.secrets, spec.configs):
-            given = [each.name.lower() for each in group]
-            if twice := next((name for name in given if given.count(name) > 1), None):
+            given = Counter(each.name.lower() for each in group)
+            if twice := next((name for name in given if given[name] > 1), None):
                 raise Invalid(f"stack {spec.name}: {twice} is given twice; name it once")
         if unknown := spec.credentials.keys() - {service.name for service in spec.services}:
             raise Invalid(
@@ -201,8 +202,7 @@ class Stacks:
                 template = replace(each.task_template, force_update=forced)
                 wanted = replace(each, task_template=template)
                 pairs.append((services.put_changed(tx, old, wanted, now, auth), old))
-        for service, _ in pairs:
-            conflicts.check_among_others(tx, service)
+        conflicts.check_among_others(tx, *(service for service, _ in pairs))
         return [_part(service, "" if old else "create", old) for service, old in pairs]
 
     def _put_stack(self, tx: Tx, spec: StackSpec) -> None:

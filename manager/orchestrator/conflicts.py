@@ -1,5 +1,7 @@
 """Checks whether a service can run beside the others: its ports, networks and dependencies."""
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from common.errors import Conflict, NotFound
@@ -13,15 +15,18 @@ from manager.specs import defaults
 from manager.store.view import View
 
 
-def check_among_others(view: View, service: Service) -> None:
-    """Check that `service` does not conflict with other services.
+def check_among_others(view: View, *services: Service) -> None:
+    """Check that `services`, whose ids are in `view`, conflict with no other, nor with each other.
+
+    Give all services of a change in one call: it reads each other service once.
 
     Raises Conflict if a port is taken or a needed ingress network is missing, and Invalid if
     services would wait for each other.
     """
-    _check_ingress(view, service.spec)
-    _check_ports(view, service.spec, service.id)
-    dependencies.check(view, service.spec, service.id)
+    for service in services:
+        _check_ingress(view, service.spec)
+    _check_ports(view, services)
+    dependencies.check(view, services)
 
 
 def check_way_back(view: View, service: Service, spec: ServiceSpec) -> None:
@@ -35,25 +40,25 @@ def check_way_back(view: View, service: Service, spec: ServiceSpec) -> None:
     check_among_others(view, replace(service, spec=spec))
 
 
-def _check_ports(view: View, spec: ServiceSpec, own_id: str) -> None:
-    """Raise Conflict if a port that `spec` publishes on all nodes is already in use.
+def _check_ports(view: View, services: Iterable[Service]) -> None:
+    """Raise Conflict if a port that one of `services` publishes on all nodes is already in use.
 
     Another service or the cluster itself may use it.
     """
-    wanted = {
-        (port.protocol, port.published_port)
-        for port in defaults.endpoint_ports(spec)
-        if port.publish_mode == "ingress" and port.published_port
-    }
+    wanted: dict[tuple[str, int], set[str]] = {}  # ids of services, by port
+    for service in services:
+        for port in defaults.endpoint_ports(service.spec):
+            if port.publish_mode == "ingress" and port.published_port:
+                wanted.setdefault((port.protocol, port.published_port), set()).add(service.id)
     if not wanted:
         return
-    _check_reserved(view, wanted)
+    _check_reserved(view, set(wanted))
     for other in view.find(Service):
-        if other.id == own_id or other.pending_delete:
+        if other.pending_delete:
             continue
         for port in (*defaults.endpoint_ports(other.spec), *_chosen_ports(other)):
-            key = (port.protocol, port.published_port)
-            if port.publish_mode == "ingress" and key in wanted:
+            users = wanted.get((port.protocol, port.published_port), ())
+            if port.publish_mode == "ingress" and any(user != other.id for user in users):
                 raise Conflict(
                     f"port {port.published_port}/{port.protocol} is already in use by service "
                     f"{other.spec.name}; publish another port, or remove it there"

@@ -15,7 +15,8 @@ A replicated service with 0 replicas meets each condition, as with `docker compo
 """
 
 import dataclasses
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
 
 from common.errors import Invalid
 from common.model.base import Version
@@ -43,6 +44,7 @@ class Waits:
 
 
 NOTHING = Waits()
+_MOST_NAMES = 12  # of a cycle, in its error message
 
 
 def names(spec: ServiceSpec) -> list[str]:
@@ -88,29 +90,69 @@ def is_prepared(job: Service) -> bool:
     return run is not None and run.index == wanted and not run.error
 
 
-def check(view: View, spec: ServiceSpec, own_id: str) -> None:
-    """Raise Invalid if the dependencies in `spec`, for service `own_id`, form a cycle."""
-    start = spec.name
-    seen: set[str] = set()
-    paths: list[tuple[ServiceSpec, tuple[str, ...]]] = [(spec, (start,))]
-    while paths:
-        current, path = paths.pop()
-        for dep in extensions.parse_stored(current).depends_on:
-            found = _find(view, current, dep.name)
-            is_own = found.id == own_id if found is not None else _means(current, dep, start)
-            if is_own:
-                raise Invalid(
-                    f"depends_on: {' -> '.join((*path, start))} is a cycle, so that none of these "
-                    "services would ever start; remove one of the dependencies"
-                )
-            if found is not None and found.id not in seen:
-                seen.add(found.id)
-                paths.append((found.spec, (*path, found.spec.name)))
+def check(view: View, services: Iterable[Service]) -> None:
+    """Raise Invalid if one of `services` is part of a cycle. They count instead of stored ones.
+
+    Each service is visited once, however many depend on it. This is Tarjan's search for strongly
+    connected components, because a cycle among other services must not hide one of these.
+    """
+    own = {service.id: service for service in services}
+    order: dict[str, int] = {}
+    low: dict[str, int] = {}  # only of services whose component is still open, oldest first
+    stack: list[tuple[Service, Iterator[Service]]] = []
+
+    def enter(service: Service) -> None:
+        order[service.id] = low[service.id] = len(order)
+        stack.append((service, _needed(view, own, service)))
+
+    for start in own.values():
+        if start.id not in order:
+            enter(start)
+        while stack:
+            current, left = stack[-1]
+            found = next(left, None)
+            if found is None:
+                stack.pop()
+                if low[current.id] == order[current.id]:
+                    while low.popitem()[0] != current.id:
+                        pass
+                    continue
+                found, current = current, stack[-1][0]
+            if found.id not in order:
+                enter(found)
+            elif found.id in low:
+                # `found` leads back to `current`, so both are in a cycle.
+                if member := own.get(found.id) or own.get(current.id):
+                    raise _cycle_error(view, own, member)
+                low[current.id] = min(low[current.id], low[found.id])
 
 
-def _means(spec: ServiceSpec, dep: Dependency, name: str) -> bool:
-    """Whether the dependency `dep` of `spec` would refer to a new service called `name`."""
-    return name.lower() in extensions.candidates(spec, dep.name)
+def _needed(view: View, own: Mapping[str, Service], service: Service) -> Iterator[Service]:
+    for dep in extensions.parse_stored(service.spec).depends_on:
+        if (found := _find(view, service.spec, dep.name)) is not None:
+            yield own.get(found.id, found)
+
+
+def _cycle_error(view: View, own: Mapping[str, Service], start: Service) -> Invalid:
+    """Return the error for the shortest cycle through `start`."""
+    before: dict[str, Service] = {}
+    queue = deque([start])
+    while start.id not in before:
+        current = queue.popleft()
+        for found in _needed(view, own, current):
+            if found.id not in before:
+                before[found.id] = current
+                queue.append(found)
+    path = [start, before[start.id]]
+    while path[-1].id != start.id:
+        path.append(before[path[-1].id])
+    shown = [service.spec.name for service in reversed(path)]
+    if len(shown) > _MOST_NAMES:
+        shown[_MOST_NAMES - 2 : -2] = ["…"]
+    return Invalid(
+        f"depends_on: {' -> '.join(shown)} is a cycle, so that none of these services would ever "
+        "start; remove one of the dependencies"
+    )
 
 
 def _find(view: View, spec: ServiceSpec, name: str) -> Service | None:

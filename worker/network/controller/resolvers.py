@@ -1,8 +1,11 @@
 """Runs the DNS resolvers of sandboxes, and registers the names of sandboxes."""
 
 import asyncio
+import functools
 import random
+from pathlib import Path
 
+from worker.network.dns.forwarder import Forwarder, SandboxSockets
 from worker.network.dns.resolver import Resolver
 from worker.network.dns.upstream import Upstream
 from worker.network.endpoint_table import Table
@@ -29,6 +32,7 @@ class Resolvers:
         self._upstream = upstream
         self._bridge = bridge
         self._rng = rng
+        self._sockets = SandboxSockets()
         self.served: dict[str, Resolver] = {}
 
     def serve(self, record: SandboxRecord, namespace: Namespace | None) -> None:
@@ -39,10 +43,16 @@ class Resolvers:
         if namespace is None or namespace.udp is None or namespace.tcp is None:
             return
         self.show(record)
+        forwarder = Forwarder(
+            self._upstream,
+            functools.partial(self._sockets.open, Path(record.sandbox.netns)),
+            routed=any(endpoint.gateway for endpoint in record.legs),
+            routed6=any(endpoint.gateway6 for endpoint in record.legs),
+        )
         resolver = Resolver(
             Directory(self._table, self._here, links(record)),
             scopes(record, self._bridge),
-            self._upstream,
+            forwarder,
             record.spec.dns_servers,
             self._rng,
         )
@@ -66,3 +76,4 @@ class Resolvers:
     async def close(self) -> None:
         await asyncio.gather(*(item.stop() for item in self.served.values()))
         self.served.clear()
+        await self._sockets.close()

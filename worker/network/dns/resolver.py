@@ -1,25 +1,28 @@
 """Answers the DNS queries of a sandbox at 127.0.0.11, by UDP and TCP.
 
-The resolver's sockets were opened inside the sandbox's network namespace.
+The resolver's sockets were opened inside the sandbox's network namespace. In one turn of the event
+loop, a sandbox gets a few answers by UDP and one by TCP, and over time only as many as its budget
+allows. Further queries wait in the kernel.
 """
 
 import asyncio
 import logging
 import random
 import socket
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
-from worker.network.dns import message, names
+from worker.network.dns import budget, message, names, tcp
+from worker.network.dns.forwarder import Forwarder
 from worker.network.dns.message import Malformed, Query
 from worker.network.dns.names import Directory, Scope
-from worker.network.dns.upstream import Upstream
 
 # Seconds for which clients may cache an answer.
 _TTL_S = 2
-_READS_A_WAKE_UP = 32
+_UNITS_A_WAKE_UP = 32
 _BIGGEST_UDP = 4096
+_BYTES_PER_UNIT = 1024
 _TCP_IDLE_S = 10.0
 _MOST_PENDING = 128  # maximum number of forwarded queries and TCP connections of one sandbox
 
@@ -33,7 +36,7 @@ class Resolver:
         self,
         table: Directory,
         scopes: Sequence[Scope],
-        upstream: Upstream,
+        upstream: Forwarder,
         servers: Sequence[str],
         rng: random.Random,
     ) -> None:
@@ -43,27 +46,40 @@ class Resolver:
         self._servers = tuple(servers)
         self._rng = rng
         self._pending: set[asyncio.Task[None]] = set()
-        self._sockets: tuple[socket.socket, socket.socket] | None = None
+        self._budget = budget.Budget()
+        self._turn = asyncio.Lock()  # of the TCP connections
+        self._readers: dict[socket.socket, Callable[[socket.socket], None]] = {}
+        self._paused: dict[socket.socket, asyncio.TimerHandle] = {}
 
-    def start(self, udp: socket.socket, tcp: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
-        self._sockets = udp, tcp
-        loop.add_reader(udp, self._read_udp, udp)
-        loop.add_reader(tcp, self._accept, tcp)
+    def start(self, udp: socket.socket, listener: socket.socket) -> None:
+        self._readers = {udp: self._read_udp, listener: self._accept}
+        for sock in self._readers:
+            self._watch(sock)
 
     async def stop(self) -> None:
         """Stop answering DNS queries. Afterwards, the caller can close the resolver's sockets."""
-        if self._sockets is not None:
-            loop = asyncio.get_running_loop()
-            for sock in self._sockets:
-                loop.remove_reader(sock)
-            self._sockets = None
+        for sock in self._readers:
+            asyncio.get_running_loop().remove_reader(sock)
+        for timer in self._paused.values():
+            timer.cancel()
+        self._readers, self._paused = {}, {}
         for task in self._pending:
             task.cancel()
         await asyncio.gather(*self._pending, return_exceptions=True)
 
+    def _watch(self, sock: socket.socket) -> None:
+        asyncio.get_running_loop().add_reader(sock, self._readable, sock)
+
+    def _readable(self, sock: socket.socket) -> None:
+        self._readers[sock](sock)
+        loop = asyncio.get_running_loop()
+        if wait_s := self._budget.wait_s(loop.time()):
+            loop.remove_reader(sock)
+            self._paused[sock] = loop.call_later(wait_s, self._watch, sock)
+
     def _read_udp(self, sock: socket.socket) -> None:
-        for _ in range(_READS_A_WAKE_UP):
+        enough = self._budget.spent + _UNITS_A_WAKE_UP
+        while self._budget.spent < enough:
             try:
                 data, asker = sock.recvfrom(_BIGGEST_UDP)
             except (BlockingIOError, InterruptedError):
@@ -74,6 +90,7 @@ class Resolver:
             self._serve_datagram(sock, data, asker)
 
     def _serve_datagram(self, sock: socket.socket, data: bytes, asker: tuple[str, int]) -> None:
+        self._budget.spend(1)
         try:
             query = message.parse(data)
         except Malformed as error:
@@ -99,6 +116,7 @@ class Resolver:
         found = names.resolve(self._table, self._scopes, query.name, query.kind, self._rng)
         if found is None:
             return None
+        self._budget.spend(len(found.records) // budget.RECORDS_PER_UNIT)
         if found.code != message.NOERROR:
             return message.refuse(query, found.code)
         # A query of type ANY gets the IPv4 addresses.
@@ -106,10 +124,12 @@ class Resolver:
         return message.answer(asked, found.records, _TTL_S, stream)
 
     async def _forward(self, query: Query, data: bytes, stream: bool) -> bytes:
+        self._budget.spend(budget.SOCKET)
         answer = await self._upstream.ask(data, self._servers, stream=stream)
         return answer if answer is not None else message.refuse(query, message.SERVFAIL)
 
     def _accept(self, listener: socket.socket) -> None:
+        self._budget.spend(budget.SOCKET)
         try:
             connection, _ = listener.accept()
         except OSError:
@@ -118,21 +138,21 @@ class Resolver:
             connection.close()
             return
         connection.setblocking(False)
-        self._start(self._serve_stream(connection))
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._start(self._serve_stream(connection)).add_done_callback(lambda _: connection.close())
 
     async def _serve_stream(self, connection: socket.socket) -> None:
-        with suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
-            reader, writer = await asyncio.open_connection(sock=connection)
-            try:
-                while await self._serve_one(reader, writer):
-                    pass
-            finally:
-                writer.close()
+        with suppress(OSError, TimeoutError):
+            while await self._serve_one(connection):
+                pass
 
-    async def _serve_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+    async def _serve_one(self, connection: socket.socket) -> bool:
         async with asyncio.timeout(_TCP_IDLE_S):
-            size = int.from_bytes(await reader.readexactly(2), "big")
-            data = await reader.readexactly(size)
+            data = await tcp.receive(connection)
+        async with self._turn:
+            self._budget.spend(1 + budget.STREAM + len(data) // _BYTES_PER_UNIT)
+            # Also a sleep of 0 s gives way to the loop, which reading waiting data does not.
+            await asyncio.sleep(self._budget.wait_s(asyncio.get_running_loop().time()))
         try:
             query = message.parse(data)
         except Malformed as error:
@@ -141,15 +161,15 @@ class Resolver:
             reply = self._own(query, stream=True) or await self._forward(query, data, True)
         if reply is None:
             return False
-        writer.write(len(reply).to_bytes(2, "big") + reply)
         async with asyncio.timeout(_TCP_IDLE_S):
-            await writer.drain()
+            await tcp.send(connection, reply)
         return True
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = asyncio.get_running_loop().create_task(work)
         self._pending.add(task)
         task.add_done_callback(self._pending.discard)
+        return task
 
 
 def _send(sock: socket.socket, reply: bytes, asker: tuple[str, int]) -> None:

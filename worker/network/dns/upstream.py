@@ -8,12 +8,13 @@ not delay each query.
 import asyncio
 import random
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
+from typing import Any
 
-from worker.network.dns import message
+from worker.network.dns import message, tcp
 
 _PORT = 53
 _ANSWER_S = 2.0  # seconds to wait for the answer of one DNS server
@@ -25,10 +26,17 @@ _TRIES = 2
 _BIGGEST = 65535
 # good result codes: NOERROR and NXDOMAIN; other codes mean that the server has no result
 _GOOD = (0, 3)
+_MOST_STRAYS = 16  # datagrams that are no answer, after which a server counts as failed
+
+OpenSocket = Callable[[int, int], Awaitable[socket.socket]]  # takes the family and the type
+
+
+async def _open_here(family: int, kind: int) -> socket.socket:
+    return socket.socket(family, kind | socket.SOCK_NONBLOCK)
 
 
 class Upstream:
-    """Sends queries to DNS servers from the machine's own network namespace."""
+    """Sends queries to DNS servers, by default from the machine's own network namespace."""
 
     def __init__(
         self, servers: Callable[[], Sequence[str]], rng: random.Random, *, port: int = _PORT
@@ -38,6 +46,14 @@ class Upstream:
         self._port = port
         self._busy = 0
         self._failed_at: dict[str, float] = {}
+        self._open: OpenSocket = _open_here
+        self._node = self  # counts the unanswered queries of all namespaces
+
+    def through(self, opener: OpenSocket) -> "Upstream":
+        """Return an Upstream for another namespace, in which `opener` opens sockets."""
+        other = Upstream(tuple, self._rng, port=self._port)
+        other._open, other._node = opener, self
+        return other
 
     async def ask(
         self, question: bytes, servers: Sequence[str] = (), *, stream: bool = False
@@ -47,13 +63,13 @@ class Upstream:
         Return None if no server answered, or if too many queries are waiting. If `servers` is
         empty, this node's DNS servers are asked.
         """
-        if self._busy >= _MOST_AT_ONCE:
+        if self._node._busy >= _MOST_AT_ONCE:
             return None
-        self._busy += 1
+        self._node._busy += 1
         try:
             return await self._first(question, self._order(servers or self._servers()), stream)
         finally:
-            self._busy -= 1
+            self._node._busy -= 1
 
     def _order(self, servers: Sequence[str]) -> list[str]:
         now = asyncio.get_running_loop().time()
@@ -91,7 +107,7 @@ class Upstream:
             async with asyncio.timeout(_ANSWER_S):
                 ask = self._over_tcp if stream else self._over_udp
                 answer = await ask(server, question)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        except (OSError, TimeoutError):
             self._failed_at[server] = asyncio.get_running_loop().time()
             return None
         self._failed_at.pop(server, None)
@@ -104,33 +120,33 @@ class Upstream:
         """
         loop = asyncio.get_running_loop()
         asked = self._rng.getrandbits(16).to_bytes(2, "big") + question[2:]
+        family, address = self._address(server)
+        with await self._open(family, socket.SOCK_DGRAM) as sock:
+            sock.connect(address)
+            await loop.sock_sendall(sock, asked)
+            for _ in range(_MOST_STRAYS):
+                answer = await loop.sock_recv(sock, _BIGGEST)
+                if message.is_answer(answer, asked):
+                    return question[:2] + answer[2:]
+        raise ConnectionError("not an answer to what was asked")
+
+    async def _over_tcp(self, server: str, question: bytes) -> bytes:
+        family, address = self._address(server)
+        with await self._open(family, socket.SOCK_STREAM) as sock:
+            await asyncio.get_running_loop().sock_connect(sock, address)
+            await tcp.send(sock, question)
+            answer = await tcp.receive(sock)
+        if not message.is_answer(answer, question):
+            raise ConnectionError("not an answer to what was asked")
+        return answer
+
+    def _address(self, server: str) -> tuple[int, tuple[Any, ...]]:
         # For a link-local address such as fe80::1%eth0, this also finds the interface's number.
         numeric = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
         [(family, _, _, _, address)] = socket.getaddrinfo(
             server, self._port, type=socket.SOCK_DGRAM, flags=numeric
         )
-        with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
-            sock.connect(address)
-            await loop.sock_sendall(sock, asked)
-            while True:
-                answer = await loop.sock_recv(sock, _BIGGEST)
-                if message.is_answer(answer, asked):
-                    return question[:2] + answer[2:]
-
-    async def _over_tcp(self, server: str, question: bytes) -> bytes:
-        reader, writer = await asyncio.open_connection(server, self._port)
-        try:
-            writer.write(len(question).to_bytes(2, "big") + question)
-            await writer.drain()
-            size = int.from_bytes(await reader.readexactly(2), "big")
-            answer = await reader.readexactly(size)
-            if not message.is_answer(answer, question):
-                raise ConnectionError("not an answer to what was asked")
-            return answer
-        finally:
-            writer.close()
-            with suppress(OSError):
-                await writer.wait_closed()
+        return family, address
 
 
 class MachineSettings:
