@@ -84,6 +84,13 @@ class NodeDescription(Model, frozen=True, kw_only=True):
     csi_info: tuple[NodeCSIInfo, ...] = ()
 
 
+class VolumeInventory(Model, frozen=True, kw_only=True):
+    """The names of a node's volumes, without anonymous ones."""
+
+    plain: tuple[str, ...] = ()  # volumes without options, whose files are only on this node
+    mounted: tuple[str, ...] = ()  # volumes with options or a driver
+
+
 class NodeStatus(Model, frozen=True, kw_only=True):
     """The state of a node, as managers see it.
 
@@ -132,3 +139,5 @@ class Node(Object, frozen=True, kw_only=True):
     # HOST:PORT of the cluster listener that the node reported with its last session
     listener: str = ""
     spec_version: Version | None = None  # changes only when `spec` changes
+    # None: unknown, because the node has a release before 0.3.0, or too many volumes to report
+    volumes: VolumeInventory | None = None

@@ -4,6 +4,7 @@
       VolumeRequest(action, name, …)  ──────►
                                       ◄──────  VolumeReply(copied_bytes), each second while copying
                                       ◄──────  VolumeReply(is_done) or VolumeReply(error)
+                                      ◄──────  VolumesChanged, whenever a volume comes or goes
 
 To move a volume, the leader asks the old node to `offer` it, and the new node to `fetch` it. The
 new node sends `GET /volumes/MOVE` to the old node's cluster listener, over mutual TLS.
@@ -11,7 +12,10 @@ new node sends `GET /volumes/MOVE` to the old node's cluster listener, over mutu
 
 import msgspec
 
+from common.model.node import VolumeInventory
+
 PROGRESS_S = 1.0  # seconds between two replies of a node that copies a volume
+INVENTORY_BYTES_MAX = 64 * 1024  # a node whose volumes have longer names in all reports none
 
 # Describe the volume `name`, or all volumes with files only on this node, except anonymous volumes
 LIST = "list"
@@ -59,3 +63,15 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, tag="volume-is"):
     volumes: tuple[LocalVolume, ...] = ()
     free_bytes: int = 0  # free bytes on the disk with the node's volumes
     copied_bytes: int = 0
+
+
+class VolumesChanged(msgspec.Struct, frozen=True, kw_only=True, tag="volumes-changed"):
+    """The node's volumes, if they differ from those in its hello or in its last such message."""
+
+    inventory: VolumeInventory | None = None
+
+
+def is_reportable(inventory: VolumeInventory) -> bool:
+    """Whether `inventory` is small enough to be stored with its node."""
+    names = (*inventory.plain, *inventory.mounted)
+    return sum(len(name) + 2 for name in names) <= INVENTORY_BYTES_MAX

@@ -112,8 +112,8 @@ class Nodes:
                     addr=info.address,
                     raft_id=info.raft_id,
                 )
-                return replace(node, manager_status=status)
-        return replace(node, manager_status=None)
+                return replace(node, manager_status=status, volumes=None)
+        return replace(node, manager_status=None, volumes=None)
 
     def _check_demotion(self, view: View, node: Node) -> None:
         """Raise Conflict if the other managers could not continue without `node`."""

@@ -65,6 +65,7 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
             description=described,
             boot_id=hello.boot_id,
             listener=hello.listener,
+            volumes=hello.volumes,
         )
         tx.put(told)
 

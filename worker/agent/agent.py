@@ -35,7 +35,7 @@ from common.protocol.dispatcher import (
 )
 from common.protocol.endpoint_table import NetworkChange
 from common.protocol.exec import ExecRequest, FromAgentExec
-from common.protocol.local_volumes import VolumeReply, VolumeRequest
+from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesChanged
 from common.protocol.task_usage import UsageReport
 from worker.agent.exec_runner import ExecRunner
 from worker.agent.executor import Executor
@@ -260,6 +260,7 @@ class Agent:
                 boot_id=self._boot_id,
                 listener=self._listener(),
                 digest=self._networks.digest(),
+                volumes=self._local_volumes.inventory() if self._local_volumes else None,
             )
             # Run the session in an asyncio task of its own. Otherwise, if `stream.close` times out
             # after a failed session, Python could report a cancellation instead of the timeout.
@@ -351,6 +352,12 @@ class Agent:
         self, request: ExecRequest, send: Callable[[FromAgentExec], Awaitable[None]]
     ) -> ExecRunner:
         return ExecRunner(request, self._executor.exec, send)
+
+    async def report_volumes(
+        self, hello: Hello, send: Callable[[VolumesChanged], Awaitable[None]]
+    ) -> None:
+        if self._local_volumes is not None:
+            await self._local_volumes.report(hello.volumes, send)
 
     async def volume_request(
         self, request: VolumeRequest, send: Callable[[VolumeReply], Awaitable[None]]

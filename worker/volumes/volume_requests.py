@@ -14,6 +14,7 @@ import aiohttp
 from common.asyncio_tasks import cancel_and_wait, run_in_own_thread, run_in_thread_shielded
 from common.disk_usage import disk_usage
 from common.errors import Conflict, NotFound, NotSupported, ShoalError, describe
+from common.model.node import VolumeInventory
 from common.protocol.local_volumes import (
     DISCARD,
     FETCH,
@@ -26,6 +27,8 @@ from common.protocol.local_volumes import (
     LocalVolume,
     VolumeReply,
     VolumeRequest,
+    VolumesChanged,
+    is_reportable,
 )
 from worker.volumes import incoming, options
 from worker.volumes.api_view import LOCAL, Volume
@@ -37,6 +40,7 @@ from worker.volumes.volume_service import ANONYMOUS, Volumes
 
 STEPS = 64  # number of blocks of a copy that are checked in one call in a thread
 SIZES_S = 10.0  # sizes that are not measured after this many seconds are reported as unknown
+REPORT_PAUSE_S = 0.1  # the leader writes each report to the Raft log
 ERROR_MAX = 10_000  # errors are cut to this number of characters; other nodes may send long ones
 
 Send = Callable[[VolumeReply], Awaitable[None]]
@@ -62,6 +66,28 @@ class VolumeRequestHandler:
         self._containers_of = containers_of
         self._offers = offers
         self._open_volume = open_volume
+
+    def inventory(self) -> VolumeInventory | None:
+        """Return the names of this node's volumes, or None if there are too many to report."""
+        named = [each for each in self._volumes.records() if ANONYMOUS not in each.labels]
+        # A volume whose record is damaged counts as plain: its files may be nowhere else.
+        found = VolumeInventory(
+            plain=tuple(v.name for v in named if v.driver == LOCAL and not v.options),
+            mounted=tuple(v.name for v in named if v.driver != LOCAL or v.options),
+        )
+        return found if is_reportable(found) else None
+
+    async def report(
+        self, known: VolumeInventory | None, send: Callable[[VolumesChanged], Awaitable[None]]
+    ) -> None:
+        """Send each change of the inventory, until cancelled. The leader already has `known`."""
+        while True:
+            self._volumes.changed.clear()
+            if (found := self.inventory()) != known:
+                known = found
+                await send(VolumesChanged(inventory=found))
+                await asyncio.sleep(REPORT_PAUSE_S)
+            await self._volumes.changed.wait()
 
     async def serve(self, request: VolumeRequest, send: Send) -> None:
         """Carry out `request`, and send the result, which may be an error."""

@@ -58,7 +58,8 @@ class Volumes:
         self._folders = Folders(root)
         self._clock = clock
         self._ids = ids
-        self._publish = publish
+        self._publish_event = publish
+        self.changed = asyncio.Event()  # set when a volume was created, renamed or removed
         self._in_use = in_use
         self._volumes: dict[str, Volume] = {}
         self._marked: set[str] = set()  # names of volumes that are removed with their container
@@ -68,6 +69,10 @@ class Volumes:
         # One lock for each volume that is being created, renamed or removed, or into which an
         # image's files are copied.
         self._busy: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def _publish(self, kind: str, action: str, name: str, attributes: dict[str, str]) -> None:
+        self.changed.set()
+        self._publish_event(kind, action, name, attributes)
 
     async def open(self) -> None:
         """Load the volumes from disk, and unmount those that no container uses.

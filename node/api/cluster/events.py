@@ -48,6 +48,9 @@ def _action(event: "Event") -> str:
     A service or network is reported as removed as soon as the user removes it, although it stays in
     the store until its tasks have ended.
     """
+    old, new = event.old, event.object
+    if isinstance(old, Node) and isinstance(new, Node) and old.volumes != new.volumes:
+        return "" if old.status == new.status else event.action  # volumes have their own events
     if not getattr(event.object, "pending_delete", False):
         return event.action
     is_news = event.action == "update" and not getattr(event.old, "pending_delete", False)
