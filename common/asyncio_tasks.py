@@ -20,13 +20,21 @@ async def cancel_and_wait(*tasks: "asyncio.Task[Any]") -> None:
     fails at the same moment. So a task that does not end soon is cancelled again.
     """
     left = {task for task in tasks if not task.done()}
+    for task in tasks:
+        # The caller may be cancelled before a task has ended, so a callback reads the error.
+        if task in left:
+            task.add_done_callback(_ignore_error)
+        else:
+            _ignore_error(task)
     while left:
         for task in left:
             task.cancel()
         _, left = await asyncio.wait(left, timeout=_AGAIN_S)
-    for task in tasks:
-        if not task.cancelled():
-            task.exception()  # read the error; otherwise, asyncio logs that nobody has read it
+
+
+def _ignore_error(task: "asyncio.Task[Any]") -> None:
+    if not task.cancelled():
+        task.exception()  # read the error; otherwise, asyncio logs that nobody has read it
 
 
 async def run_in_thread_shielded(work: Callable[..., T], *arguments: Any) -> T:

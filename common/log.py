@@ -75,11 +75,42 @@ def shorten_http_error(record: logging.LogRecord) -> bool:
     """
     error = record.exc_info[1] if record.exc_info else None
     if error is not None and type(error).__module__ == "aiohttp.http_exceptions":
-        record.levelno, record.levelname = logging.INFO, "INFO"
-        record.msg, record.args = "a client sent data that is not HTTP", ()
-        record.reason = " ".join(str(error).split())[:200]
-        record.exc_info = record.exc_text = None
+        _shorten(record, "a client sent data that is not HTTP", error)
     return True
+
+
+def shorten_disconnect(record: logging.LogRecord) -> bool:
+    """Shorten a log record about a request whose connection broke, and lower its level.
+
+    This is a logging filter that drops no records.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    if isinstance(error, ConnectionError):
+        _shorten(record, "a connection ended during a request", error)
+    return True
+
+
+def shorten_cancelled_handshake(record: logging.LogRecord) -> bool:
+    """Shorten uvloop's record about a TLS connection that timed out in its handshake.
+
+    If `create_connection` is cancelled just after it has sent the ClientHello, uvloop closes the
+    socket without telling its TLS layer. A process that was stalled may have read the server's
+    reply by then, so the TLS layer answers on the closed socket. Nobody uses this connection.
+
+    This is a logging filter that drops no records.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    is_closed = isinstance(error, RuntimeError) and str(error).endswith("the handler is closed")
+    if error and is_closed and str(record.msg).startswith("Fatal error on SSL protocol"):
+        _shorten(record, "a TLS connection was given up during its handshake", error)
+    return True
+
+
+def _shorten(record: logging.LogRecord, message: str, error: BaseException) -> None:
+    record.levelno, record.levelname = logging.INFO, "INFO"
+    record.msg, record.args = message, ()
+    record.reason = " ".join(str(error).split())[:200]
+    record.exc_info = record.exc_text = None
 
 
 def setup(level: str, stream: TextIO = sys.stderr) -> None:
@@ -91,10 +122,12 @@ def setup(level: str, stream: TextIO = sys.stderr) -> None:
         raise Invalid(f"log level {level!r} is not one of {', '.join(LEVELS)}")
     handler = logging.StreamHandler(stream)
     handler.setFormatter(KeyValueFormatter())
-    handler.setLevel(level.upper())  # `shorten_http_error` can lower the level of a record
+    handler.setLevel(level.upper())  # the filters below can lower the level of a record
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
     for library in ("asyncio", "grpclib"):
         logging.getLogger(library).setLevel(logging.WARNING)
     logging.getLogger("aiohttp.server").addFilter(shorten_http_error)
+    logging.getLogger("aiohttp.server").addFilter(shorten_disconnect)
+    logging.getLogger("asyncio").addFilter(shorten_cancelled_handshake)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import threading
 
 import pytest
@@ -97,3 +98,31 @@ async def test_a_thread_ends_before_its_cancelled_caller() -> None:
     with pytest.raises(asyncio.CancelledError):
         await task
     assert seen == ["done"]
+
+
+async def test_a_task_that_fails_after_a_second_cancellation_of_its_caller_is_not_logged() -> None:
+    """A leader that is stopped is cancelled twice: it loses its leadership, and then it ends."""
+    logged = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
+    began, cleaning, cleaned, ended = (asyncio.Event() for _ in range(4))
+
+    async def lead() -> None:
+        try:
+            began.set()
+            await asyncio.Event().wait()
+        finally:
+            cleaning.set()
+            await cleaned.wait()
+            asyncio.current_task().add_done_callback(lambda _: ended.set())
+            raise Lost
+
+    caller = asyncio.get_running_loop().create_task(run_as_task(lead()))
+    await began.wait()
+    caller.cancel()
+    await cleaning.wait()
+    await cancel_and_wait(caller)
+    cleaned.set()
+    await ended.wait()
+    del caller
+    gc.collect()
+    assert logged == []

@@ -1,12 +1,21 @@
+import asyncio
+import contextlib
 import io
 import logging
+import select
+import socket
+import ssl
+import threading
 from collections.abc import Iterator
 
 import pytest
+import uvloop
+from aiohttp import ClientConnectionResetError
 from aiohttp.http_exceptions import BadHttpMessage
 
 from common import log
 from common.errors import Invalid
+from tests.support.certificates import Authority
 
 
 @pytest.fixture
@@ -71,3 +80,43 @@ def test_data_that_is_not_http_is_no_warning(lines: io.StringIO) -> None:
 def test_an_unknown_log_level_is_refused() -> None:
     with pytest.raises(Invalid, match="'loud' is not one of debug"):
         log.setup("loud")
+
+
+def test_a_client_that_disconnects_is_logged_without_a_traceback(lines: io.StringIO) -> None:
+    error = ClientConnectionResetError("Cannot write to closing transport")
+    logging.getLogger("aiohttp.server").exception("Error handling request", exc_info=error)
+    assert lines.getvalue().endswith(
+        'level=info part=aiohttp.server msg="a connection ended during a request" '
+        'reason="Cannot write to closing transport"\n'
+    )
+
+
+def test_a_handshake_that_times_out_in_a_stalled_process_leaves_no_traceback(lines, tmp_path):
+    made = Authority().issue(tmp_path / "made", "x")
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.load_cert_chain(made / "cert.pem", made / "key.pem")
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
+
+    def serve() -> None:
+        with contextlib.suppress(OSError):
+            server.wrap_socket(listening.accept()[0], server_side=True).close()
+
+    async def connect() -> None:
+        own = socket.create_connection(listening.getsockname())
+        work = asyncio.get_running_loop().create_connection(
+            asyncio.Protocol, sock=own, ssl=client, server_hostname="x"
+        )
+        connecting = asyncio.get_running_loop().create_task(work)
+        for _ in range(2):  # until the ClientHello is sent
+            await asyncio.sleep(0)
+        assert select.select([own], [], [], 60)[0]  # the loop stalls until the server has replied
+        connecting.cancel()
+        await asyncio.wait([connecting])
+
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        serving = threading.Thread(target=serve)
+        serving.start()
+        uvloop.run(connect())
+        serving.join()
+    assert "Traceback" not in lines.getvalue()
