@@ -8,6 +8,7 @@ Releases before 0.2.0 wrote neither checksum nor copy, and ignore both. Damaged 
 so that they can be repaired by hand. Call these functions in a thread: they block.
 """
 
+import glob
 import logging
 import os
 import zlib
@@ -131,8 +132,14 @@ def damaged_files(folder: Path, patterns: Iterable[str]) -> list[Path]:
 
     `patterns` are glob patterns for the paths that the files had before.
     """
-    found = {path for pattern in patterns for path in folder.glob(f"{pattern}{DAMAGED}*")}
-    return sorted(found)
+    # Unlike `Path.glob`, `glob.glob` skips a directory that is removed during the search.
+    return sorted(
+        {
+            folder / name
+            for pattern in patterns
+            for name in glob.glob(f"{pattern}{DAMAGED}*", root_dir=folder, include_hidden=True)
+        }
+    )
 
 
 def _restore(path: Path, parse: Callable[[bytes], T], error: Exception) -> tuple[T] | None:

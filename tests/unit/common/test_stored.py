@@ -2,6 +2,7 @@
 
 import json
 import logging
+import os
 
 import msgspec
 import pytest
@@ -185,3 +186,19 @@ def test_a_file_can_be_replaced_without_room_for_its_copy(path, monkeypatch, cap
     stored.replace(path, stored.encode(Example("new")))
     assert stored.read(path, parse) == Example("new")
     assert "No space left on device" in caplog.text
+
+
+def test_the_search_for_damaged_files_skips_a_directory_that_is_removed(tmp_path, monkeypatch):
+    for name in ("gone", "stays"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "stays" / "x.damaged").touch()
+    scandir = os.scandir
+
+    def remove_first(path):
+        if str(path).endswith("gone"):
+            os.rmdir(path)
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", remove_first)
+    assert stored.damaged_files(tmp_path, ["*/*"]) == [tmp_path / "stays" / "x.damaged"]
+    assert not (tmp_path / "gone").exists()
