@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from common.errors import ShoalError
+from common.errors import ShoalError, Unavailable
 from common.fd_ready import ready
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
 from common.model.task import HealthConfig
@@ -19,6 +19,7 @@ from tests.support.fake_node import EngineNode, abandon, engine_node
 from tests.support.inside import is_expected_exit_code
 from worker.engine.engine import Engine
 from worker.engine.exec import ExecConfig
+from worker.engine.lifecycle import Lifecycle
 from worker.engine.logs.logs import LogQuery
 from worker.runtime import cgroups, ipc, shim_client, shim_version
 from worker.runtime import syscalls as sc
@@ -324,6 +325,39 @@ async def test_restart_policies_apply_when_the_daemon_starts(node: EngineNode) -
     async with asyncio.timeout(10):
         await engine.wait_for(ref, lambda c: c.state == "running")
     assert engine.find(stopped).state == "exited"
+
+
+@pytest.mark.parametrize("policy", ["always", "unless-stopped"])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_stop_during_the_start_with_the_daemon_is_not_lost(
+    node: EngineNode, monkeypatch: pytest.MonkeyPatch, policy: str, fails: bool
+) -> None:
+    """A start can wait for a manager, and then succeed or be planned again."""
+    rule = HostConfig(restart_policy=RestartPolicy(name=policy))
+    ref = await started(node.engine, "sleep 100", host_config=rule, stop_signal="SIGKILL")
+    await node.engine.halt()
+    waits, answered, begin = asyncio.Event(), asyncio.Event(), Lifecycle._begin
+
+    async def slowly(*args):
+        waits.set()
+        await answered.wait()
+        if fails:
+            raise Unavailable("no manager")
+        return await begin(*args)
+
+    monkeypatch.setattr(Lifecycle, "_begin", slowly)
+    engine = await node.restart()
+    await waits.wait()
+    assert engine.find(ref).state == "restarting"
+    asyncio.get_running_loop().call_soon(answered.set)
+    await engine.stop(ref)
+    assert (engine.find(ref).state, engine.find(ref).current.manually_stopped) == ("exited", True)
+
+
+async def test_a_stop_waits_for_a_start_in_progress(node: EngineNode) -> None:
+    ref = await node.engine.create(body("sleep 100", stop_signal="SIGKILL"))
+    await asyncio.gather(node.engine.start(ref), node.engine.stop(ref))
+    assert node.engine.find(ref).state == "exited"
 
 
 async def test_a_shutdown_sends_stop_signals_to_the_containers(node: EngineNode) -> None:

@@ -135,6 +135,22 @@ class Lifecycle:
             container.current.restart_count = 0
             await self._launch(container, executed)
 
+    async def start_at_boot(self, container: Container) -> None:
+        """Start a container with the daemon, unless it was stopped, started or removed meanwhile.
+
+        Errors are only logged. After a temporary one, the restart policy tries again.
+        """
+        async with container.lock:
+            try:
+                self.check_undamaged(container)
+                if container.state == "restarting" and not self._halting:
+                    self.forget_restart(container)
+                    await self._launch(container)
+            except ShoalError as error:
+                _log.warning("cannot start %s with the daemon: %s", container.name, error)
+                if isinstance(error, Unavailable):
+                    await self._plan_retry(container)
+
     def check_undamaged(self, container: Container) -> None:
         """Raise Conflict if the container is damaged."""
         if container.damaged:
@@ -450,9 +466,9 @@ class Lifecycle:
             except ShoalError as error:
                 _log.warning("cannot restart container %s: %s", container.name, error)
                 if isinstance(error, Unavailable):
-                    await self.plan_retry(container)
+                    await self._plan_retry(container)
 
-    async def plan_retry(self, container: Container) -> None:
+    async def _plan_retry(self, container: Container) -> None:
         """Plan another start after a temporary error, if the restart policy allows it.
 
         An example of such an error is an unreachable manager. The failed start counts as if the
@@ -493,8 +509,8 @@ class Lifecycle:
         await self._background.finish(work, f"stop {container.name}")
 
     async def _stop(self, container: Container, timeout_s: float | None, number: int) -> None:
-        if container.state == "restarting":
-            async with container.lock:
+        if not container.live:
+            async with container.lock:  # a start in progress holds the lock
                 if container.state == "restarting":
                     self.forget_restart(container)
                     container.current.status = "exited"

@@ -109,6 +109,11 @@ class Recovery:
             manually_stopped=container.current.manually_stopped,
             restarts=container.current.restart_count,
         ):
+            if not container.damaged:
+                # In this state, `stop` cancels the start, and prune keeps the container.
+                container.current.status = "restarting"
+                container.current.manually_stopped = False
+                container.current.restart_count = 0
             task = self._background.start(self._start(container), f"start {container.name}")
             self._starting[container.id] = task
 
@@ -117,14 +122,8 @@ class Recovery:
         # A container can only start after the containers whose namespaces it shares.
         if first := [self._starting[donor] for donor in donors if donor in self._starting]:
             await asyncio.wait(first)
-        try:
-            async with self._starts.one():
-                await self._lifecycle.start(container)
-        except ShoalError as error:
-            _log.warning("cannot start %s with the daemon: %s", container.name, error)
-            if isinstance(error, Unavailable):
-                async with container.lock:
-                    await self._lifecycle.plan_retry(container)
+        async with self._starts.one():
+            await self._lifecycle.start_at_boot(container)
 
     async def after_loss(self) -> None:
         """Start a new keeper process after the old one has died, and update all containers."""

@@ -130,7 +130,8 @@ class ContainerRoutes:
     async def stop(self, request: web.Request) -> web.StreamResponse:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
-        if container.state not in ("running", "paused", "restarting"):
+        is_at_rest = container.state not in ("running", "paused", "restarting")
+        if is_at_rest and not container.lock.locked():  # a start in progress holds the lock
             return web.Response(status=304)
         await engine.stop(
             container.id,
