@@ -123,7 +123,7 @@ class Machine(Namespaces):
 
         Returns when the daemon's API answers again. Raises LabError and DaemonEnded.
         """
-        self._end_daemon(signal.SIGUSR2, deadline_s)  # tells the daemon to stop the containers, too
+        self._end_daemon(signal.SIGPWR, deadline_s)  # the daemon reacts as at a shutdown by systemd
         self.kill()
         self.start_daemon(deadline_s)
 

@@ -53,6 +53,7 @@ from worker.builder.build_service import Builds
 from worker.engine.engine import Engine
 from worker.images.image_service import Images
 from worker.network.controller.controller import NetworkController
+from worker.task_needs import TaskNeeds
 
 if TYPE_CHECKING:
     from manager.component_types import MakeComponents
@@ -113,6 +114,9 @@ class Daemon:
     @property
     def disk_warnings(self) -> tuple[str, ...]:
         return self._worker.disk.warnings
+
+    def task_needs(self) -> TaskNeeds:
+        return self._worker.task_needs()
 
     @property
     def swarm(self) -> LocalNodeState:
@@ -181,9 +185,13 @@ class Daemon:
         address = member.manager.leader_address or member.manager.address
         return await member.trust.client.stream(address, f"/forward{path}")
 
-    def end_containers(self) -> None:
-        """Make this daemon stop all containers when it ends, and remove the cluster's networks."""
-        self._halting = self._removing = True
+    def end_containers(self, *, uninstall: bool) -> None:
+        """Make this daemon stop all containers when it ends, as at a shutdown of the machine.
+
+        With `uninstall`, it also removes the cluster's networks.
+        """
+        self._halting = True
+        self._removing |= uninstall
 
     async def check_settings(self, new: DaemonConfig) -> None:
         """Raise ShoalError if the daemon could not start with the settings `new`.

@@ -167,8 +167,8 @@ async def _serve(
         daemon.drop_kept_sockets()
         stopping.set()
 
-    def stop_with_containers() -> None:
-        daemon.end_containers()
+    def stop_with_containers(uninstall: bool) -> None:
+        daemon.end_containers(uninstall=uninstall)
         stop()
 
     async def reload() -> None:
@@ -193,7 +193,10 @@ async def _serve(
         signal.SIGHUP, lambda: background.start(reload(), "reloading the settings")
     )
     background.start(feed_watchdog(), "telling systemd that the daemon is alive")
-    loop.add_signal_handler(signal.SIGUSR2, stop_with_containers)  # `shoal uninstall` sends SIGUSR2
+    loop.add_signal_handler(signal.SIGUSR2, stop_with_containers, True)  # from `shoal uninstall`
+    loop.add_signal_handler(
+        signal.SIGPWR, stop_with_containers, False
+    )  # a shutdown without systemd
     freeze()
     try:
         with log.fields(host=settings.hostname):

@@ -18,6 +18,7 @@ from worker.agent.executor import EngineExecutor, has_path
 from worker.agent.image_peers import ImagePeerDirectory
 from worker.agent.task_secrets import TaskFiles
 from worker.images.layer_fetcher import Peers
+from worker.task_needs import needs_of
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.volume_requests import VolumeRequestHandler
 
@@ -58,7 +59,7 @@ def make_agent(
     async def peers(task: Task) -> Peers:
         return Peers(membership.state.node_id, await holders.of(task.id), membership.ask_layer)
 
-    return Agent(
+    agent = Agent(
         connect=membership.connect,
         managers=membership.state.manager_addresses,
         executor=EngineExecutor(
@@ -91,3 +92,5 @@ def make_agent(
         boot_id=worker.boot_id,
         refresh_description=update_drivers,
     )
+    worker.task_needs = lambda: needs_of(agent.unfinished_tasks(), description())
+    return agent

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import random
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 from common.clock import Clock
 from common.config import DaemonConfig
@@ -19,6 +19,7 @@ from worker.engine.model.container import Container
 from worker.images.cleaner import ImageCleaner
 from worker.images.image_service import Images
 from worker.network.controller.controller import NetworkController
+from worker.task_needs import TaskNeeds
 from worker.volumes import cluster_mounts
 from worker.volumes.offers import VolumeOffers
 
@@ -57,6 +58,7 @@ class Worker:
             clock,
         )
         self.disk = DiskWatch(config.state_dir)
+        self.task_needs: Callable[[], TaskNeeds] = TaskNeeds  # replaced when an agent is created
         self.boot_id = ""  # see `node.host.node_description.boot_id`
         self.agent_folder = config.state_dir / "agent"  # folder of the agent's database
         self.cluster_volumes = config.state_dir / "csi"  # folder with the state of cluster volumes

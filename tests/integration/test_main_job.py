@@ -108,7 +108,7 @@ def test_a_machine_that_is_shut_down_loses_no_request(story: Scenario) -> None:
     daemon = machine.daemon
     assert daemon is not None
     with story.load(other, f"http://{other.ip}:{PORT}/") as load:
-        daemon.signal(signal.SIGUSR2)  # the daemon reacts as when systemd stops the machine
+        daemon.signal(signal.SIGPWR)  # the daemon reacts as when systemd stops the machine
         assert daemon.wait(60)
         story.wait_replaced(machine)
     story.bring_back(machine)

@@ -33,6 +33,7 @@ from worker.builder.build_service import Builds
 from worker.engine.engine import Engine
 from worker.images.image_service import Images
 from worker.network.controller.controller import NetworkController
+from worker.task_needs import TaskNeeds
 
 LEADING = RaftStatus(role="leader", term=1, leader_id="", members=(), commit=1, applied=1)
 
@@ -126,6 +127,7 @@ async def api_daemon(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[B
             images=images,
             networks=networks,
             disk_warnings=(),
+            task_needs=TaskNeeds,
             manager=_manager(store, Ids(rng)),
             swarm=swarm,
             load_swarm=lambda: swarm,

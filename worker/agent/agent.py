@@ -152,6 +152,7 @@ class Agent:
         self._refresh_description = refresh_description
         self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S, rng)
         self._tasks = NodeTasks(executor, task_db, clock, boot_id, starts)
+        self.unfinished_tasks = self._tasks.unfinished
         self._described: NodeDescription | None = None
         self._manager = ""
         self._has_session = False

@@ -121,6 +121,12 @@ class NodeTasks:
         """Return all assigned tasks."""
         return [task_manager.task for task_manager in self._task_managers.values()]
 
+    def unfinished(self) -> list[Task] | None:
+        """Return the tasks that have not ended, or None before `begin` has read the database."""
+        if not self._background:
+            return None
+        return [one.task for one in self._task_managers.values() if not one.status.state.has_ended]
+
     async def started(self, task_id: str) -> bool:
         """Wait until a task's container has started, or will not start any more.
 

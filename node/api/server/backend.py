@@ -13,6 +13,7 @@ from worker.builder.build_service import Builds
 from worker.engine.engine import Engine
 from worker.images.image_service import Images
 from worker.network.controller.controller import NetworkController
+from worker.task_needs import TaskNeeds
 
 if TYPE_CHECKING:
     from manager.manager import Manager
@@ -41,6 +42,10 @@ class Backend(Protocol):
     @property
     def disk_warnings(self) -> tuple[str, ...]:
         """One warning for each nearly full disk that holds files of Shoal."""
+        ...
+
+    def task_needs(self) -> TaskNeeds:
+        """Return what the unfinished tasks of this node use."""
         ...
 
     @property

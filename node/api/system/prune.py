@@ -1,5 +1,7 @@
 """Routes that remove unused objects.
 
+What an unfinished task of this node needs is not unused, even if the task does not run yet.
+
 If nothing was removed, the response has null instead of an empty list, except for volumes. Docker's
 daemon does the same.
 """
@@ -47,8 +49,10 @@ class PruneRoutes:
     async def containers(self, request: web.Request) -> web.StreamResponse:
         engine, wanted = self._daemon.engine, _filters(request, "until", "label", "label!")
         until = _until(wanted, self._daemon.clock.now())
-        gone, freed = [], 0
+        gone, freed, needs = [], 0, self._daemon.task_needs()
         for container in engine.list(all=True):
+            if needs.has_task(container.task):
+                continue
             old = until is None or container.record.created_at < until
             labels = container.config.labels or {}
             if container.state not in _AT_REST or not old or not _labelled(labels, wanted):
@@ -74,11 +78,7 @@ class PruneRoutes:
         before, gone = images.layer_sizes(), []
         for image in images.list():
             old = until is None or image.created < until
-            if (
-                (dangling and image.repo_tags)
-                or not old
-                or self._daemon.engine.image_users(image.id)
-            ):
+            if (dangling and image.repo_tags) or not old or self._is_used(image):
                 continue
             if _labelled(image.config.labels or {}, wanted):
                 gone += await self._remove(image)
@@ -86,6 +86,15 @@ class PruneRoutes:
         freed = sum(size for layer, size in before.items() if not images.has_layer(layer))
         self._tell("image", freed)
         return json_response({"ImagesDeleted": gone or None, "SpaceReclaimed": freed})
+
+    def _is_used(self, image: Image) -> bool:
+        if self._daemon.engine.image_users(image.id):
+            return True
+        for ref in self._daemon.task_needs().images:
+            with contextlib.suppress(NotFound, Invalid, Conflict):  # it is not pulled yet
+                if self._daemon.images.get(ref).id == image.id:
+                    return True
+        return False
 
     async def _remove(self, image: Image) -> list[dict[str, str]]:
         try:
@@ -114,6 +123,8 @@ class PruneRoutes:
                 # Skip a volume that was removed or used meanwhile.
                 with contextlib.suppress(NotFound, Conflict):
                     size = await volumes.size(name)
+                    if name in self._daemon.task_needs().volumes:
+                        continue
                     await volumes.remove(name)
                     gone.append(name)
                     freed += max(size, 0)
@@ -147,7 +158,8 @@ class PruneRoutes:
         gone = []
         for network in networks.local.all():
             old = until is None or network.created < until
-            if old and _labelled(network.labels, wanted):
+            is_needed = network.id in self._daemon.task_needs().networks
+            if old and not is_needed and _labelled(network.labels, wanted):
                 with contextlib.suppress(NotFound, Forbidden):  # skip a network in use
                     await networks.remove(network.id)
                     gone.append(network.name)

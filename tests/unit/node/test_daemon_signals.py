@@ -25,7 +25,7 @@ class FakeDaemon:
 
     async def check_settings(self, new: DaemonConfig) -> None: ...
     def keep_sockets(self) -> None: ...
-    def end_containers(self) -> None: ...
+    def end_containers(self, *, uninstall: bool) -> None: ...
     def drop_kept_sockets(self) -> None:
         self.kept_sockets = []
 
@@ -44,6 +44,7 @@ class FakeDaemon:
         ((TERM,), None),
         ((HUP, TERM), None),
         ((HUP, USR2), None),
+        ((HUP, signal.SIGPWR), None),
         ((TERM, HUP), None),
     ],
 )

@@ -13,11 +13,22 @@ from yarl import URL
 
 from common.clock import SystemClock
 from common.errors import Invalid, NoLeader
+from common.model.mounts import Mount
+from common.model.node import NodeDescription
+from common.model.task import (
+    ContainerSpec,
+    NetworkAttachment,
+    Task,
+    TaskSpec,
+    TaskState,
+    TaskStatus,
+)
 from node.api.server.route import API_VERSION_ASKED
 from node.api.system.prune import PruneRoutes
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.builder.build_service import Cached
 from worker.engine.events import EventBus
+from worker.task_needs import TaskNeeds, needs_of
 from worker.volumes.volume_service import ANONYMOUS
 
 
@@ -45,7 +56,9 @@ async def test_image_prune_removes_images_that_have_lost_their_tag() -> None:
     engine = SimpleNamespace(
         image_users=lambda name: ["c"] if name == "used" else [], events=EventBus(SystemClock())
     )
-    daemon = SimpleNamespace(engine=engine, images=images, clock=SystemClock(), manager=None)
+    daemon = SimpleNamespace(
+        engine=engine, images=images, clock=SystemClock(), manager=None, task_needs=TaskNeeds
+    )
     routes = PruneRoutes(cast(Any, daemon))
     answer = await routes.images(make_mocked_request("POST", "/images/prune"))
     assert isinstance(answer, web.Response)
@@ -84,7 +97,9 @@ async def test_volume_prune_removes_only_anonymous_volumes_by_default(
     ]
     volumes = SimpleNamespace(list=lambda: rows, users=lambda _: [], size=size, remove=remove)
     engine = SimpleNamespace(volumes=volumes, events=EventBus(SystemClock()))
-    routes = PruneRoutes(cast(Any, SimpleNamespace(engine=engine, manager=None)))
+    routes = PruneRoutes(
+        cast(Any, SimpleNamespace(engine=engine, manager=None, task_needs=TaskNeeds))
+    )
     query = quote(json.dumps(filters))
     request = make_mocked_request("POST", f"/v{version}/volumes/prune?filters={query}")
     request[API_VERSION_ASKED] = tuple(map(int, version.split(".")))
@@ -123,6 +138,7 @@ async def test_network_prune_lists_local_networks_also_if_another_manager_leads(
         engine=SimpleNamespace(events=EventBus(SystemClock())),
         networks=SimpleNamespace(local=SimpleNamespace(all=lambda: [local]), remove=remove),
         clock=SystemClock(),
+        task_needs=TaskNeeds,
         manager=manager,
         forward=forward,
     )
@@ -155,6 +171,7 @@ async def test_network_prune_without_a_leader_removes_the_networks_of_the_node()
         engine=SimpleNamespace(events=EventBus(SystemClock())),
         networks=SimpleNamespace(local=SimpleNamespace(all=lambda: [local]), remove=remove),
         clock=SystemClock(),
+        task_needs=TaskNeeds,
         manager=SimpleNamespace(
             is_leader=False, leader_address="", patience_s=lambda _: 0.0, wait_leader=wait_leader
         ),
@@ -186,6 +203,7 @@ async def test_all_prune_requests_accept_the_filters_of_system_prune(kind: str, 
         builds=SimpleNamespace(prune=prune),
         clock=SystemClock(),
         manager=None,
+        task_needs=TaskNeeds,
     )
     filters = quote(json.dumps({name: ["24h"]}))
     request = make_mocked_request("POST", f"/{kind}/prune?all=1&filters={filters}")
@@ -193,3 +211,78 @@ async def test_all_prune_requests_accept_the_filters_of_system_prune(kind: str, 
     assert answer.status == 200
     # Entries of the build cache have no labels, so none of them matches this filter.
     assert asked == ([name != "label"] if kind == "builds" else [])
+
+
+@pytest.mark.parametrize(
+    ("kind", "gone"),
+    [
+        ("containers", ["ended", "of a user"]),
+        ("images", ["web:1"]),
+        ("volumes", ["d-1"]),
+        ("networks", ["other"]),
+    ],
+)
+async def test_pruning_keeps_what_a_task_needs_that_does_not_run_yet(kind, gone) -> None:
+    spec = ContainerSpec(image="web:2", mounts=(Mount(type="volume", source="d-{{.Task.Slot}}"),))
+    attached = (NetworkAttachment(network_id="lan"),)
+    task = Task(
+        id="t",
+        slot=2,
+        status=TaskStatus(state=TaskState.READY),
+        desired_state=TaskState.READY,
+        spec=TaskSpec(container_spec=spec),
+        networks_attachments=attached,
+    )
+    removed = []
+
+    async def remove(name, **_):
+        removed.append(name)
+        return []
+
+    async def size(_):
+        return 0
+
+    def named(*names, **fields):
+        plain = SimpleNamespace(labels={})
+        return [SimpleNamespace(id=name, name=name, config=plain, **fields) for name in names]
+
+    containers = [
+        *named("waits", task="t", state="created"),
+        *named("starts after a reboot", task="t", state="exited"),
+        *named("ended", task="old", state="exited"),
+        *named("of a user", task="", state="created"),
+    ]
+    volumes = [{"Name": name, "Labels": {ANONYMOUS: ""}} for name in ("d-1", "d-2")]
+    daemon = SimpleNamespace(
+        engine=SimpleNamespace(
+            list=lambda all: containers,
+            remove=remove,
+            files=SimpleNamespace(size=size),
+            image_users=lambda _: [],
+            volumes=SimpleNamespace(
+                list=lambda: volumes, users=lambda _: [], size=size, remove=remove
+            ),
+            events=EventBus(SystemClock()),
+        ),
+        images=SimpleNamespace(
+            list=lambda: named("web:1", "web:2", repo_tags=()),
+            get=lambda ref: named(ref)[0],
+            layer_sizes=dict,
+            remove=remove,
+        ),
+        networks=SimpleNamespace(
+            local=SimpleNamespace(all=lambda: named("lan", "other", labels={})), remove=remove
+        ),
+        clock=SystemClock(),
+        manager=None,
+        task_needs=lambda: needs_of([task], NodeDescription()),
+    )
+    request = make_mocked_request("POST", f"/{kind}/prune")
+    request[API_VERSION_ASKED] = (1, 44)
+    await getattr(PruneRoutes(cast(Any, daemon)), kind)(request)
+    assert removed == gone
+
+
+def test_all_tasks_count_as_unfinished_until_the_agent_has_read_its_database() -> None:
+    needs = needs_of(None, NodeDescription())
+    assert (needs.has_task("any"), needs.has_task("")) == (True, False)
