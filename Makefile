@@ -78,7 +78,7 @@ conda-programs: setup
 # worker would still be busy long after the others.
 .PHONY: lab-tests
 lab-tests:
-	$(BIN)/pytest -q -rsfE -n 3 --dist loadfile --no-loadscope-reorder $(LAB_TESTS)
+	$(BIN)/pytest -q -rsfE -n 4 --dist loadfile --no-loadscope-reorder $(LAB_TESTS)
 
 .PHONY: other-tests
 other-tests:

@@ -90,7 +90,7 @@ class Api:
 
 
 def wait_until(
-    condition: Callable[[], bool], what: str, deadline_s: float, period_s: float = 0.02
+    condition: Callable[[], bool], what: str, deadline_s: float, period_s: float | None = None
 ) -> float:
     """Wait until `condition` is true, and return how many seconds that took.
 
@@ -98,6 +98,9 @@ def wait_until(
     After `deadline_s` seconds, raise LabError. `what` describes the condition for the error
     message. On slow computers, set the environment variable SHOAL_LAB_PATIENCE: it multiplies the
     deadline.
+
+    Without `period_s`, the pause between two calls grows from 20 to 100 ms, so that a long wait
+    takes little CPU time from the daemons.
     """
     began = time.monotonic()
     deadline_s *= patience()
@@ -109,9 +112,10 @@ def wait_until(
             last = None
         except LabError as error:
             last = error
-        if time.monotonic() - began > deadline_s:
+        waited_s = time.monotonic() - began
+        if waited_s > deadline_s:
             raise LabError(f"not within {deadline_s:g} s: {what}" + (f" ({last})" if last else ""))
-        time.sleep(period_s)
+        time.sleep(min(max(0.02, waited_s / 10), 0.1) if period_s is None else period_s)
 
 
 def patience() -> float:

@@ -306,7 +306,7 @@ class Scenario:
                 tasks = [t for t in tasks if t["Spec"]["ContainerSpec"]["Image"] == image]
             return len(tasks) == count
 
-        wait_until(done, f"{count} tasks of {service} run", 60, 0.01)
+        wait_until(done, f"{count} tasks of {service} run", 60)
 
     def wait_updated(self) -> None:
         """Wait until the update of the service is complete. Raises RuntimeError if it failed."""

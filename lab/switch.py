@@ -15,6 +15,7 @@ from lab.netlink import with_links
 Direction = Literal["both", "in", "out"]
 _BRIDGE = "lab"
 _FILTER = "cuts"
+_IFF_UP = 1
 
 
 class Switch(Namespaces):
@@ -23,6 +24,8 @@ class Switch(Namespaces):
     def __init__(self, folder: Path, subnet: IPv4Network) -> None:
         super().__init__("switch", folder)
         self.address = IPv4Interface(f"{subnet[-2]}/{subnet.prefixlen}")
+        # Exists after the first cut in one direction. Until then, nft has no rules to show.
+        self._has_rules = folder / "has-rules"
 
     def up(self) -> None:
         """Create the bridge. Safe to repeat."""
@@ -70,6 +73,7 @@ class Switch(Namespaces):
             rules.append(f"add chain {chain} {{ type filter hook {hook} priority 0; }}")
             if (hook, match) not in {("input", "oifname"), ("output", "iifname")}:
                 rules.append(f'add rule {chain} {match} "{port}" drop')
+        self._has_rules.touch()
         self.run(["nft", "-f", "-"], stdin="\n".join(rules).encode())
 
     def heal(self, port: str) -> None:
@@ -79,11 +83,18 @@ class Switch(Namespaces):
 
     def is_cut(self, port: str) -> bool:
         """Whether a machine has no cable, or is disconnected in at least one direction."""
-        found = with_links(self, lambda links: list(links.get_links()))
-        states = [link["state"] for link in found if link.get("ifname") == port]
-        return states != ["up"] or f'"{port}"' in self._rules()
+        init = self.init
+        if init is None:
+            raise LabError(f"{self.name} is not up")
+        try:  # tests call this in polling loops, and netlink with pyroute2 would be much slower
+            flags = Path(f"/proc/{init.pid}/root/sys/class/net/{port}/flags").read_text()
+        except OSError:
+            return True
+        return not int(flags, 16) & _IFF_UP or f'"{port}"' in self._rules()
 
     def _rules(self) -> str:
+        if not self._has_rules.exists():
+            return ""
         shown = self.run(["nft", "-a", "list", "table", "bridge", _FILTER], check=False)
         return shown.stdout.decode()
 
