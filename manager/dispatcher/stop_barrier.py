@@ -1,13 +1,16 @@
 """Delays a task's stop until no node sends it new requests any more (timeout: 10 s).
 
-    begin ── no confirmation is missing, or the deadline has passed ──► drain ──► released
+    begin ── nodes have confirmed, and proxies have polled (or are late) ──► drain ──► released
 
 Does no I/O. Nodes are identified by id, and times are in seconds. A node's sequence numbers
 continue in its next session, so each confirmation covers all earlier assignments, too.
+
+A proxy that polls the API for the tasks of a service confirms nothing. But the leader answers its
+polls, and so knows from when on the proxy can know of a stop.
 """
 
 import heapq
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping
 
 # Maximum number of seconds to wait until a node confirms that it sends a task no more requests.
@@ -18,6 +21,8 @@ DRAIN_S = 0.2  # seconds in which a task can complete requests that it has alrea
 # In seconds. Replaces DRAIN_S if proxies choose tasks themselves, from DNS or the API's list of
 # tasks. Many proxies update their list once a second. Docker waits for 2 seconds, too.
 NOTICE_S = 2.0
+# A proxy that has not polled for this many seconds counts as gone. Traefik's default period is 15.
+POLL_S = 20.0
 
 
 class _Batch:
@@ -27,6 +32,7 @@ class _Batch:
         self.tasks = tuple(tasks)
         self.drain_s = drain_s
         self.nodes = dict.fromkeys(nodes)
+        self.proxies: set[str] = set()  # those that have not polled since the stop began
         self.draining = False
 
 
@@ -37,6 +43,10 @@ class StopBarrier:
         self._deadline_s = deadline_s
         # Node id -> (number of the assignment to confirm, batch), ordered by this number.
         self._waiting: dict[str, deque[tuple[int, _Batch]]] = {}
+        # Service id -> proxy -> the batches that wait for its next poll
+        self._polls: dict[str, dict[str, list[_Batch]]] = {}
+        # (service id, proxy) -> time of the last poll, the oldest first
+        self._polled_at: OrderedDict[tuple[str, str], float] = OrderedDict()
         # When to stop waiting for a batch of tasks: a heap of (time, counter, draining, batch).
         # `draining`: no confirmation is awaited any more, and the tasks complete their last
         # requests. The counter keeps the order of equal times.
@@ -47,19 +57,37 @@ class StopBarrier:
         self.late_nodes: list[str] = []
 
     def begin(
-        self, tasks: Iterable[str], sequences: Mapping[str, int], now: float, drain_s: float
+        self,
+        tasks: Iterable[str],
+        sequences: Mapping[str, int],
+        now: float,
+        drain_s: float,
+        service_id: str = "",
     ) -> None:
         """Delay the stop of `tasks`: first wait for the confirmations, then `drain_s` seconds more.
 
         `sequences` maps the id of each node to the number of the assignment that it must confirm.
+        With `service_id`, also wait for the next poll of each proxy that polls this service.
         """
         batch = _Batch(tasks, sequences, drain_s)
         for node_id, sequence in sequences.items():
             self._waiting.setdefault(node_id, deque()).append((sequence, batch))
+        for proxy, batches in self._polls.get(service_id, {}).items():
+            batch.proxies.add(proxy)
+            batches.append(batch)
         if batch.nodes:
             self._push(now + self._deadline_s, batch)
-        else:
-            self._drain(batch, now)
+        self._drain_if_ready(batch, now)
+
+    def polled(self, service_id: str, proxy: str, now: float) -> None:
+        """Record that `proxy` has got the present list of the service's tasks."""
+        self._stop_waiting(service_id, proxy, now)
+        self._polls.setdefault(service_id, {})[proxy] = []
+        self._polled_at[service_id, proxy] = now
+
+    def is_polled(self, service_id: str) -> bool:
+        """Whether a proxy polls for the tasks of the service."""
+        return service_id in self._polls
 
     def applied(self, node_id: str, sequence: int, now: float) -> None:
         """Record that the node's kernel has all changes of the assignments up to `sequence`."""
@@ -79,29 +107,47 @@ class StopBarrier:
 
         If nodes did not confirm in time, stop waiting for them, and add them to `late_nodes`.
         """
+        while (gone_at := self._proxy_gone_at) is not None and gone_at <= now:
+            self._stop_waiting(*next(iter(self._polled_at)), now)
         released: list[str] = []
         while self._timers and self._timers[0][0] <= now:
             _, _, draining, batch = heapq.heappop(self._timers)
             if draining:
                 released += batch.tasks
-            elif not batch.draining:
+            else:
                 self.late_nodes += batch.nodes
-                self._drain(batch, now)
+                batch.nodes.clear()
+                self._drain_if_ready(batch, now)
         return released
 
     @property
     def wake_at(self) -> float | None:
         """Return the time at which `due` has to be called next, or None."""
-        return self._timers[0][0] if self._timers else None
+        times = (self._timers[0][0] if self._timers else None, self._proxy_gone_at)
+        return min((at for at in times if at is not None), default=None)
+
+    @property
+    def _proxy_gone_at(self) -> float | None:
+        return next((at + POLL_S for at in self._polled_at.values()), None)
+
+    def _stop_waiting(self, service_id: str, proxy: str, now: float) -> None:
+        """Forget a proxy of a service, and continue with the batches that waited for it."""
+        if self._polled_at.pop((service_id, proxy), None) is None:
+            return
+        for batch in self._polls[service_id].pop(proxy):
+            batch.proxies.remove(proxy)
+            self._drain_if_ready(batch, now)
+        if not self._polls[service_id]:
+            del self._polls[service_id]
 
     def _satisfied(self, batch: _Batch, node_id: str, now: float) -> None:
         batch.nodes.pop(node_id, None)
-        if not batch.nodes and not batch.draining:
-            self._drain(batch, now)
+        self._drain_if_ready(batch, now)
 
-    def _drain(self, batch: _Batch, now: float) -> None:
-        batch.draining = True
-        self._push(now + batch.drain_s, batch)
+    def _drain_if_ready(self, batch: _Batch, now: float) -> None:
+        if not (batch.nodes or batch.proxies or batch.draining):
+            batch.draining = True
+            self._push(now + batch.drain_s, batch)
 
     def _push(self, at: float, batch: _Batch) -> None:
         self._order += 1

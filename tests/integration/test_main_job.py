@@ -3,6 +3,7 @@
 The tests share one cluster. The last test removes its services.
 """
 
+import json
 import os
 import shutil
 import signal
@@ -14,10 +15,12 @@ from pathlib import Path
 import pytest
 
 from common.model.extension_labels import LOSS_GRACE
+from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.scenario import CLIENT, PORT, REPLICAS, SERVICE, Answers, Scenario, answers_per_replica
+from tests.support.certificates import Authority
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 
@@ -154,13 +157,22 @@ def traefik(host: Machine, folder: Path) -> list[str]:
     assert TRAEFIK is not None
     provider = {
         "endpoint": host.host,
-        "refreshSeconds": "1",
+        "refreshSeconds": "3",  # longer than the notice that other proxies get
         "network": "app",
         "exposedByDefault": "false",
         "defaultRule": "PathPrefix(`/`)",
     }
+    # Without a default certificate, Traefik generates an RSA key before it uses a new list of
+    # tasks. That takes a random time, which has no limit.
+    Authority().issue(folder, "traefik")
+    certificate = {"certFile": str(folder / "cert.pem"), "keyFile": str(folder / "key.pem")}
+    tls = folder / "tls.yaml"
+    tls.write_text(
+        json.dumps({"tls": {"stores": {"default": {"defaultCertificate": certificate}}}})
+    )
     return [
         TRAEFIK,
+        f"--providers.file.filename={tls}",
         "--entryPoints.all.address=127.0.0.1:8000",
         "--global.checkNewVersion=false",
         "--global.sendAnonymousUsage=false",
@@ -184,6 +196,8 @@ def test_a_proxy_that_chooses_tasks_itself_loses_no_request(
     story: Scenario, tmp_path: Path, command: Callable[[Machine, Path], list[str]], version: int
 ) -> None:
     """No request fails during updates, scaling down, draining, and restarts of daemons."""
+    if story.running()[0]["Spec"]["ContainerSpec"]["Image"] == images.web_name(version):
+        story.update(3 - version)  # the test runs alone, and its update would change nothing
     host, inside = story.inside_client()
     labels = ("traefik.enable=true", "traefik.http.services.web.loadbalancer.server.port=80")
     added = [word for label in labels for word in ("--label-add", label)]

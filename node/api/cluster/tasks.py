@@ -1,13 +1,14 @@
 """Routes of /tasks: each task is one attempt to run a container of a service on a node."""
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from aiohttp import web
 
 from common.model.base import to_builtins
 from common.model.network import OVERLAY, VNI_OPTION, Network
+from common.model.service import Service
 from common.model.task import Task, TaskState
 from node.api.cluster.services import leading_manager
 from node.api.containers.logs import cluster_logs
@@ -40,9 +41,22 @@ class TaskRoutes:
         limit = params.number(request, "limit")
         if limit is None:
             tasks = api.list(filters)
+            self._note_proxy(request, filters.get("service", ()))
         else:
             tasks = api.page(filters, limit, request.query.get("after", ""))
         return json_response(self._shown(tasks))
+
+    def _note_proxy(self, request: web.Request, service_ids: Iterable[str]) -> None:
+        """If Traefik asks, tell the dispatcher, which stops no task that Traefik may still use."""
+        here = leading_manager(self._daemon)
+        if not request.headers.get("User-Agent", "").startswith("Traefik") or not here.is_leader:
+            return
+        for id in service_ids:
+            # Traefik asks for the tasks of all services, but can use only those with its labels.
+            service = here.store.view().get(Service, id)
+            if service and any(name.startswith("traefik.") for name in service.spec.labels):
+                # A forwarded request has the address of the manager that the proxy uses.
+                here.dispatcher.polled(id, request.remote or "")
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         task = leading_manager(self._daemon).api.tasks.get(request.match_info["id"])

@@ -1,6 +1,6 @@
 """Tests which nodes must confirm before a task gets its stop signal."""
 
-from manager.dispatcher.stop_barrier import StopBarrier
+from manager.dispatcher.stop_barrier import POLL_S, StopBarrier
 
 
 def test_a_stop_is_released_after_all_nodes_confirm_and_the_drain_time() -> None:
@@ -49,3 +49,39 @@ def test_stops_of_different_tasks_do_not_wait_for_each_other() -> None:
     assert barrier.due(0.2) == ["t"]
     barrier.applied("a", 2, now=1)
     assert barrier.due(1.2) == ["u"]
+
+
+def test_the_notice_for_proxies_begins_when_the_last_of_them_has_polled() -> None:
+    barrier = StopBarrier(deadline_s=2)
+    for service, proxy in (("web", "p"), ("web", "q"), ("other", "r")):
+        barrier.polled(service, proxy, now=0)
+    barrier.begin(["t"], {"a": 1}, now=1, drain_s=2, service_id="web")
+    barrier.applied("a", 1, now=1)
+    barrier.polled("web", "p", now=5)
+    barrier.polled("other", "q", now=5)
+    assert barrier.due(14) == []
+    barrier.polled("web", "q", now=15)
+    assert barrier.due(16.9) == []
+    assert barrier.due(17) == ["t"]
+    assert barrier.late_nodes == []
+
+
+def test_a_poll_does_not_replace_the_confirmation_of_a_node() -> None:
+    barrier = StopBarrier(deadline_s=10)
+    barrier.polled("web", "p", now=0)
+    barrier.begin(["t"], {"a": 1}, now=0, drain_s=2, service_id="web")
+    barrier.polled("web", "p", now=1)
+    assert barrier.due(10) == []
+    assert barrier.due(12) == ["t"]
+    assert barrier.late_nodes == ["a"]
+
+
+def test_a_proxy_that_has_ended_delays_stops_once_and_is_forgotten() -> None:
+    barrier = StopBarrier(deadline_s=2)
+    barrier.polled("web", "p", now=0)
+    barrier.begin(["t"], {}, now=1, drain_s=2, service_id="web")
+    assert barrier.wake_at == POLL_S
+    assert barrier.due(POLL_S) == []
+    assert barrier.due(POLL_S + 2) == ["t"]
+    assert not barrier.is_polled("web")
+    assert barrier.wake_at is None
