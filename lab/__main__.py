@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from lab import demo as story
+from lab import stand_ins
 from lab.cluster import Cluster
 from lab.images import demo
 from lab.machine import DaemonEnded, Machine
@@ -137,6 +138,21 @@ def images(cluster: Cluster, folder: Path | None, load: bool) -> None:
     if load:
         cluster.load(*made)
     for path in made:
+        click.echo(path)
+
+
+@lab.command()
+@click.pass_obj
+def shop_images(cluster: Cluster) -> None:
+    """Load stand-ins for the images of examples/shop.
+
+    They are built from the programs of this computer's Debian packages, and cached.
+    """
+    if not cluster.exists:
+        raise LabError(f"lab {cluster.prefix} does not run; start it with: {_program()} up")
+    archives = stand_ins.shop()
+    cluster.load(*archives)
+    for path in archives:
         click.echo(path)
 
 

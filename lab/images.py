@@ -20,6 +20,7 @@ import msgspec
 from lab.namespaces import LabError
 
 HEALTH_COMMAND = "/bin/healthy"  # a program in the image that exits with 0 if the service answers
+PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _SECOND = 1_000_000_000
 _ENTRY = """#!/bin/sh
 # Kill the listener only: httpd has a process for each connection, and those finish their work.
@@ -43,7 +44,7 @@ wait "$server"
 _HEALTHY = (
     '#!/bin/sh\nexec /bin/timeout 2 /bin/wget -q -O /dev/null "http://127.0.0.1:${PORT:-80}/"\n'
 )
-_ETC = {
+ETC = {
     "etc/passwd": "root:x:0:0:root:/:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n",
     "etc/group": "root:x:0:\nnobody:x:65534:\n",
 }
@@ -63,6 +64,7 @@ class File(msgspec.Struct, frozen=True):
     data: bytes = b""
     mode: int = 0o644
     link: str = ""
+    mtime: int = 0
 
 
 def web_name(version: int) -> str:
@@ -105,12 +107,12 @@ def base_layer() -> bytes:
         raise LabError("the lab's images need busybox: apt-get install busybox-static")
     source = Path(found).resolve()
     members = {"bin/busybox": File(source.read_bytes(), 0o755)}
-    for library in _libraries(source):
+    for library in libraries(source):
         members[str(library).lstrip("/")] = File(library.read_bytes(), 0o755)
     names = subprocess.run([str(source), "--list"], capture_output=True, check=True).stdout
     for name in sorted(set(names.decode().split()) - {"busybox"}):
         members[f"bin/{name}"] = File(link="busybox")
-    members |= {name: File(text.encode()) for name, text in _ETC.items()}
+    members |= {name: File(text.encode()) for name, text in ETC.items()}
     return layer(members, ("tmp", "proc", "sys", "dev", "root"))
 
 
@@ -125,7 +127,7 @@ def layer(members: Mapping[str, File], folders: tuple[str, ...] = ()) -> bytes:
             tar.addfile(info)
         for name, file in members.items():
             info = tarfile.TarInfo(name)
-            info.mode, info.size = file.mode, len(file.data)
+            info.mode, info.size, info.mtime = file.mode, len(file.data), file.mtime
             if file.link:
                 info.type, info.linkname, info.mode = tarfile.SYMTYPE, file.link, 0o777
             tar.addfile(info, io.BytesIO(file.data))
@@ -160,22 +162,20 @@ def architecture() -> str:
 
 
 def _image_config(digests: list[str], config: Mapping[str, Any]) -> bytes:
-    path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
     image = {
         "architecture": architecture(),
         "os": "linux",
         "created": "2024-01-01T00:00:00Z",
-        "config": {"Env": [path], **config},
+        "config": {"Env": [PATH], **config},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}" for digest in digests]},
         "history": [{"created_by": "lab", "created": "2024-01-01T00:00:00Z"} for _ in digests],
     }
     return json.dumps(image, sort_keys=True).encode()
 
 
-def _libraries(program: Path) -> list[Path]:
-    """Return the shared libraries that a program needs. A static program needs none."""
-    done = subprocess.run(["ldd", str(program)], capture_output=True, check=False)
-    if done.returncode != 0:
-        return []
+def libraries(*programs: Path) -> list[Path]:
+    """Return the shared libraries that the programs need. A static program needs none."""
+    done = subprocess.run(["ldd", *programs], capture_output=True, check=False)
     words = done.stdout.decode().split()
-    return sorted({Path(word) for word in words if word.startswith("/")})
+    # A word with a colon is the heading for one of the programs.
+    return sorted({Path(word) for word in words if word.startswith("/") and word[-1] != ":"})

@@ -1,0 +1,136 @@
+# A small shop: nginx, an app, PostgreSQL and Redis. README.md says how to deploy it.
+services:
+  web:
+    image: nginx:1.28-alpine
+    ports:
+      - "${SHOP_PORT:-8080}:80"
+    configs:
+      - source: nginx
+        target: /etc/nginx/conf.d/default.conf
+    networks: [front]
+    healthcheck:
+      test: wget -q -O /dev/null http://127.0.0.1/health
+      <<: &checks
+        interval: 10s
+        timeout: 5s
+        start_period: 2m
+        start_interval: 500ms
+    deploy:
+      replicas: 2
+      update_config:
+        order: start-first
+        failure_action: rollback
+
+  app:
+    image: python:3.13
+    command: python /app/shop.py
+    environment:
+      SHOP_RELEASE: ${SHOP_RELEASE:-1}
+      PGHOST: db
+      PGUSER: shop
+      PGPASSWORD_FILE: /run/secrets/db_password
+      REDIS_HOST: redis
+      REDIS_PASSWORD_FILE: /run/secrets/redis_password
+    user: nobody
+    configs:
+      - source: app
+        target: /app/shop.py
+    secrets: [db_password, redis_password]
+    networks: [front, back]
+    healthcheck:
+      test: wget -q -O /dev/null http://127.0.0.1:8000/
+      <<: *checks
+    deploy:
+      replicas: 3
+      update_config:
+        parallelism: 3
+        order: start-first
+        failure_action: rollback
+      rollback_config:
+        parallelism: 3
+        order: start-first
+
+  db:
+    image: postgres:17
+    command: postgres -c max_connections=${DB_CONNECTIONS:-100}
+    environment:
+      POSTGRES_USER: shop
+      POSTGRES_PASSWORD_FILE: /run/secrets/db_password
+    configs:
+      - source: db_init
+        target: /docker-entrypoint-initdb.d/init.sh
+    secrets: [db_password]
+    volumes:
+      - db:/var/lib/postgresql/data
+    networks: [back]
+    stop_grace_period: 1m
+    healthcheck:
+      # By TCP: while the image sets up a new database, a temporary server answers at the socket.
+      test: pg_isready -q -h 127.0.0.1 -U shop
+      <<: *checks
+    deploy:
+      labels:
+        shoal.backup: 30 3 * * *
+        shoal.backup.by: backup
+
+  redis:
+    image: redis:7
+    command:
+      - sh
+      - -c
+      - >-
+        exec docker-entrypoint.sh redis-server --appendonly yes --appendfsync always
+        --requirepass "$$(cat /run/secrets/redis_password)"
+    secrets: [redis_password]
+    volumes:
+      - redis:/data
+    networks: [back]
+    healthcheck:
+      test: REDISCLI_AUTH=$$(cat /run/secrets/redis_password) redis-cli ping | grep -q PONG
+      <<: *checks
+
+  # Has no tasks of its own. It describes the jobs that back up and restore `db`.
+  backup:
+    image: postgres:17
+    command: sh /backup.sh save
+    environment:
+      PGHOST: db
+      PGUSER: shop
+    configs:
+      - source: db_backup
+        target: /backup.sh
+    secrets: [db_password]
+    volumes:
+      - ${BACKUP_DIR:-/mnt/backups}:/backups
+    networks: [back]
+    deploy:
+      mode: replicated-job
+      replicas: 0
+      labels:
+        shoal.backup.restore: sh /backup.sh restore
+
+networks:
+  front:
+  back:
+
+volumes:
+  db:
+  redis:
+
+configs:
+  nginx:
+    file: web/nginx.conf
+  app:
+    file: app/shop.py
+  db_init:
+    file: db/init.sh
+  db_backup:
+    file: db/backup.sh
+
+secrets:
+  db_password:
+    name: shop_db_password
+    external: true
+  redis_password:
+    name: shop_redis_password
+    external: true

@@ -1,0 +1,221 @@
+"""Builds stand-ins for the public images that `examples/shop` names, without a registry.
+
+A stand-in has the real program from this computer's Debian package, whatever its version, on top
+of busybox. It has the paths, users, variables and stop signal of the public image, as far as the
+example uses them. The archives are cached in /var/cache/shoal-lab (or SHOAL_LAB_CACHE).
+"""
+
+import hashlib
+import os
+import tempfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from lab import images
+from lab.images import File
+from lab.namespaces import LabError
+
+_ENTRYPOINT = "docker-entrypoint.sh"
+# Busybox's own setpriv cannot change the user.
+_SETPRIV = Path("/usr/bin/setpriv")
+_AS_USER = f'exec {_SETPRIV} --reuid 999 --regid 999 --clear-groups "$0" "$@"'
+
+_NGINX_CONF = """user nginx;
+pid /run/nginx.pid;
+error_log stderr notice;
+events {}
+http {
+    access_log /dev/stdout;
+    include /etc/nginx/conf.d/*.conf;
+}
+"""
+_REDIS_ENTRYPOINT = f"""#!/bin/sh
+set -e
+if [ "$1" = redis-server ]; then
+    if [ "$(id -u)" = 0 ]; then
+        chown -R redis .
+        {_AS_USER}
+    fi
+    shift
+    set -- redis-server "$@" --protected-mode no
+fi
+exec "$@"
+"""
+_POSTGRES_ENTRYPOINT = f"""#!/bin/sh
+set -e
+[ "$1" = postgres ] || exec "$@"
+if [ "$(id -u)" = 0 ]; then
+    mkdir -p "$PGDATA"
+    chown -R postgres "$PGDATA" /var/run/postgresql
+    chmod 700 "$PGDATA"
+    {_AS_USER}
+fi
+if [ ! -s "$PGDATA/PG_VERSION" ]; then
+    export POSTGRES_USER="${{POSTGRES_USER:-postgres}}"
+    export POSTGRES_DB="${{POSTGRES_DB:-$POSTGRES_USER}}"
+    [ -z "$POSTGRES_PASSWORD_FILE" ] || POSTGRES_PASSWORD=$(cat "$POSTGRES_PASSWORD_FILE")
+    echo "${{POSTGRES_PASSWORD:?a new database needs it}}" >/tmp/password
+    initdb --username "$POSTGRES_USER" --pwfile /tmp/password --encoding UTF8 --locale C
+    rm /tmp/password
+    echo "listen_addresses = '*'" >>"$PGDATA/postgresql.conf"
+    echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
+    pg_ctl start --options "-c listen_addresses="
+    [ "$POSTGRES_DB" = postgres ] || createdb --username "$POSTGRES_USER" "$POSTGRES_DB"
+    for file in /docker-entrypoint-initdb.d/*; do
+        case $file in
+        *.sh) . "$file" ;;
+        *.sql) psql -v ON_ERROR_STOP=1 -U "$POSTGRES_USER" -d "$POSTGRES_DB" -f "$file" ;;
+        esac
+    done
+    pg_ctl stop
+fi
+exec "$@"
+"""
+
+
+class Recipe(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of a stand-in. The libraries that `programs` need are added."""
+
+    name: str
+    programs: list[Path]  # programs and shared libraries of this computer
+    data: list[Path] = msgspec.field(default_factory=list)  # other files of this computer
+    written: dict[str, File]
+    directories: tuple[str, ...] = ()
+    config: dict[str, Any]
+
+
+def shop() -> list[Path]:
+    """Return the archives of all images of `examples/shop`. Raises LabError."""
+    cache = Path(os.environ.get("SHOAL_LAB_CACHE", "/var/cache/shoal-lab"))
+    return [cached(recipe(), cache) for recipe in (_nginx, _python, _postgres, _redis)]
+
+
+def cached(recipe: Recipe, cache: Path) -> Path:
+    """Return the archive of `recipe` in `cache`. Build it if any of its files has changed."""
+    copied = sorted({*recipe.programs, *images.libraries(*recipe.programs), *recipe.data})
+    base = images.base_layer()
+    stamps = [(path, (stat := path.stat()).st_size, stat.st_mtime) for path in copied]
+    digest = hashlib.sha256(base + repr((recipe, stamps)).encode()).hexdigest()
+    stem = recipe.name.replace(":", "-")
+    path = cache / f"{stem}-{digest[:16]}.tar"
+    if path.exists():
+        return path
+    members = {str(file).lstrip("/"): _copy(file) for file in copied} | recipe.written
+    layers = [base, images.layer(members, recipe.directories)]
+    cache.mkdir(parents=True, exist_ok=True)
+    # Another lab may build the same archive at this moment, or this one may be interrupted.
+    with tempfile.TemporaryDirectory(dir=cache) as work:
+        new = images.archive(Path(work, "image.tar"), recipe.name, layers, recipe.config)
+        with new.open("rb") as file:
+            os.fsync(file.fileno())
+        new.replace(path)
+    for old in set(cache.glob(f"{stem}-*.tar")) - {path}:
+        old.unlink(missing_ok=True)
+    return path
+
+
+def _nginx() -> Recipe:
+    return Recipe(
+        name="nginx:1.28-alpine",
+        programs=[_installed("usr/sbin/nginx", "nginx-light")],
+        written={"etc/nginx/nginx.conf": File(_NGINX_CONF.encode()), **_user("nginx", 101)},
+        directories=("etc/nginx/conf.d", "run", "var/lib/nginx", "var/log/nginx"),
+        config={
+            "Cmd": ["nginx", "-g", "daemon off;"],
+            "ExposedPorts": {"80/tcp": {}},
+            "StopSignal": "SIGQUIT",
+        },
+    )
+
+
+def _python() -> Recipe:
+    python = _installed("usr/bin/python3", "python3").resolve()
+    library = Path("/usr/lib", python.name)
+    unused = ("config-", "test", "distutils", "ensurepip", "lib2to3", "pydoc_data")
+    files = list(_files(one for one in library.iterdir() if not one.name.startswith(unused)))
+    libpq = _installed("usr/lib/*/libpq.so.5", "postgresql")
+    return Recipe(
+        name="python:3.13",
+        programs=[python, libpq, *(file for file in files if file.suffix == ".so")],
+        data=files,
+        written={f"usr/local/bin/{name}": File(link=str(python)) for name in ("python", "python3")},
+        config={"Cmd": ["python3"]},
+    )
+
+
+def _postgres() -> Recipe:
+    home = _installed("usr/lib/postgresql/*/bin/postgres", "postgresql").parents[1]
+    share = Path("/usr/share/postgresql", home.name)
+    programs = "postgres initdb pg_ctl createdb psql pg_isready pg_basebackup pg_dump pg_dumpall"
+    data = "/var/lib/postgresql/data"
+    return Recipe(
+        name="postgres:17",
+        programs=[
+            _SETPRIV,
+            *(home / "bin" / name for name in programs.split()),
+            *(home / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")),
+        ],
+        data=[
+            *_files(one for one in share.iterdir() if one.name not in ("man", "extension")),
+            *sorted(share.glob("extension/plpgsql*")),
+        ],
+        written=_entrypoint(_POSTGRES_ENTRYPOINT) | _user("postgres", 999),
+        directories=(data[1:], "var/run/postgresql", "docker-entrypoint-initdb.d"),
+        config={
+            "Env": [f"{images.PATH}:{home}/bin", f"PGDATA={data}"],
+            "Entrypoint": [_ENTRYPOINT],
+            "Cmd": ["postgres"],
+            "ExposedPorts": {"5432/tcp": {}},
+            "Volumes": {data: {}},
+            "StopSignal": "SIGINT",
+        },
+    )
+
+
+def _redis() -> Recipe:
+    programs = [_installed(f"usr/bin/redis-{name}", "redis-server") for name in ("server", "cli")]
+    return Recipe(
+        name="redis:7",
+        programs=[_SETPRIV, *programs],
+        written=_entrypoint(_REDIS_ENTRYPOINT) | _user("redis", 999),
+        directories=("data",),
+        config={
+            "Entrypoint": [_ENTRYPOINT],
+            "Cmd": ["redis-server"],
+            "WorkingDir": "/data",
+            "ExposedPorts": {"6379/tcp": {}},
+            "Volumes": {"/data": {}},
+        },
+    )
+
+
+def _installed(pattern: str, package: str) -> Path:
+    """Return the last file of this computer that matches `pattern`. Raises LabError."""
+    found = max(Path("/").glob(pattern), default=None)
+    if found is None:
+        raise LabError(f"the images of examples/shop need /{pattern}: apt-get install {package}")
+    return found
+
+
+def _files(paths: Iterable[Path]) -> Iterator[Path]:
+    """Yield the files among `paths`, and those in the directories among them."""
+    for path in sorted(paths):
+        yield from filter(Path.is_file, [path, *sorted(path.rglob("*"))])
+
+
+def _copy(path: Path) -> File:
+    stat = path.stat()
+    # Python compiles a module at each start if its time differs from the one in its .pyc file.
+    return File(path.read_bytes(), stat.st_mode & 0o755, mtime=int(stat.st_mtime))
+
+
+def _entrypoint(script: str) -> dict[str, File]:
+    return {f"usr/local/bin/{_ENTRYPOINT}": File(script.encode(), 0o755)}
+
+
+def _user(name: str, id: int) -> dict[str, File]:
+    lines = {"etc/passwd": f"{name}:x:{id}:{id}::/:/bin/sh\n", "etc/group": f"{name}:x:{id}:\n"}
+    return {path: File((images.ETC[path] + line).encode()) for path, line in lines.items()}
