@@ -19,7 +19,7 @@ from common.model.attachment import ContainerAttachment
 from common.model.base import ZERO_TIME, Object, Version
 from common.model.image import RegistryAuth
 from common.model.network import Network
-from common.model.node import Node, NodeState
+from common.model.node import Node, NodeDescription, NodeState
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
@@ -30,10 +30,12 @@ from manager.dispatcher import endpoint_entries
 from manager.dispatcher.driver_secrets import Provisions, SecretRequest, needs_files
 from manager.dispatcher.endpoint_entries import EVERYWHERE, NO_TOPICS, Topics
 from manager.dispatcher.endpoint_table import Deltas, Group, Table, change_for, delta_topics
+from manager.dispatcher.volume_fence import VolumeFence
 from manager.specs import pull_credentials
 
 _LOOKED_AT = 256  # maximum number of tasks to check, to find nodes that have or pull an image
 _NO_STATUS = TaskStatus(state=TaskState.NEW)
+_NO_DESCRIPTION = NodeDescription()
 
 
 class Hold(msgspec.Struct, frozen=True):
@@ -98,6 +100,8 @@ class Assignments:
         self._ingress: set[str] = set()  # ids of services that publish ports on all nodes
         self._nodes: dict[str, NodeState] = {}
         self._boots: dict[str, str] = {}  # node id -> id of the last boot
+        self._descriptions: dict[str, NodeDescription] = {}  # by node id
+        self._fence = VolumeFence(self._is_removed)
         self._held: dict[str, None] = {}
         self._new_holds: dict[str, None] = {}
         self._dirty: dict[str, dict[str, None]] = {}  # node id -> tasks to send or remove
@@ -186,7 +190,8 @@ class Assignments:
     @property
     def dirty(self) -> bool:
         """Whether `flush` may have something to send."""
-        return bool(self._table.dirty or self._dirty or self._moved or self._new_holds)
+        changed = self._table.dirty or self._fence.dirty
+        return bool(changed or self._dirty or self._moved or self._new_holds)
 
     def wants(self) -> list[SecretRequest]:
         """Return the new requests to secret drivers: those that were added since the last call."""
@@ -258,6 +263,7 @@ class Assignments:
         because the next flush returns them.
         """
         self.disconnect(node_id)
+        self._refresh_fence()
         share = self._join(node_id, self.topics(node_id))
         tasks = [
             shown
@@ -280,6 +286,7 @@ class Assignments:
 
         The result also has the tasks whose stop has to wait from now on.
         """
+        self._refresh_fence()
         deltas = self._table.drain()
         networks = self._advance(deltas)
         dirty, self._dirty = self._dirty, {}
@@ -293,6 +300,14 @@ class Assignments:
                 network = network or EncodedChange()
                 increments[node_id] = self._assign(share, tasks, removed, network)
         return Flush(increments, self._take_holds())
+
+    def _refresh_fence(self) -> None:
+        for task in self._fence.refresh():
+            self._mark_dirty(task)
+
+    def _is_removed(self, service_id: str) -> bool:
+        service = self._services.get(service_id)
+        return service is not None and service.pending_delete
 
     def _take_holds(self) -> tuple[Hold, ...]:
         """Return the tasks whose stop has to wait from now on."""
@@ -458,6 +473,7 @@ class Assignments:
         if kind is Node:
             self._nodes.pop(id, None)
             self._boots.pop(id, None)
+            self._descriptions.pop(id, None)
             self._node_tasks_changed(id)
         elif kind is Network:
             name = self._network_names.pop(id, "")
@@ -471,6 +487,7 @@ class Assignments:
         before = self._is_down(node.id), self._boots.get(node.id)
         self._nodes[node.id] = node.status.state
         self._boots[node.id] = node.boot_id
+        self._descriptions[node.id] = node.description
         self._table.replace(_owner(Node, node.id), endpoint_entries.node_entries(node))
         if (self._is_down(node.id), node.boot_id) != before:
             self._node_tasks_changed(node.id)
@@ -507,6 +524,8 @@ class Assignments:
         self._put_service_entries(service)
         has_ports = bool(endpoint_entries.ingress_ports(service)) and not service.pending_delete
         self._set_ingress(service.id, has_ports)
+        if service.pending_delete:
+            self._fence.service_removed(self.tasks_of_service(service.id))
         if old is not None and old.credentials != service.credentials:
             for task in self.tasks_of_service(service.id):
                 if endpoint_entries.pulls(task):
@@ -576,6 +595,7 @@ class Assignments:
         self._of_service.setdefault(task.service_id, {})[task.id] = None
         self._put_entries(task)
         self._judge_hold(old, task)
+        self._fence.put(task, self._descriptions.get(task.node_id, _NO_DESCRIPTION))
         if not self._starts(task):
             self._provisions.forget(task.id)
         shown = self._shown(task)
@@ -590,6 +610,7 @@ class Assignments:
         _discard(self._of_node, old.node_id, id)
         _discard(self._of_service, old.service_id, id)
         self._unhold(id)
+        self._fence.remove(old)
         self._provisions.forget(id)
         self._table.replace(_owner(Task, id), ())
         self._mark_dirty(old)
@@ -625,6 +646,8 @@ class Assignments:
             return None
         if task.id in self._held:
             return msgspec.structs.replace(task, desired_state=TaskState.RUNNING)
+        if reason := self._fence.waits.get(task.id):
+            return msgspec.structs.replace(task, desired_state=TaskState.READY, waits_for=reason)
         return task
 
     def _mark_dirty(self, task: Task) -> None:

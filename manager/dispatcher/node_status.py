@@ -16,6 +16,7 @@ from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Hello, Manager
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
 from manager.dispatcher import attachments
+from manager.orchestrator.node_return import keep_tasks
 from manager.store.store import Tx, View
 
 HEARTBEAT_FAILURE = "heartbeat failure"
@@ -49,7 +50,10 @@ def all_unknown(tx: Tx) -> bool:
 
 
 def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
-    """Store what a node reported when it registered, and set it to READY if it has an index."""
+    """Store what a node reported when it registered, and set it to READY if it has an index.
+
+    If the node was down, it keeps the tasks that nothing has replaced.
+    """
     node = tx.get(Node, node_id)
     if node is not None:
         described = hello.description
@@ -68,6 +72,8 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
             volumes=hello.volumes,
         )
         tx.put(told)
+        if node.index and node.status.state is NodeState.DOWN:
+            keep_tasks(tx, replace(told, status=node.status))
 
 
 def set_down(

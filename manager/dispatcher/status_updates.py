@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
+from common import volume_wait
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import StatusReport
 from manager.dispatcher import validate
@@ -41,7 +42,8 @@ def write(tx: Tx, statuses: Mapping[str, TaskStatus], node_of: Mapping[str, str]
             return list(statuses)[count:]
         task = tx.get(Task, id)
         if task is not None and task.node_id == node_of[id] and newer(task.status, status):
-            if status.state is TaskState.SHUTDOWN and not status.err:
+            waited = task.status.message == volume_wait.MESSAGE
+            if status.state is TaskState.SHUTDOWN and not status.err and not waited:
                 # Only a manager knows why the task had to stop, so keep the reason that the manager
                 # stored.
                 status = msgspec.structs.replace(status, err=task.status.err)

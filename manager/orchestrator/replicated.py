@@ -4,6 +4,8 @@ This module only decides which slots to fill and to empty. The scheduler chooses
 `restart.py` decides when a failed task is replaced.
 """
 
+import datetime as dt
+import itertools
 from collections import Counter
 from collections.abc import Callable
 
@@ -57,12 +59,25 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
     if missing > NEW_PER_PASS:
         missing = NEW_PER_PASS
         task_plan.wake(context.now)
-    number = 0
-    while missing > 0:
-        number += 1
-        if number not in filled and number not in dead:
-            fill_slot(context, task_plan, number, slots.get(number))
-            missing -= 1
+    if missing <= 0:
+        return
+    # A slot that has lost its task comes before a lower number, because the names of its volumes
+    # may contain the number.
+    lost = [
+        slot
+        for key, slot in slots.items()
+        if key not in filled and key not in dead and slot.latest.desired_state is TaskState.SHUTDOWN
+    ]
+    lost.sort(key=lambda slot: _stopped_at(context, task_plan, slot), reverse=True)
+    taken = {*filled, *dead, *(slot.key for slot in lost)}
+    unused = (number for number in itertools.count(1) if number not in taken)
+    for key in itertools.islice(itertools.chain((slot.key for slot in lost), unused), missing):
+        fill_slot(context, task_plan, key, slots.get(key))
+
+
+def _stopped_at(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> dt.datetime:
+    """Return when the last task of `slot` was told to stop, or has ended."""
+    return context.now if slot.latest.id in task_plan.changed else slot.latest.updated_at
 
 
 def _alone(node: str) -> Path:

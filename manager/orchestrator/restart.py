@@ -217,8 +217,10 @@ def _due(
     """Return the time at which `task` may start in any case, or None if it may start now."""
     times = [_delayed_until(context, task)]
     for old in _leftovers(slot):
-        if not has_stopped(old, context.node(old.node_id)):
+        node = context.node(old.node_id)
+        if node is not None and not has_stopped(old, node):
             # The last change of `old` was the command to stop. It may be a part of this plan.
             since = context.now if old.id in task_plan.changed else old.updated_at
-            times.append(deadline(context.now, since, stop_limit(old)))
+            # A node that was away gets this command only when it returns.
+            times.append(deadline(context.now, max(since, node.updated_at), stop_limit(old)))
     return max((time for time in times if time is not None), default=None)

@@ -14,13 +14,14 @@ import msgspec
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.model.node import NodeDescription
 from common.model.task import Task
+from common.model.task_template import context, expand
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.endpoint_table import NetworkChange, NetworkItem, digest, key
 from common.protocol.exec import ExecRequest
 from common.protocol.task_usage import TaskUsage
 from worker.agent.exec_runner import NotStarted, Process
 from worker.agent.task_secrets import TaskFiles, wanted
-from worker.agent.task_states import ObservedContainer
+from worker.agent.task_states import ObservedContainer, VolumeUser
 from worker.network.controller.attachable import Attachments
 from worker.network.endpoint_table import Table
 from worker.volumes.cluster_volumes import ClusterVolumes
@@ -43,6 +44,11 @@ class FakeEngine:
         self.step_s = 0.05  # maximum number of seconds that each operation takes
         # called when a container gets its stop signal
         self.on_stop: Callable[[str], None] = lambda _: None
+        # called when a container's process begins
+        self.on_start: Callable[[Task], None] = lambda _: None
+        self.stop_s = 0.0  # seconds that containers with volumes need after their stop signal
+        self.mounted: dict[str, set[str]] = {}  # task id -> named volumes of its container
+        self.signalled: set[str] = set()  # tasks that got a stop signal since their last start
         self.started: list[str] = []
         self.stopped: list[str] = []
         self.lines: dict[str, list[bytes]] = {}
@@ -62,6 +68,16 @@ class FakeEngine:
     async def changed(self, task_id: str, seen: ObservedContainer) -> None:
         while self._containers.get(task_id) == seen:
             await self._changes.setdefault(task_id, asyncio.Event()).wait()
+
+    def volume_users(self, task_id: str) -> list[VolumeUser]:
+        return [
+            VolumeUser(
+                volume=name, name=id, task_id=id, live=seen.live, stopping=id in self.signalled
+            )
+            for id, seen in self._containers.items()
+            for name in sorted(self.mounted.get(id, set()) & self.mounted.get(task_id, set()))
+            if id != task_id
+        ]
 
     async def pull(self, task: Task) -> None:
         await self._work()
@@ -84,6 +100,7 @@ class FakeEngine:
         await self._work()
         if task.id in self._containers:
             raise Conflict("the name is taken")
+        self.mounted[task.id] = named_volumes(task)
         self._count += 1
         self.set(
             task.id,
@@ -98,6 +115,8 @@ class FakeEngine:
             raise self.start_error
         self._count += 1
         self.started.append(task.id)
+        self.signalled.discard(task.id)
+        self.on_start(task)
         if wanted(task):
             self.contents[task.id] = self.files.contents(task, NodeDescription())
         address = f"{self._subnet}.{self._count % 250 + 2}"
@@ -114,7 +133,10 @@ class FakeEngine:
         seen = self._containers.get(task.id)
         if seen is not None and seen.live:
             self.stopped.append(task.id)
+            self.signalled.add(task.id)
             self.on_stop(task.id)
+            if self.stop_s and self.mounted.get(task.id):
+                await asyncio.sleep(self.stop_s)
             await self._work()
             if task.id in self._containers and self._containers[task.id].live:
                 self.change(task.id, state="exited", exit_code=143, pid=0)
@@ -122,6 +144,8 @@ class FakeEngine:
     async def remove(self, task_id: str) -> None:
         await self._work()
         self._containers.pop(task_id, None)
+        self.mounted.pop(task_id, None)
+        self.signalled.discard(task_id)
         self._tell(task_id)
 
     async def logs(self, task_id: str, request: LogRequest) -> AsyncIterator[LogLine]:
@@ -177,6 +201,12 @@ class FakeEngine:
 
     async def _work(self) -> None:
         await asyncio.sleep(self._rng.uniform(0, self.step_s))
+
+
+def named_volumes(task: Task) -> set[str]:
+    mounts = task.spec.container_spec.mounts if task.spec.container_spec else ()
+    names = context(task, NodeDescription())
+    return {expand(one.source, names) for one in mounts if one.type == "volume" and one.source}
 
 
 class FakeProcess:

@@ -22,7 +22,7 @@ from common.protocol.task_usage import TaskUsage
 from worker.agent import container_config
 from worker.agent.exec_runner import NotStarted, Process
 from worker.agent.task_secrets import TaskFiles, wanted
-from worker.agent.task_states import ObservedContainer
+from worker.agent.task_states import ObservedContainer, VolumeUser
 from worker.engine.config.device_requests import add_assigned_resources
 from worker.engine.exec import ExecConfig, ExecFailed
 from worker.engine.logs import options
@@ -59,6 +59,10 @@ class Executor(Protocol):
 
     async def changed(self, task_id: str, seen: ObservedContainer) -> None:
         """Wait until the container's state differs from `seen`, or the container is removed."""
+        ...
+
+    def volume_users(self, task_id: str) -> list[VolumeUser]:
+        """Return the other containers that mount a volume of the task's container."""
         ...
 
     async def pull(self, task: Task) -> None:
@@ -156,6 +160,22 @@ class EngineExecutor:
         container = self._find(task_id)
         if container is not None:
             await self._engine.wait_for(container.id, lambda c: _seen(c) != seen)
+
+    def volume_users(self, task_id: str) -> list[VolumeUser]:
+        own = self._find(task_id)
+        names = {point.name for point in own.record.mounts if point.type == "volume"} if own else ()
+        return [
+            VolumeUser(
+                volume=point.name,
+                name=other.name,
+                task_id=other.task,
+                live=other.live,
+                stopping=other.current.manually_stopped,
+            )
+            for other in (self._engine.list(all=True) if names else ())
+            for point in other.record.mounts
+            if other is not own and point.type == "volume" and point.name in names
+        ]
 
     async def pull(self, task: Task) -> None:
         image = container_config.container_spec(task).image

@@ -20,6 +20,7 @@ from worker.agent.executor import Executor
 from worker.agent.reporter import Reporter
 from worker.agent.task_db import TaskDatabase
 from worker.agent.task_manager import TURN_S, TaskManager, remove_leftover
+from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
 
 log = logging.getLogger(__name__)
@@ -60,6 +61,7 @@ class NodeTasks:
         # Limits for simultaneous starts, by the volume drivers that the tasks use.
         self._starts: dict[frozenset[str], Slots] = {}
         self._task_managers: dict[str, TaskManager] = {}  # by task id
+        self._fence = VolumeFence(executor, self._assigned)
         # The newest work for each task, which waits for earlier work for the same task.
         self._running: dict[str, asyncio.Task[None]] = {}
         self._fingerprints: dict[str, tuple[str, str]] = {}
@@ -140,6 +142,10 @@ class NodeTasks:
         found = [await self._executor.usage(id) for id in task_ids if id in self._task_managers]
         return tuple(each for each in found if each is not None)
 
+    def _assigned(self, task_id: str) -> Task | None:
+        task_manager = self._task_managers.get(task_id)
+        return None if task_manager is None else task_manager.task
+
     async def _start_without_manager(self) -> None:
         await asyncio.sleep(OFFLINE_START_S)
         self._may_start.set()
@@ -175,6 +181,7 @@ class NodeTasks:
             self._clock,
             self._report,
             may_start=self._may_start,
+            fence=self._fence,
             boot_id=self._boot_id,
             revive=revive,
         )

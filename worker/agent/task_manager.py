@@ -11,12 +11,14 @@ from typing import Any
 
 import msgspec
 
+from common import volume_wait
 from common.backoff import Backoff
 from common.clock import Clock
 from common.errors import PortTaken, ShoalError, Unavailable, describe
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from worker.agent.executor import Executor
 from worker.agent.task_states import ObservedContainer, Step, ending, moved, next_step
+from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
 
 log = logging.getLogger(__name__)
@@ -27,6 +29,7 @@ RETRY_S = 0.5  # wait after the first failed try, in seconds; later waits may be
 # not have to wait any longer. A plugin may hang, for example.
 TURN_S = 30.0
 HANGS_S = 300.0  # a container has failed if it is not created or started within this many seconds
+VOLUME_CHECK_S = 0.1  # seconds between two checks whether the volumes of a waiting task are free
 STOP_RETRY_MAX_S = 30.0  # longest wait between two tries to remove a container, in seconds
 
 
@@ -46,6 +49,7 @@ class TaskManager:
         report: Callable[[Task, TaskStatus], None],
         *,
         may_start: asyncio.Event,
+        fence: VolumeFence,
         boot_id: str = "",
         revive: bool = False,
     ) -> None:
@@ -53,7 +57,7 @@ class TaskManager:
 
         `starts` limits how many containers are created and started at the same time. Before
         `may_start` is set, nothing is created or started, because the desired state on disk may be
-        outdated.
+        outdated. `fence` says whether the task's volumes are free.
 
         `boot_id` is the machine's current boot id. With `revive`, the machine has rebooted since
         `status` was reported. A different boot id in `status` means the same.
@@ -65,6 +69,7 @@ class TaskManager:
         self._clock = clock
         self._report = report
         self._may_start = may_start
+        self._fence = fence
         self._boot_id = boot_id
         # Whether the machine has rebooted since the container ran. The container is then started
         # again.
@@ -141,6 +146,8 @@ class TaskManager:
             case Step.REPORT_RUNNING:
                 self._set_state(TaskState.RUNNING, "started", seen)
             case Step.WATCH | Step.WAIT if seen is not None:
+                if self.status.state is TaskState.READY:
+                    self._report_wait(self.task.waits_for, seen)  # the leader holds the task back
                 await self._unless(self._news, self._executor.changed(self.task.id, seen))
             case Step.WATCH | Step.WAIT:
                 await self._news.wait()
@@ -171,14 +178,28 @@ class TaskManager:
         await self._in_turn(self._executor.create, "created")
 
     async def _start(self, seen: ObservedContainer | None) -> None:
-        if self.status.state < TaskState.STARTING:
-            self._set_state(TaskState.STARTING, "starting", seen)
+        if reason := self._fence.obstacle(self.task):
+            self._report_wait(reason, seen)
+            await self._unless(self._news, asyncio.sleep(VOLUME_CHECK_S))
+            return
+        if self.status.state < TaskState.STARTING or self.status.message == volume_wait.MESSAGE:
+            self._set_state(max(self.status.state, TaskState.STARTING), "starting", seen)
         await self._with_retries(self._start_once)
-        self._revive = False
 
     async def _start_once(self) -> None:
         await self._unless(self._stopping, self._executor.gather(self.task))
-        await self._in_turn(self._executor.start, "started")
+        await self._in_turn(self._start_if_free, "started")
+
+    async def _start_if_free(self, task: Task) -> None:
+        """Start the container, unless another one was told to stop while this task had to wait."""
+        if not self._fence.obstacle(task):
+            with self._fence.starting(task.id):
+                await self._executor.start(task)
+            self._revive = False
+
+    def _report_wait(self, reason: str, seen: ObservedContainer | None) -> None:
+        if reason and reason != self.status.err:
+            self._set_state(self.status.state, volume_wait.MESSAGE, seen, reason)
 
     async def _in_turn(self, work: Callable[[Task], Coroutine[Any, Any, None]], done: str) -> None:
         """Wait for a free place in `starts`, and run `work`, unless the task has to stop.

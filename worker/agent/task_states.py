@@ -37,6 +37,16 @@ class ObservedContainer(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in ("running", "paused", "restarting")
 
 
+class VolumeUser(msgspec.Struct, frozen=True, kw_only=True):
+    """A container that mounts `volume`."""
+
+    volume: str
+    name: str
+    task_id: str  # "" if it belongs to no service
+    live: bool
+    stopping: bool  # it has got its stop signal since its last start
+
+
 class Step(enum.Enum):
     """A step in the life of a task. Its value completes the log line "cannot …"."""
 

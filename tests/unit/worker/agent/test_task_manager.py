@@ -15,6 +15,7 @@ from tests.support import build
 from tests.support.fake_engine import FakeEngine
 from tests.support.memory_proposer import LoopClock
 from worker.agent.task_manager import TURN_S, TaskManager, remove_leftover
+from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
 
 TASK = build.task(state=TaskState.ASSIGNED)
@@ -54,6 +55,7 @@ async def run_task(engine: FailingEngine, statuses: list[TaskStatus]) -> AsyncIt
         LoopClock(),
         lambda _, status: statuses.append(status),
         may_start=may_start,
+        fence=VolumeFence(engine, lambda _: None),
     )
     async with asyncio.TaskGroup() as group:
         group.create_task(task_manager.run())
@@ -94,14 +96,16 @@ async def test_the_timeout_of_a_file_server_is_not_reported_as_a_container_that_
 
     may_start, statuses = asyncio.Event(), list[TaskStatus]()
     may_start.set()
+    engine = Engine(random.Random(1))
     manager = TaskManager(
         TASK,
         TASK.status,
-        Engine(random.Random(1)),
+        engine,
         Slots(TURN_S),
         LoopClock(),
         lambda _, status: statuses.append(status),
         may_start=may_start,
+        fence=VolumeFence(engine, lambda _: None),
     )
     async with asyncio.TaskGroup() as group:
         group.create_task(manager.run())

@@ -1,0 +1,79 @@
+"""Lets a node that returns keep the tasks that nothing has replaced.
+
+When a node is lost, its tasks get the desired state SHUTDOWN at once, so that proxies drop them.
+The node has not heard of this. So the stop can be taken back, but only in the transaction that
+makes the node ready: after it, the node gets its assignments, and the scheduler can choose the node
+for the successors.
+"""
+
+from msgspec.structs import replace
+
+from common.model.node import Availability, Node
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.model.volume import ClusterVolume
+from manager.control.chunked import by_age
+from manager.orchestrator.jobs import iteration
+from manager.orchestrator.reconcile_state import goal, is_active, is_unassigned, key_of
+from manager.orchestrator.update import before_pause
+from manager.specs import constraint
+from manager.specs.task_dirty import constraints, is_dirty
+from manager.store.store import Tx, View
+
+
+def keep_tasks(tx: Tx, node: Node) -> None:
+    """Take back the stop of each task on `node` whose successor has no node, and delete the latter.
+
+    `node` is the node as it was while it was down. Tasks that do not fit into the transaction are
+    replaced; those with mounts come first, because a restart costs them most.
+    """
+    since = node.status.down_since
+    if since is None or node.spec.availability is Availability.DRAIN:
+        return
+    lost = [
+        task
+        for task in tx.find(Task, node_id=node.id)
+        if task.desired_state is TaskState.SHUTDOWN
+        and task.status.state in (TaskState.STARTING, TaskState.RUNNING)
+        and task.updated_at >= since  # otherwise, the node may have been told to stop it
+    ]
+    for task in sorted(lost, key=lambda task: (_has_mounts(task), by_age(task)), reverse=True):
+        if tx.is_full:
+            return
+        service = tx.get(Service, task.service_id)
+        if service is None or not _is_wanted(tx, service, task, node):
+            continue
+        successors = [
+            other
+            for other in tx.find(Task, slot=(service.id, key_of(task)))
+            if is_active(other) and other.job_iteration == task.job_iteration
+        ]
+        # A task of a global service has no successor. In other services, the slot is then unused.
+        if (successors or not task.slot) and all(map(is_unassigned, successors)):
+            for successor in successors:
+                tx.delete(Task, successor.id)
+            tx.put(replace(task, desired_state=goal(service)))
+
+
+def _is_wanted(view: View, service: Service, task: Task, node: Node) -> bool:
+    """Whether `task` would still run if its node had never been down."""
+    if service.pending_delete or service.volume_move is not None:
+        return False
+    if task.job_iteration != iteration(service):
+        return False
+    if not all(_is_usable(view.get(ClusterVolume, each.id)) for each in task.volumes):
+        return False
+    return any(
+        version is not None
+        and not is_dirty(version, task, node)
+        and constraint.fits(constraints(version.spec.task_template), node)
+        for version in (service, before_pause(service, view))
+    )
+
+
+def _is_usable(volume: ClusterVolume | None) -> bool:
+    return volume is not None and volume.spec.availability is not Availability.DRAIN
+
+
+def _has_mounts(task: Task) -> bool:
+    return task.spec.container_spec is not None and bool(task.spec.container_spec.mounts)

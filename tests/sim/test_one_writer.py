@@ -1,0 +1,257 @@
+"""Tests that a volume has one writer, and that a node that returns keeps irreplaceable tasks."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.mounts import Mount
+from common.model.node import Availability, Node, NodeState
+from common.model.service import (
+    ReplicatedJob,
+    ReplicatedService,
+    Service,
+    ServiceMode,
+    UpdateConfig,
+)
+from common.model.task import ContainerSpec, Task, TaskState
+from manager.dispatcher import volume_fence as leader_fence
+from tests.support import build
+from tests.support.agents_world import Machine
+from tests.support.cluster_chaos import ClusterWorld, Workload, live
+from worker.agent import volume_fence as agent_fence
+
+S = TaskState
+HERE = ("node.hostname==node-1",)
+DATA = Mount(source="data", target="/data")
+
+
+class World(ClusterWorld):
+    """A cluster whose first machine records each start beside a running container."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, seed=3, nodes=3)
+        self.home = self.machines[0]
+        self.home.engine.stop_s = 8
+        self.overlaps: list[str] = []
+        self.home.engine.on_start = lambda task: self.overlaps.extend(self.containers())
+
+    def containers(self) -> list[str]:
+        return [id for machine, id, _ in live(self) if machine is self.home]
+
+    async def deploy(self, name: str = "db", mount: Mount = DATA, **more) -> Service:
+        more.setdefault("constraints", HERE)
+        mode = more.pop("job", None)
+        spec = build.service(name, networks=["net"], **more).spec
+        container = ContainerSpec(image="db:1", mounts=(mount,))
+        spec = replace(spec, task_template=replace(spec.task_template, container_spec=container))
+        return await self.services.create(replace(spec, mode=mode or spec.mode))
+
+    async def change(self, service: Service, replicas: int | None = None) -> None:
+        """Scale the service, or force an update."""
+        now = self.services.get(service.id)
+        spec, template = now.spec, now.spec.task_template
+        if replicas is None:
+            template = replace(template, force_update=template.force_update + 1)
+            spec = replace(spec, task_template=template)
+        else:
+            spec = replace(spec, mode=ServiceMode(replicated=ReplicatedService(replicas=replicas)))
+        await self.services.update(now.id, now.version.index, spec)
+
+    def active(self, service: Service) -> list[Task]:
+        tasks = self.store.view().find(Task, service_id=service.id)
+        return [task for task in tasks if task.desired_state.to_run]
+
+    async def runs(self, service: Service, but: str = "") -> Task:
+        """Wait until the service has exactly one task, which runs and is not the task `but`."""
+
+        def done() -> bool:
+            return [(t.status.state, t.id == but) for t in self.active(service)] == [
+                (S.RUNNING, False)
+            ]
+
+        await self.until(done, 120)
+        return self.active(service)[0]
+
+    async def lose(self, machine: Machine) -> None:
+        machine.silence(True)
+        view = self.store.view
+        await self.until(lambda: view().get(Node, machine.id).status.state is NodeState.DOWN)
+        await asyncio.sleep(5)
+
+    async def until_it_waits(self, service: Service, volume: str) -> None:
+        words = f"waits for volume {volume}, until container "
+        await self.until(lambda: any(words in task.status.err for task in self.active(service)))
+
+
+@pytest.fixture
+async def world(tmp_path: Path) -> AsyncIterator[World]:
+    world = World(tmp_path)
+    async with world.running():
+        await asyncio.sleep(1)
+        yield world
+
+
+def old_agents(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(agent_fence.VolumeFence, "obstacle", lambda *_: "")
+
+
+def old_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leader_fence.VolumeFence, "put", lambda *_: None)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        {},
+        {"constraints": (), "memory": 6 * build.GIB},
+        {"global_": True},
+        {"job": ServiceMode(replicated_job=ReplicatedJob(max_concurrent=1, total_completions=1))},
+    ],
+    ids=["constraint", "resources", "global", "job"],
+)
+@pytest.mark.parametrize("new_leader", [False, True])
+async def test_a_task_that_nothing_could_replace_keeps_running(
+    world: World, kind: dict, new_leader: bool
+) -> None:
+    resources = build.node(memory=8 * build.GIB).description.resources
+    world.home.description = replace(world.home.description, resources=resources)
+    await world.home.restart()
+    service = await world.deploy(**kind)
+    task = await world.runs(service)
+    for _ in range(2):
+        await world.lose(world.home)
+        assert world.task(task.id).desired_state is S.SHUTDOWN
+        if new_leader:
+            await world.end_term()
+            world.lead()
+        await asyncio.sleep(70)
+        world.home.silence(False)
+        assert (await world.runs(service)).id == task.id
+        await asyncio.sleep(15)
+        assert world.home.networks.active(task.id)
+    assert (world.home.engine.started, world.home.engine.stopped) == ([task.id], [])
+    assert [each.id for each in world.store.view().find(Task)] == [task.id]
+
+
+async def test_a_task_that_was_replaced_is_stopped(world: World) -> None:
+    service = await world.deploy(mount=Mount(type="tmpfs", target="/tmp"), constraints=())
+    old = await world.runs(service)
+    machine = next(one for one in world.machines if one.id == old.node_id)
+    await world.lose(machine)
+    new = await world.runs(service, but=old.id)
+    machine.silence(False)
+    await world.until_state(old.id, S.SHUTDOWN)
+    assert (await world.runs(service)).id == new.id
+
+
+@pytest.mark.parametrize("meanwhile", ["drain", "scale", "remove"])
+async def test_a_task_that_is_no_longer_wanted_is_stopped(world: World, meanwhile: str) -> None:
+    service = await world.deploy()
+    await world.runs(service)
+    await world.lose(world.home)
+    if meanwhile == "drain":
+        await Workload(world).set_node(world.home, Availability.DRAIN)
+    elif meanwhile == "scale":
+        await world.change(service, replicas=0)
+    else:
+        await world.services.remove(service.id)
+    world.home.silence(False)
+    await world.until(lambda: not world.containers())
+    assert len(world.home.engine.started) == 1
+
+
+@pytest.mark.parametrize("older", [None, old_agents, old_leader])
+@pytest.mark.parametrize("global_", [False, True])
+async def test_a_task_that_was_updated_meanwhile_ends_before_its_successor_starts(
+    world: World, monkeypatch: pytest.MonkeyPatch, older, global_: bool
+) -> None:
+    if older:
+        older(monkeypatch)
+    service = await world.deploy(global_=global_)
+    old = await world.runs(service)
+    await world.lose(world.home)
+    await world.change(service)
+    await asyncio.sleep(70)
+    world.home.silence(False)
+    new = await world.runs(service, but=old.id)
+    assert (world.overlaps, new.status.err) == ([], "")
+
+
+async def test_a_slot_has_one_writer_of_a_bind_mount(world: World) -> None:
+    service = await world.deploy(mount=Mount(type="bind", source="/srv/db", target="/data"))
+    old = await world.runs(service)
+    world.home.engine.mounted[old.id] = {"stops slowly"}
+    await world.lose(world.home)
+    await world.change(service)
+    world.home.silence(False)
+    await world.runs(service, but=old.id)
+    assert world.overlaps == []
+
+
+@pytest.mark.parametrize("older", [None, old_agents])
+@pytest.mark.parametrize("source", ["d-1", "d-{{.Task.Slot}}"])
+async def test_a_new_service_waits_for_the_container_of_a_removed_one(
+    world: World, monkeypatch: pytest.MonkeyPatch, older, source: str
+) -> None:
+    """The old task has an overlay, so its node hears of the new task before the stop."""
+    if older:
+        older(monkeypatch)
+    first = await world.deploy(mount=replace(DATA, source=source))
+    await world.runs(first)
+    await world.services.remove(first.id)
+    second = await world.deploy("other", replace(DATA, source="d-1"))
+    if not older:
+        await world.until_it_waits(second, "d-1")
+    await world.runs(second)
+    assert world.overlaps == []
+
+
+@pytest.mark.parametrize("restart", [False, True])
+async def test_a_task_waits_for_the_container_of_an_orphaned_task(
+    world: World, restart: bool
+) -> None:
+    """The leader counts such a task as ended."""
+    world.orphan_s = 20
+    await world.end_term()
+    world.lead()
+    service = await world.deploy()
+    old = await world.runs(service)
+    await world.lose(world.home)
+    await world.until_state(old.id, S.ORPHANED)
+    world.home.silence(False)
+    await world.until_it_waits(service, "data")
+    if restart:
+        await world.home.restart()
+    await world.runs(service, but=old.id)
+    assert world.overlaps == []
+
+
+async def test_start_first_and_running_containers_share_a_volume(world: World) -> None:
+    service = await world.deploy(update=UpdateConfig(parallelism=1, order="start-first"))
+    old = await world.runs(service)
+    await world.change(service)
+    new = await world.runs(service, but=old.id)
+    assert world.overlaps == [old.id]
+    await world.until_state(old.id, S.SHUTDOWN)
+    await world.runs(await world.deploy("reader"))
+    assert world.overlaps == [old.id, new.id]
+
+
+async def test_a_lost_task_is_replaced_in_its_own_slot(world: World) -> None:
+    """With a lower number that is free, it would get another volume."""
+    service = await world.deploy(mount=replace(DATA, source="d-{{.Task.Slot}}"), replicas=2)
+    await world.until(lambda: len(world.containers()) == 2)
+    first = next(task for task in world.active(service) if task.slot == 1)
+    await world.until_state(first.id, S.RUNNING)
+    world.home.engine.exit(first.id, 1)
+    await world.until_state(first.id, S.FAILED)
+    await world.change(service, replicas=1)
+    task = await world.runs(service)
+    assert task.slot == 2
+    await world.lose(world.home)
+    assert [each.slot for each in world.active(service)] == [2]
+    world.home.silence(False)
+    await world.until(lambda: world.task(task.id).desired_state is S.RUNNING)
