@@ -16,6 +16,8 @@ from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, ReadI
 from common.protocol.dispatcher import EncodedAssign, FromAgent, ToAgent
 from common.protocol.endpoint_table import NetworkChange
 from common.protocol.manager_notice import ManagerNotice, NoticeAnswer
+from common.protocol.usage_history import UsageSeries
+from manager.history.recorder import _Saved as SavedTimeline
 from manager.raft.keyring import _Blob, _File, _Keys
 from manager.raft.message import Configuration, Envelope, HardState
 from manager.raft.snapshot_file import _Description
@@ -24,6 +26,7 @@ from manager.store.tables import KINDS
 from node.membership.identity import NodeIdentity
 from tests.support import format_examples as examples
 from tests.support.format_shapes import Example, Formats, Keywords, Settings, describe
+from worker.agent.usage_history import _Saved as SavedUsage
 from worker.engine.logs.forwarder import Mark
 from worker.engine.model.container import ContainerRecord, State
 from worker.images.build_cache import Step
@@ -37,6 +40,7 @@ from worker.runtime.oci.containers import RuntimeState
 from worker.runtime.state_file import Record as KeeperRecord
 from worker.volumes.api_view import Volume
 from worker.volumes.cluster_volumes import _Meta
+from worker.volumes.transfer.items import Item
 
 RELEASES = Path(__file__).parents[1] / "data/formats"
 
@@ -83,6 +87,7 @@ FORMATS: Formats = {
     "keyring keys": _Keys,
     "keyring sealed key": _Blob,
     "keyring locked": Example(examples.locked_keys, examples.read_locked_keys),
+    "timeline": SavedTimeline,
     # Backups
     "backup summary": Summary,
     "backup header": _Header,
@@ -102,7 +107,10 @@ FORMATS: Formats = {
     "digests of tables": Example(examples.digests),
     "paths between daemons": Example(examples.paths),
     "frame between managers": Example(examples.frame),
+    "usage of the last hour": UsageSeries,
+    "item of a moving volume": Item,
     # A node's files
+    "usage-history": SavedUsage,
     "swarm/state.json": NodeIdentity,
     "agent journal": Example(examples.agent_journal),
     "containers/ID/container.json": ContainerRecord,

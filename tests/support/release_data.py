@@ -8,6 +8,7 @@ there. FOLDER gets:
     state.tar.xz     state folder of the machine, which is a manager
     locked.tar.xz    its membership after the cluster was locked with the key in `unlock-key`
     worker.tar.xz    the membership of a worker
+    cluster.backup   a backup of the cluster, encrypted with the key in `backup-key`
 
 Needs root and an x86-64 machine.
 """
@@ -144,8 +145,15 @@ def _running(machine: Machine) -> int:
 
 def pack(folder: Path, archive: Path) -> None:
     """Write all files of `folder` into `archive`, except pipes, which hold no data."""
+    csi = f"{folder.name}/csi"  # a link to the records of cluster volumes: pack these instead
+
+    def kept(file: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        return None if file.isfifo() or (file.name == csi and file.issym()) else file
+
     with tarfile.open(archive, "w:xz") as tar:
-        tar.add(folder, folder.name, filter=lambda file: None if file.isfifo() else file)
+        tar.add(folder, folder.name, filter=kept)
+        if (folder / "csi").is_symlink():
+            tar.add((folder / "csi").resolve(), csi, filter=kept)
 
 
 def main(target: Path) -> None:
@@ -159,6 +167,8 @@ def main(target: Path) -> None:
             [machine] = cluster.machines
             with helpers(machine, folder):
                 fill(machine, folder)
+                (target / "backup-key").write_text(shoal(machine, "swarm backup-key -q") + "\n")
+                shoal(machine, f"swarm backup --output {target / 'cluster.backup'}")
                 machine.stop_daemon()
                 pack(machine.state_dir, target / "state.tar.xz")
                 machine.start_daemon()

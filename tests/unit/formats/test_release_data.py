@@ -18,6 +18,7 @@ from common.config import DaemonConfig
 from common.csr import new_csr
 from common.errors import Locked
 from common.model.cluster import Cluster
+from common.model.network import Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service
@@ -25,14 +26,17 @@ from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume
 from common.protocol.endpoint_table import NetworkChange, OverlayNetwork
 from common.tls import Credentials, Identity
+from manager.backup.restore import make_log, read_backup
 from manager.ca import certificates, join_tokens
 from manager.force_new_cluster import stored_state
-from manager.raft.keyring import KeyGuard, guard_of
+from manager.raft.keyring import KeyGuard, Keyring, guard_of
+from manager.raft.message import Member
 from manager.raft.storage import FileDisk
 from manager.specs import extensions, revisions
 from manager.store.store import View
 from manager.store.tables import KINDS
 from node.membership.identity import IdentityFiles
+from tests.support import build
 from tests.support.fake_keeper import Kept, fake_engine
 from tests.support.fake_storage import FakeStorage
 from tests.support.memory_proposer import START
@@ -152,6 +156,24 @@ async def test_a_locked_manager_can_be_unlocked(release: Path, tmp_path: Path) -
     guard = guard_of((release / "unlock-key").read_text().strip())
     view = await stored_objects(tmp_path, guard)
     assert len(view.find(Node)) == 2
+
+
+@pytest.mark.parametrize("release", RELEASES[1:], ids=lambda path: path.name)  # 0.1.0 made none
+async def test_a_backup_can_be_restored(release: Path, state: Path, tmp_path: Path) -> None:
+    """The restored manager has what the manager that made the backup had stored."""
+    key = (release / "backup-key").read_text().strip()
+    with (release / "cluster.backup").open("rb") as file:
+        backup = read_backup(file, "cluster.backup", key)
+    assert f"release-{backup.summary.release}" == release.name
+    member, keyring = Member("new", "m9", "192.0.2.9:2377"), Keyring(tmp_path / "keyring")
+    await make_log(backup, build.node("m9"), member, 1 << 20, tmp_path / "raft", keyring)
+    disk = FileDisk(tmp_path / "raft", member.id, keyring=keyring)
+    after, before = await stored_state(disk, SystemClock()), await stored_objects(state)
+    for kind in (Service, Secret, Config, Network, ClusterVolume):
+        specs = [{one.id: one.spec for one in view.find(kind)} for view in (before, after)]
+        assert specs[0] == specs[1] != {}
+    [old], [new] = before.find(Cluster), after.find(Cluster)
+    assert (new.root_ca, new.backup_key) == (old.root_ca, old.backup_key)
 
 
 def test_the_identity_of_a_worker_can_be_read(release: Path, tmp_path: Path) -> None:
@@ -274,4 +296,5 @@ async def test_cluster_volumes_can_be_unpublished_and_unstaged(state: Path, tmp_
     storage = FakeStorage()
     await forget(shutil.copytree(state / "csi", tmp_path / "csi"), storage)
     assert storage.calls == ["NodeUnpublishVolume", "NodeUnstageVolume"]
-    assert storage.requests["NodeUnpublishVolume"]["volume_id"] == "fake-disk"
+    [volume] = (await stored_objects(state)).find(ClusterVolume)
+    assert storage.requests["NodeUnpublishVolume"]["volume_id"] == volume.info.volume_id
