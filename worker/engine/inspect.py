@@ -10,6 +10,7 @@ from common.model.base import to_builtins
 from common.model.container import HostConfig
 from worker.engine.config import mount_points, oci_spec
 from worker.engine.config.runtimes import BUILT_IN
+from worker.engine.exposed_ports import single_ports
 from worker.engine.model.container import Container, ContainerRecord, MountPoint, Probe
 from worker.engine.model.container_store import CONFIG
 from worker.network.local.api_view import ID_LENGTH, endpoint_id
@@ -38,6 +39,10 @@ def inspect(container: Container, folder: Path, runtime: str = BUILT_IN) -> dict
     `runtime` is shown as the runtime if the container does not choose one.
     """
     record, at = container.record, str(folder)
+    exposed: dict[str, dict[str, str]] = {
+        port: {} for port in single_ports(record.config.exposed_ports)
+    }
+    config = msgspec.structs.replace(record.config, exposed_ports=exposed or None)
     host = to_builtins(oci_spec.effective(record.host_config))
     if record.host_config.links:
         host["Links"] = [_shown_link(text, record.name) for text in record.host_config.links]
@@ -66,7 +71,7 @@ def inspect(container: Container, folder: Path, runtime: str = BUILT_IN) -> dict
             "Data": {"UpperDir": f"{at}/upper", "WorkDir": f"{at}/work"},
         },
         "Mounts": mounts(record),
-        "Config": {**to_builtins(record.config), "Image": record.config.image},
+        "Config": {**to_builtins(config), "Image": config.image},
         "NetworkSettings": network_settings(container),
         "ConfigPath": f"{at}/{CONFIG}",
     }
@@ -219,9 +224,9 @@ def ports(container: Container) -> dict[str, list[dict[str, str]] | None]:
 
     A port that is exposed, but not published, has None instead.
     """
-    shown: dict[str, list[dict[str, str]] | None] = {}
-    for name in container.config.exposed_ports or {}:
-        shown[name if "/" in name else f"{name}/tcp"] = None
+    shown: dict[str, list[dict[str, str]] | None] = dict.fromkeys(
+        single_ports(container.config.exposed_ports)
+    )
     for port in container.sandbox.host_ports if container.sandbox is not None else ():
         key = f"{port.target}/{port.protocol}"
         binding = {"HostIp": port.host_ip or "0.0.0.0", "HostPort": str(port.published)}
@@ -264,7 +269,7 @@ def _port_rows(container: Container) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = []
     for key, bindings in ports(container).items():
         private, _, kind = key.partition("/")
-        base = {"PrivatePort": int(private.split("-")[0]), "Type": kind}
+        base = {"PrivatePort": int(private), "Type": kind}
         if not bindings:
             rows.append(base)
         rows += [

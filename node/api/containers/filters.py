@@ -110,9 +110,7 @@ def _has_port(container: Container, text: str, published: bool) -> bool:
     wanted = range(int(match[1]), int(match[2] or match[1]) + 1)
     for key, bindings in inspect.ports(container).items():
         inner, _, protocol = key.partition("/")
-        first, _, last = inner.partition("-")
-        exposed = range(int(first), int(last or first) + 1)
-        numbers = [int(b["HostPort"]) for b in bindings or ()] if published else exposed
+        numbers = [int(b["HostPort"]) for b in bindings or ()] if published else [int(inner)]
         if protocol == (match[3] or "tcp") and any(number in wanted for number in numbers):
             return True
     return False
