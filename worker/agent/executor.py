@@ -21,6 +21,7 @@ from common.protocol.exec import ExecRequest
 from common.protocol.task_usage import TaskUsage
 from worker.agent import container_config
 from worker.agent.exec_runner import NotStarted, Process
+from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskFiles, wanted
 from worker.agent.task_states import ObservedContainer, VolumeUser
 from worker.engine.config.device_requests import add_assigned_resources
@@ -135,7 +136,7 @@ class EngineExecutor:
         a task's image can be copied.
         """
         self._engine = engine
-        self._images = images
+        self._images = TaskImages(images)
         self._describe = describe
         self._files = files
         self._volumes = volumes
@@ -179,12 +180,7 @@ class EngineExecutor:
 
     async def pull(self, task: Task) -> None:
         image = container_config.container_spec(task).image
-        try:
-            # Mark the image as used, so that the image cleaner does not remove it now.
-            self._images.on_use(self._images.get(image).id)
-        except NotFound:
-            peers = await self._peers(task)
-            await self._images.pull(image, self._files.credentials(task), peers=peers)
+        await self._images.ensure(image, self._files.credentials(task), lambda: self._peers(task))
         await self._volumes.ready(task)
 
     async def gather(self, task: Task) -> None:

@@ -312,6 +312,11 @@ class Images:
         repository = await self._registries.repository(reference, auth)
         return await self._resolver.resolve(repository, reference)
 
+    async def digest(self, tag: Reference, auth: RegistryAuth | None = None) -> str:
+        """Return the digest that a tag has in its registry now. Raises the errors of `resolve`."""
+        repository = await self._registries.repository(tag, auth)
+        return await repository.digest(tag.target) or (await repository.manifest(tag.target))[0]
+
     async def load(self, stream: AsyncIterator[bytes], progress: Report | None = None) -> Names:
         """Load the images in an archive. Return their names, or the ids of images without names.
 

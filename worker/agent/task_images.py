@@ -1,0 +1,96 @@
+"""Gets the images of tasks. A tag may have moved in its registry, so each new task asks for it.
+
+The image on the node is used if the registry fails: a service must be able to restart without it.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from common.errors import Invalid, NotFound, ShoalError, Unavailable
+from common.image_reference import Reference, parse
+from common.model.image import RegistryAuth
+from worker.images.singleflight import SingleFlight
+
+if TYPE_CHECKING:
+    from worker.images.image_service import Image, Images
+    from worker.images.layer_fetcher import Peers
+
+ANSWER_S = 5.0  # how long a task waits for the digest of a tag
+# After a registry has missed that deadline, tasks wait only SHORT_ANSWER_S for it during the next
+# SLOW_FOR_S. Otherwise, each step of a rolling update would wait again.
+SHORT_ANSWER_S = 1.0
+SLOW_FOR_S = 60.0
+
+FindPeers = Callable[[], Awaitable["Peers | None"]]
+
+log = logging.getLogger(__name__)
+
+
+class TaskImages:
+    """Pulls the images of tasks. Tasks that start together share their requests for a tag."""
+
+    def __init__(self, images: "Images") -> None:
+        self._images = images
+        self._lookups: SingleFlight[str] = SingleFlight()
+        self._pulls: SingleFlight[None] = SingleFlight()
+        self._slow_until: dict[str, float] = {}  # by registry, in the event loop's time
+
+    async def ensure(self, name: str, auth: RegistryAuth | None, peers: FindPeers) -> None:
+        """Pull the image `name` if this node lacks it, or if its tag has moved.
+
+        Raises the errors of a pull only if the node lacks the image.
+        """
+
+        async def pull(_: object = None) -> None:
+            await self._images.pull(name, auth, peers=await peers())
+
+        try:
+            image = self._images.get(name)
+        except NotFound:
+            await pull()
+            return
+        self._images.on_use(image.id)  # so that the image cleaner does not remove it now
+        tag = registry_tag(name, image)
+        if tag is None:
+            return
+        # A task must not get the answer to another task's credentials.
+        key = f"{name} {hash(auth)}"
+        try:
+            digest = await self._lookups.run(key, lambda _: self._digest(tag, auth), _no_progress)
+            if tag.with_digest(digest).familiar not in image.repo_digests:
+                await self._pulls.run(f"{key} {digest}", pull, _no_progress)
+        except ShoalError as error:
+            log.warning("using this node's image %s, which may be outdated: %s", name, error)
+
+    async def _digest(self, tag: Reference, auth: RegistryAuth | None) -> str:
+        now = asyncio.get_running_loop().time()
+        self._slow_until = {host: end for host, end in self._slow_until.items() if end > now}
+        limit_s = SHORT_ANSWER_S if tag.host in self._slow_until else ANSWER_S
+        try:
+            async with asyncio.timeout(limit_s):
+                return await self._images.digest(tag, auth)
+        except TimeoutError:
+            self._slow_until.setdefault(tag.host, now + SLOW_FOR_S)
+            raise Unavailable(f"registry {tag.host} did not answer within {limit_s:g} s") from None
+
+
+def registry_tag(name: str, image: "Image") -> Reference | None:
+    """Return the tag to look up for the local `image` that `name` refers to, or None.
+
+    Ids and digests cannot move. An image without a digest in the tag's repository was neither
+    pulled from there nor pushed there. Its name may belong to a stranger's image on Docker Hub.
+    """
+    try:
+        tag = parse(name)
+    except Invalid:
+        return None
+    if tag.digest or tag.familiar not in image.repo_tags:
+        return None
+    known = any(parse(one).repository == tag.repository for one in image.repo_digests)
+    return tag if known else None
+
+
+def _no_progress(_: object) -> None:
+    """Tasks do not report the progress of pulls."""
