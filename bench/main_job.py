@@ -1,8 +1,8 @@
 """Measures typical operations on three lab machines: `python -m bench.main_job [--peer docker]`.
 
 Needs root. `--peer docker` also measures Docker Swarm, and needs Debian's `docker.io`. Docker Swarm
-runs on three machines of the same kind, and gets the same requests through the same API. Requests
-to a service are not compared, because Swarm's load balancer needs IPVS, which not every kernel has.
+runs on three machines of the same kind, and gets the same requests through the same API. Its
+services get no requests, because Swarm's load balancer needs IPVS, which not every kernel has.
 """
 
 import argparse
@@ -18,16 +18,18 @@ import msgspec
 
 from bench.docker_swarm import DockerCluster, DockerVirtualCluster
 from lab import images
-from lab.api import patience, wait_until
+from lab.api import Api, patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
-from lab.scenario import REPLICAS, SERVICE, Scenario
+from lab.scenario import PORT, REPLICAS, SERVICE, Scenario
 from lab.vm_machine import VirtualMachine
 from lab.vms import VirtualCluster, be_patient
 
-RUNS = 3  # repetitions of the first two measurements; the median is shown
+RUNS = 3  # repetitions of the first measurements; the median is shown
+REQUESTS = 100  # sent before the update that has requests
 STARTS = 20  # number of single containers to start
 NETWORK = "bench"
+_FIVE_AT_A_TIME = {"Parallelism": 5, "Order": "stop-first", "Monitor": 0}
 # Prints how much memory the daemons of Shoal or Docker use. Other programs of the machine are not
 # included.
 _READ_MEMORY = (
@@ -46,6 +48,9 @@ class Goal(msgspec.Struct, frozen=True):
 GOALS = (
     Goal("30 replicas on an overlay running", "s", 2),
     Goal("20 replicas updated, 5 at a time, stop-first", "s", 5),
+    Goal("… with requests before and meanwhile", "s", 5),
+    Goal("… requests that failed", "", 1),
+    Goal("… CPU time of all daemons", "s", 3),
     Goal("one container, API call to running", "ms", 40),
     Goal("memory of a manager's daemons (PSS)", "MB", 80),
     Goal("leader's machine dies, next write", "s", 2),
@@ -80,7 +85,9 @@ def main() -> None:
         _show(*row)
 
 
-def _show(goal: Goal, own: float, peer: float | None = None) -> None:
+def _show(goal: Goal, own: float | None, peer: float | None = None) -> None:
+    if own is None:
+        return
     text = f"{goal.what:<46}{f'< {goal.most:g} {goal.unit}':>9}"
     digits = 2 if goal.unit == "s" else 0
     for figure in (own, peer):
@@ -89,8 +96,8 @@ def _show(goal: Goal, own: float, peer: float | None = None) -> None:
     print(text + (f"{own / peer:>8.2f} of it" if peer else ""), flush=True)
 
 
-def _measure(cluster: Cluster, runs: int) -> list[float]:
-    """Return the measured values for `GOALS`. The first two are medians of `runs` repetitions."""
+def _measure(cluster: Cluster, runs: int) -> list[float | None]:
+    """Return the values for `GOALS`; None for those that cannot be measured on this cluster."""
     cluster.down()
     try:
         cluster.up(3)
@@ -100,6 +107,7 @@ def _measure(cluster: Cluster, runs: int) -> list[float]:
         return [
             statistics.median(_replicas_running(story, 30) for _ in range(runs)),
             statistics.median(_update(story) for _ in range(runs)),
+            *(_updates_with_requests(story, runs) if type(cluster) is Cluster else [None] * 3),
             statistics.median(_start_container(cluster.machines[0]) for _ in range(STARTS)) * 1000,
             statistics.mean(map(_memory, cluster.machines)),
             *_failures(story),
@@ -117,8 +125,9 @@ def _create(story: Scenario, replicas: int, **more: object) -> None:
         "Mode": {"Replicated": {"Replicas": replicas}},
         **more,
     }
-    story.manager.api.post("/services/create", spec)
-    story.wait_running(replicas)
+    api = story.manager.api
+    api.post("/services/create", spec)
+    _wait_running(api, replicas, images.web_name(1))
 
 
 def _remove(story: Scenario) -> None:
@@ -144,19 +153,59 @@ def _replicas_running(story: Scenario, count: int) -> float:
 
 
 def _update(story: Scenario) -> float:
-    _create(story, 20, UpdateConfig={"Parallelism": 5, "Order": "stop-first", "Monitor": 0})
+    _create(story, 20, UpdateConfig=_FIVE_AT_A_TIME)
+    seconds = _timed(lambda: _replace_tasks(story))
+    _remove(story)
+    return seconds
+
+
+def _replace_tasks(story: Scenario) -> None:
     api = story.manager.api
     service = api.get(f"/services/{SERVICE}")
     spec, version = service["Spec"], service["Version"]["Index"]
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = images.web_name(2)
+    api.post(f"/services/{SERVICE}/update", spec, version=version)
+    _wait_running(api, 20, images.web_name(2))
 
-    def update() -> None:
-        api.post(f"/services/{SERVICE}/update", spec, version=version)
-        story.wait_running(20, image=images.web_name(2))
 
-    seconds = _timed(update)
+def _wait_running(api: Api, count: int, image: str) -> None:
+    """Wait until `count` tasks run with `image`. Unlike `Scenario`, start no program to ask."""
+
+    def done() -> bool:
+        tasks = api.get("/tasks", filters={"service": [SERVICE], "desired-state": ["running"]})
+        running = (task for task in tasks if task["Status"]["State"] == "running")
+        return sum(task["Spec"]["ContainerSpec"]["Image"] == image for task in running) == count
+
+    wait_until(done, f"{count} tasks run", 60, 0.02)
+
+
+def _updates_with_requests(story: Scenario, runs: int) -> tuple[float, float, float]:
+    """Return the median duration, all failed requests, and the daemons' median CPU time."""
+    seconds, failed, cpu = zip(*(_update_with_requests(story) for _ in range(runs)), strict=True)
+    return statistics.median(seconds), sum(failed), statistics.median(cpu)
+
+
+def _update_with_requests(story: Scenario) -> tuple[float, int, float]:
+    ports = [{"Protocol": "tcp", "PublishedPort": PORT, "TargetPort": 80}]
+    _create(story, 20, UpdateConfig=_FIVE_AT_A_TIME, EndpointSpec={"Ports": ports})
+    machines = story.cluster.machines
+    entry, client = machines[0], machines[-1]
+    wait_until(lambda: not story.ask_port(entry, REQUESTS).failed, "all tasks answer", 60)
+    url = f"http://{entry.ip}:{PORT}/"
+    with story.load(client, url, workers=1, options=("--pause", "0.02")) as load:
+        before = sum(map(_cpu_time, machines))
+        seconds = _timed(lambda: _replace_tasks(story))
+        cpu = sum(map(_cpu_time, machines)) - before
     _remove(story)
-    return seconds
+    return seconds, load.answers.failed, cpu
+
+
+def _cpu_time(machine: Machine) -> float:
+    """Return the seconds of user and system CPU time that the daemon has used."""
+    daemon = machine.daemon
+    assert daemon is not None
+    fields = Path(f"/proc/{daemon.pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def _start_container(machine: Machine) -> float:

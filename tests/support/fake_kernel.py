@@ -360,6 +360,8 @@ class FakeChannel:
             return _link(self._in.named(_text(parse(message.body, 16)[3])))
         if message.kind == _STATS:
             return Message(0, 0, bytes(4) + attributes({1: be32(1)}))
+        if message.kind == _NFTABLES | 13:
+            raise NetlinkError(errno.ENOENT)  # only packets fill the sets that are asked by key
         assert message.kind == _NFTABLES | 16, message
         return Message(0, 0, bytes(4) + attributes({1: be32(self._in.generation)}))
 

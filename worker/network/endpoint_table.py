@@ -54,8 +54,6 @@ class TableChanges:
     gone: set[tuple[str, str]] = field(default_factory=set)
     # (network id, address) of endpoints that get no new connections any more
     idle: set[tuple[str, str]] = field(default_factory=set)
-    # addresses of tasks that get no new requests from published ports any more
-    idle_ingress: set[str] = field(default_factory=set)
     # addresses at which a task served published ports until it was removed or got another address
     gone_ingress: set[str] = field(default_factory=set)
     # (network id, VIP) of VIPs that a service does not have any more
@@ -462,5 +460,3 @@ def _note_backend(
             touched.published.add(item.service_id)
     if old is not None and (new is None or new.address != old.address):
         touched.gone_ingress.add(old.address)
-    elif old is not None and new is not None and old.active and not new.active:
-        touched.idle_ingress.add(old.address)

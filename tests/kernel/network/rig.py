@@ -153,17 +153,17 @@ class Lab:
     async def put(self, *items: NetworkItem) -> None:
         """Apply new items of the endpoint table on all nodes."""
         self.table |= {key(item): item for item in items}
-        await asyncio.gather(
-            *(node.networks.apply(NetworkChange(puts=items)) for node in self.nodes)
-        )
+        await self._apply(NetworkChange(puts=items))
 
     async def remove(self, *items: NetworkItem) -> None:
         for item in items:
             self.table.pop(key(item))
         removes = tuple(key(item) for item in items)
-        await asyncio.gather(
-            *(node.networks.apply(NetworkChange(removes=removes)) for node in self.nodes)
-        )
+        await self._apply(NetworkChange(removes=removes))
+
+    async def _apply(self, change: NetworkChange) -> None:
+        await asyncio.gather(*(node.networks.apply(change) for node in self.nodes))
+        await asyncio.gather(*(node.networks.forget_stale_flows() for node in self.nodes))
 
     async def serve(self, sandbox: Sandbox, name: str, port: int = 80) -> Server:
         """Run the test server in a sandbox until the lab ends."""

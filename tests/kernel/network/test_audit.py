@@ -157,7 +157,8 @@ async def test_the_audit_also_repairs_wrong_data_in_memory(make_lab: MakeLab) ->
     machine._table.publish((), {("tcp", 9999): {("10.192.4.9", 80)}})
     assert {item.part for item in await networks.audit()} == {"ports"}
     machine.vips._groups[NETWORK.id].members.clear()
-    machine._namespaces["box-web.10"].load(machine.vips._groups[NETWORK.id])
+    endpoints = machine._records["box-web.10"].legs
+    machine._namespaces["box-web.10"].load(machine.vips._groups[NETWORK.id], endpoints)
     assert {item.part for item in await networks.audit()} == {"sandbox"}
     for name in ("vips", "reach"):
         part = getattr(machine.vips.sockets._maps, name)

@@ -1,4 +1,4 @@
-"""Tests the function that finds backends with connections in the kernel's conntrack table."""
+"""Tests the function that makes conntrack forget the connections to several backends."""
 
 import contextlib
 import os
@@ -20,26 +20,36 @@ add rule ip t c ct state new
 
 
 def _flows(*backends: str) -> Channel:
-    """Send a UDP packet to each of `backends`, so that conntrack has a connection to it."""
+    """Send a UDP packet to each of `backends`, and open a TCP connection to 127.0.0.6."""
     with contextlib.closing(Channel.open(ROUTE)) as route:
         route.send([rtnl.set_up(1)])
     subprocess.run(["nft", TRACK], check=True)
     for backend in backends:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.sendto(b"question", (backend, 9))
+    with socket.create_server(("127.0.0.6", 9)):
+        socket.create_connection(("127.0.0.6", 9)).close()
     return Channel.open(NETFILTER)
 
 
-@pytest.mark.parametrize("read", [0, 1000], ids=["one list for each", "one list for all"])
-def test_backends_with_connections_are_found(monkeypatch: pytest.MonkeyPatch, read: int) -> None:
+@pytest.mark.parametrize("read", [0, 1000], ids=["one search for each", "one list for all"])
+def test_only_stale_connections_are_forgotten(monkeypatch: pytest.MonkeyPatch, read: int) -> None:
     monkeypatch.setattr(conntrack, "_FLOWS_READ", read)
     helper = NamespaceHelper()
-    namespace, channel = helper.create(lambda: _flows("127.0.0.2", "127.0.0.3", "127.0.0.4"))
+    namespace, channel = helper.create(lambda: _flows(*(f"127.0.0.{n}" for n in (2, 3, 4, 5))))
+
+    def left() -> set[int]:
+        return {address[-1] for address in conntrack.backends(channel)}
+
     try:
-        asked = ["127.0.0.9", "127.0.0.3", "fd00::5", "127.0.0.2"]
-        assert conntrack.with_flows(channel, asked) == ["127.0.0.3", "127.0.0.2"]
-        assert conntrack.with_flows(channel, ["127.0.0.4"]) == ["127.0.0.4"]
-        assert conntrack.with_flows(channel, ["127.0.0.5"]) == []
+        assert left() == {2, 3, 4, 5, 6}
+        # 127.0.0.1 is the source of all connections, and 127.0.0.6 has one by TCP
+        conntrack.forget_many(channel, ["127.0.0.1", "127.0.0.3", "fd00::5"], ["127.0.0.6"])
+        assert left() == {2, 4, 5, 6}
+        conntrack.forget_many(channel, ["127.0.0.6"], ["127.0.0.2", "127.0.0.6"])
+        assert left() == {4, 5}
+        conntrack.forget_many(channel, [], ["127.0.0.4"])
+        assert left() == {5}
     finally:
         channel.close()
         os.close(namespace)

@@ -24,6 +24,7 @@ from worker.network.overlay.encryption import End, Tunnel, ends
 from worker.network.overlay.overlay import Overlay, OverlayRecord
 from worker.network.sandbox.present import PresentSandboxes
 from worker.network.sandbox.sandbox import Endpoint, EndpointLink, Namespace
+from worker.network.stale_flows import StaleFlows
 from worker.network.state_files import Journal
 
 VXLAN_OVERHEAD = 50  # bytes that VXLAN adds to a packet: Ethernet 14, IPv4 20, UDP 8, VXLAN 8
@@ -53,6 +54,7 @@ class AttachedNetworks:
         journal: Journal,
         folder: Path,
         present: PresentSandboxes,
+        flows: StaleFlows,
         underlay_mtu: int,
     ) -> None:
         """Create the list of networks. Call `open` before you use it.
@@ -66,7 +68,7 @@ class AttachedNetworks:
         self.underlay_mtu = underlay_mtu
         self.member: Membership | None = None
         self.overlays: dict[str, Overlay] = {}
-        self.vips = Vips(self.overlays, present)
+        self.vips = Vips(self.overlays, present, flows)
 
     def open(self, home: Channel, tunnel: Tunnel, bridge: NodeBridge, bridges: Bridges) -> None:
         """Set the objects for the node's bridge, users' bridges and the WireGuard tunnel.

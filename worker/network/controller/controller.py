@@ -29,6 +29,7 @@ from worker.network.controller.attached_networks import Membership
 from worker.network.controller.auditor import Auditor
 from worker.network.controller.dataplane import DataPlane, default_subnet, subnets_of
 from worker.network.controller.endpoint_planner import Planner, Settings, check
+from worker.network.controller.flow_sweeper import FlowSweeper
 from worker.network.controller.resolvers import Resolvers
 from worker.network.dns.upstream import MachineSettings, Upstream
 from worker.network.drift import Counts, Drift
@@ -187,6 +188,8 @@ class NetworkController:
             self.local.note(address)
         self._opened = True
         self._auditor.open()
+        searcher = NamespaceHelper(self._namespace)
+        self._sweeper = FlowSweeper(self._helper, searcher, self._machine.flows)
         await self._watch_host_networks()
         self._note_ports()
         for name, record in self._records.items():
@@ -258,6 +261,7 @@ class NetworkController:
             if self._member is not None:
                 await asyncio.to_thread(self._save_table)
             await self._resolvers.close()
+            await self._sweeper.close()
             await self._helper.run(self._machine.close)
             await asyncio.to_thread(self._helper.close)
 
@@ -370,6 +374,10 @@ class NetworkController:
         if self._saving is None:
             loop = asyncio.get_running_loop()
             self._saving = loop.call_later(_SAVE_AFTER_S, self._save_later)
+
+    async def forget_stale_flows(self) -> None:
+        """Make conntrack forget stale connections now. Otherwise, that happens in a moment."""
+        await self._sweeper.sweep()
 
     async def _repair(self) -> None:
         self._counts.repairs += 1
@@ -845,7 +853,10 @@ class NetworkController:
 
     async def _locked(self, work: Coroutine[Any, Any, R]) -> R:
         async with self._lock:
-            return await work
+            try:
+                return await work
+            finally:
+                self._sweeper.wake()
 
     def _start(self, work: Coroutine[Any, Any, R]) -> asyncio.Task[R]:
         task = asyncio.get_running_loop().create_task(work)

@@ -46,6 +46,7 @@ from worker.network.overlay.published_ports_vxlan import Mesh
 from worker.network.sandbox.present import PresentSandboxes
 from worker.network.sandbox.sandbox import SandboxRecord
 from worker.network.sandbox.sandboxes import SandboxManager
+from worker.network.stale_flows import Stale, StaleFlows
 from worker.network.state_files import Journal
 
 Part = tuple[str, str]
@@ -76,11 +77,12 @@ class DataPlane:
         self._notifications: Notifications | None = None
         self._mesh: Mesh | None = None
         self._present = present = PresentSandboxes()
+        self.flows = StaleFlows()
         self._networks = AttachedNetworks(
-            helper, journal, self._netns, present, mtu or _UNDERLAY_MTU
+            helper, journal, self._netns, present, self.flows, mtu or _UNDERLAY_MTU
         )
         self.sandboxes = SandboxManager(
-            helper, journal, self._netns, self._ports, self._networks, present, rng
+            helper, journal, self._netns, self._ports, self._networks, present, self.flows, rng
         )
         # addresses of containers that may be running, but whose records cannot be read
         self.taken: list[Address] = []
@@ -105,9 +107,9 @@ class DataPlane:
         self._bridge = NodeBridge.open(self._home, self._helper.home, self._owner, self._settings)
         name, link = self._bridge.name, self._bridge.link
         self._names = Names(table=name, bridge=link, mesh=f"{name}-ing", closed=self._bridge.closed)
-        self._table = NatTable(self._filter, self._names)
+        self._table = NatTable(self._filter, self._names, self.flows)
         names6 = Names(nft.Ip6(name), link, self._names.mesh, ipv6_forwarding.serves_loopback())
-        self._table6 = NatTable(self._filter, names6)
+        self._table6 = NatTable(self._filter, names6, self.flows)
         self.sandboxes.open(self._table, self._table6)
         self._published = PortPublisher(self._ports, self._table)
         published6 = PortPublisher(self._ports, self._table6, "::")
@@ -433,14 +435,8 @@ class DataPlane:
         self._entry6.publish(table, touched.ports_gone, touched.published)
         if touched.peers or touched.ports_gone or (touched.published and not self._entry6.links):
             self._follow6(table)
-        # Each search for connections takes the kernel 12 ms. Idle tasks get no new connections, but
-        # their TCP connections can continue. So for these tasks, search only if UDP ports
-        # are published.
-        has_udp = any(protocol == "udp" for protocol, _ in self._table.published)
-        for address in touched.gone_ingress | (touched.idle_ingress if has_udp else set()):
-            everything = address in touched.gone_ingress
-            self._table.forget_flows(address, everything)
-            self._entry6.forget_flows(address, everything)
+        gone = set(filter(None, touched.gone_ingress))
+        self.flows.add(Stale(gone=gone | self._entry6.addresses_of(gone)))
 
     def _narrow(self, table: Table) -> None:
         """Make published ports answer only at the addresses that their services allow."""

@@ -261,13 +261,11 @@ class IngressIPv6:
         if self._subnet is not None:
             self.publish(table, services=None if self._published.reserve_freed() else ())
 
-    def forget_flows(self, address: str, everything: bool) -> None:
-        """Make conntrack forget IPv6 connections to a task: only UDP, or all with `everything`.
-
-        `address` is the task's IPv4 address.
-        """
-        if self._subnet is not None:
-            self._table.forget_flows(str(inner(IPv4Address(address))), everything)
+    def addresses_of(self, backends: Iterable[str]) -> set[str]:
+        """Return the IPv6 addresses of the tasks with these IPv4 addresses; none if IPv6 is off."""
+        if self._subnet is None:
+            return set()
+        return {str(inner(IPv4Address(address))) for address in backends if address}
 
     def unanswered(self) -> list[str]:
         return self._published.unanswered()

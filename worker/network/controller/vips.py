@@ -17,6 +17,7 @@ from worker.network.overlay.overlay import Overlay
 from worker.network.sandbox.present import PresentSandboxes
 from worker.network.sandbox.rules import steps
 from worker.network.sandbox.sandbox import Endpoint, Namespace
+from worker.network.stale_flows import StaleFlows
 
 
 class Vips:
@@ -25,7 +26,10 @@ class Vips:
     `overlays`: network id -> overlay.
     """
 
-    def __init__(self, overlays: Mapping[str, Overlay], present: PresentSandboxes) -> None:
+    def __init__(
+        self, overlays: Mapping[str, Overlay], present: PresentSandboxes, flows: StaleFlows
+    ) -> None:
+        self._flows = flows
         self._overlays = overlays
         self._present = present
         # network id -> VIPs and backends, as last sent to the load balancers
@@ -59,7 +63,7 @@ class Vips:
 
     def admit(self, namespace: Namespace, endpoints: Sequence[Endpoint]) -> None:
         """Load the VIPs of the networks of `endpoints` into a sandbox."""
-        namespace.load(self._groups_of(endpoints))
+        namespace.load(self._groups_of(endpoints), endpoints)
         try:
             reach = list(self._reach(namespace, endpoints))
         except OSError:  # before Linux 5.14, namespaces have no cookies
@@ -77,7 +81,8 @@ class Vips:
         An entry is wrong if it does not match `table`.
         """
         namespace = self._present.namespaces[name]
-        namespace.load(self._groups_of(self._present.records[name].legs))
+        endpoints = self._present.records[name].legs
+        namespace.load(self._groups_of(endpoints), endpoints)
         namespace.forget_neighbours(self._misplaced(name, table))
 
     def _groups_of(self, endpoints: Sequence[Endpoint]) -> Groups:
@@ -97,6 +102,7 @@ class Vips:
 
         Raises NetlinkError.
         """
+        self._flows.before_reuse(address for _, address in touched.moved)
         self._rebalance(touched, table)
         self._forget_moved(touched, table)
         self._forget_flows(touched)
@@ -128,7 +134,8 @@ class Vips:
             )
             if idle or gone:
                 for name in self._present.on(network_id):
-                    self._present.namespaces[name].forget_flows(idle, gone)
+                    namespace = self._present.namespaces[name]
+                    self._flows.add(namespace.give_up(idle, gone), namespace)
 
     def _accept(self, touched: TableChanges, table: Table) -> None:
         """Stop refusing connections to addresses that are in use again."""

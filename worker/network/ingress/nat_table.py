@@ -34,9 +34,10 @@ from worker.network.loadbalancer.nft_maps import (
     address_key,
     registers,
 )
-from worker.network.netlink import conntrack, nft
+from worker.network.netlink import nft
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import Channel, NetlinkError
+from worker.network.stale_flows import Stale, StaleFlows
 
 Range = IPv4Network | IPv6Network
 
@@ -367,8 +368,9 @@ class NatTable:
     subnet, or a port that is published for a single container (`HostTarget`).
     """
 
-    def __init__(self, channel: Channel, names: Names) -> None:
+    def __init__(self, channel: Channel, names: Names, flows: StaleFlows) -> None:
         self._channel = channel
+        self._flows = flows
         self._names = names
         self._groups = Groups()
         self._chains: set[int] = set()
@@ -481,6 +483,7 @@ class NatTable:
 
         Raises NetlinkError if another program changed the table; then call `load`.
         """
+        self._flows.before_reuse(address for to in ports.values() for address, _ in to)
         edits: list[Edit] = []
         for protocol, port in gone:
             edits += self._groups.put(nft_maps.port_key(protocol, port), None)
@@ -612,16 +615,11 @@ class NatTable:
         left, self._left = self._left, (now, self._channel.transactions)
         return now - left[0] == self._channel.transactions - left[1]
 
-    def forget_flows(self, address: str, everything: bool) -> None:
-        """Make conntrack forget connections to a backend: only UDP, or all with `everything`."""
-        request = conntrack.forget(address, 0 if everything else conntrack.UDP)
-        conntrack.carry_out(self._channel, [request])
-
     def _redirect_udp(self, ports: Iterable[tuple[str, int]]) -> None:
         """Make UDP clients use the present backends of these ports.
 
         The backend is chosen at the first packet from a client's source port. conntrack forgets
-        this choice only after a time without packets, so wrong choices are deleted here.
+        this choice only after a time without packets, so wrong choices have to be deleted.
         """
         if self._is_collecting:  # `load` redirects UDP packets at the end of the block
             return
@@ -633,7 +631,7 @@ class NatTable:
             if host.protocol == "udp" and host.published in backends:
                 backends[host.published].add((address_key(host.address), host.target))
         family = AF_INET6 if self._names.shape.ipv6 else AF_INET
-        conntrack.redirect_udp(self._channel, family, backends)
+        self._flows.add(Stale(ports={(family, port): to for port, to in backends.items()}))
 
     def clear(self) -> None:
         """Remove the published ports of all services, and forget the other nodes."""

@@ -4,6 +4,7 @@ The numbers are those of linux/netfilter/nfnetlink_conntrack.h.
 """
 
 import errno
+import re
 import struct
 from collections.abc import Collection, Mapping, Sequence
 from socket import AF_INET, AF_INET6, SOCK_CLOEXEC, SOCK_DGRAM, inet_ntop, socket
@@ -78,18 +79,39 @@ def carry_out(channel: Channel, requests: Sequence[Message]) -> None:
             channel.send([_delete_one(flow) for flow in flows], {errno.ENOENT})
 
 
-def with_flows(channel: Channel, backends: Sequence[str]) -> list[str]:
-    """Return those of `backends` to which the namespace has connections.
+def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) -> None:
+    """Forget all connections to the backends `gone`, and the UDP connections to those in `idle`.
 
-    Each time that connections are listed, the kernel searches the table of all namespaces. This
-    takes 12 ms even if the table is empty. So the connections to all backends are listed together,
-    unless the namespace has very many.
+    For each request, the kernel searches the table of all namespaces, which takes 12 ms even if it
+    is empty. So one list serves all backends, unless it would take longer to read.
     """
-    if count(channel) > _FLOWS_READ * (len(backends) - 1):
-        return [backend for backend in backends if _listed(channel, forget(backend))]
-    flows = channel.dump(Message(_GET, NLM_F_REQUEST, struct.pack("!BBH", 0, 0, 0)))
-    found = {_backend_of(flow) for flow in flows}
-    return [backend for backend in backends if address(backend) in found]
+    requests = [*map(forget, gone), *(forget(at, UDP) for at in idle if at not in gone)]
+    tracked = count(channel) if requests else 0
+    if tracked > _FLOWS_READ * (len(requests) - 1):
+        carry_out(channel, requests)
+    elif tracked:
+        ended, resting = set(map(address, gone)), set(map(address, idle))
+        # Most connections concern none of the addresses. This finds them faster than `parse`.
+        mentions = re.compile(b"|".join(map(re.escape, ended | resting))).search
+        flows = (flow for flow in _all(channel) if mentions(flow.body))
+        stale = [_delete_one(flow) for flow in flows if _is_stale(flow, ended, resting)]
+        channel.send(stale, {errno.ENOENT})
+
+
+def _is_stale(flow: Message, gone: Collection[bytes], idle: Collection[bytes]) -> bool:
+    backend = _backend_of(flow)
+    if backend not in idle or backend in gone:
+        return backend in gone
+    return parse(parse(parse(flow.body, 4)[_TUPLE_REPLY])[_TUPLE_PROTO])[_PROTO_NUMBER] == u8(UDP)
+
+
+def backends(channel: Channel) -> set[bytes]:
+    """Return the addresses to which the namespace has connections."""
+    return set(map(_backend_of, _all(channel)))
+
+
+def _all(channel: Channel) -> list[Message]:
+    return channel.dump(Message(_GET, NLM_F_REQUEST, struct.pack("!BBH", 0, 0, 0)))
 
 
 def _backend_of(flow: Message) -> bytes:
@@ -134,14 +156,14 @@ def _is_astray(flow: Message, ports: Mapping[int, Collection[tuple[bytes, int]]]
     """
     values = parse(flow.body, 4)
     sent_to = parse(parse(values[_TUPLE_ORIG])[_TUPLE_PROTO])[_PROTO_DESTINATION_PORT]
-    backends = ports.get(int.from_bytes(sent_to, "big"))
+    serving = ports.get(int.from_bytes(sent_to, "big"))
     translated = int.from_bytes(values[_STATUS], "big") & _TRANSLATED
-    if backends is None or translated == _SOURCE_TRANSLATED:
+    if serving is None or translated == _SOURCE_TRANSLATED:
         return False
     reply = parse(values[_TUPLE_REPLY])
     source, port = parse(reply[_TUPLE_IP]), parse(reply[_TUPLE_PROTO])
     address = source.get(_IPV4_SOURCE) or source[_IPV6_SOURCE]
-    if (address, int.from_bytes(port[_PROTO_SOURCE_PORT], "big")) in backends:
+    if (address, int.from_bytes(port[_PROTO_SOURCE_PORT], "big")) in serving:
         return False
     return bool(translated) or _is_own(address)
 

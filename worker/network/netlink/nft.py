@@ -166,6 +166,11 @@ def add_set(table: str, name: str, key: Sequence[tuple[int, int]]) -> Message:
     return _new_set(table, name, key, 0, {})
 
 
+def add_dynamic_set(table: str, name: str, key: Sequence[tuple[int, int]]) -> Message:
+    """Return the netlink message for `add set ip TABLE NAME { type KEY; flags dynamic; }`."""
+    return _new_set(table, name, key, _SET_DYNAMIC, {})
+
+
 def add_recent_set(
     table: str, name: str, key: Sequence[tuple[int, int]], timeout_s: int
 ) -> Message:
@@ -277,6 +282,17 @@ def add_rule(table: str, chain: str, *expressions: bytes) -> Message:
 def get_elements(table: str, name: str) -> Message:
     """Return the request for the elements of a map or set, for `Channel.dump`."""
     return _message(_GETSETELEM, 0, {1: text(table), 2: text(name)}, family(table))
+
+
+def has_element(channel: Channel, table: str, name: str, key: bytes) -> bool:
+    """Whether a set has the element `key`. False also if the set does not exist."""
+    try:
+        channel.ask(*_elements(_GETSETELEM, 0, table, name, [_element(key, None)]))
+    except NetlinkError as error:
+        if error.errno != errno.ENOENT:
+            raise
+        return False
+    return True
 
 
 def get_rules(table: str) -> Message:
@@ -566,6 +582,11 @@ def lookup(name: str, register: int, result: int) -> bytes:
 def lookup_set(name: str, register: int) -> bytes:
     """Return the condition `@NAME`: the value in the registers is in the set."""
     return _expression("lookup", {1: text(name), 2: be32(_REGISTER + register)})
+
+
+def note(name: str, register: int) -> bytes:
+    """Return the expression `add @NAME { … }`, which adds the value in the registers to a set."""
+    return _expression("dynset", {1: text(name), 3: be32(0), 4: be32(_REGISTER + register)})
 
 
 def note_recent(name: str, register: int) -> bytes:

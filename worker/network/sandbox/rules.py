@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
+from worker.network.ipam import Range
 from worker.network.loadbalancer import nft_maps
 from worker.network.loadbalancer.nft_maps import BY_ADDRESS, BY_ADDRESS6, Edit, TableLayout
 from worker.network.netlink import nft
@@ -17,6 +18,8 @@ from worker.network.netlink.codec import Message
 RESOLVER = "127.0.0.11"  # address of the DNS resolver inside each container, as in Docker
 TABLE = "shoal"
 TABLE6 = nft.Ip6(TABLE)
+CALLED = "called"  # set of the addresses on overlays to which the sandbox has opened connections
+BALANCED = "balanced"  # set of the tasks to which nftables has sent its UDP packets for a VIP
 
 _DNS_PORT = 53
 _ACCEPT = nft.verdict(nft.ACCEPT)
@@ -39,15 +42,20 @@ def redirects(udp_port: int, tcp_port: int) -> list[Message]:
     ]
 
 
-def balancing(shape: TableLayout) -> list[Message]:
+def balancing(shape: TableLayout, subnets: Iterable[Range]) -> list[Message]:
     """Return netlink messages that add load balancing to a sandbox's table, without backends yet.
 
     The set `gone` has the addresses of removed tasks. TCP packets to them are answered with
     a reset. This also ends old connections: conntrack has forgotten them, so their next packet
     looks like that of a new connection.
+
+    The sets `CALLED` and `BALANCED` record where the sandbox's connections lead, within `subnets`
+    of its overlays. They tell without a search whether conntrack can have something to forget.
     """
     table = table_of(shape)
     tcp = nft.protocol(0), nft.compare(0, b"\x06")
+    udp = nft.protocol(0), nft.compare(0, b"\x11")
+    translated = nft.ct_bit(nft.CT_STATUS, nft.STATUS_DNAT)
     return [
         nft.add_base_chain(table, "out", "nat", nft.OUTPUT, nft.OUTNAT),
         *nft_maps.maps(table, shape),
@@ -57,6 +65,14 @@ def balancing(shape: TableLayout) -> list[Message]:
         nft.add_rule(table, "flt", *nft.ct_bit(nft.CT_STATE, nft.STATE_NEW, unset=True), _ACCEPT),
         nft.add_rule(table, "flt", *nft_maps.reject(shape)),
         nft.add_rule(table, "flt", shape.load, nft.lookup_set("gone", 0), *tcp, nft.reset()),
+        nft.add_dynamic_set(table, CALLED, shape.key),
+        *(
+            nft.add_rule(table, "flt", *nft.to_subnet(subnet), shape.load, nft.note(CALLED, 0))
+            for subnet in subnets
+            if (subnet.version == 6) is shape.ipv6
+        ),
+        nft.add_dynamic_set(table, BALANCED, shape.key),
+        nft.add_rule(table, "flt", *udp, *translated, shape.load, nft.note(BALANCED, 0)),
     ]
 
 

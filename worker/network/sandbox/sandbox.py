@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from common.errors import Invalid, Unavailable
 from worker.network import drift, netns
 from worker.network.drift import KernelFact
-from worker.network.ipam import Address
+from worker.network.ipam import Address, Range
 from worker.network.loadbalancer import nft_maps
 from worker.network.loadbalancer.nft_maps import BY_ADDRESS, BY_ADDRESS6, Groups, TableLayout
 from worker.network.model import Sandbox, SandboxSpec
@@ -35,6 +35,8 @@ from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import GONE, NETFILTER, ROUTE, Channel
 from worker.network.netns import NamespaceHelper
 from worker.network.sandbox.rules import (
+    BALANCED,
+    CALLED,
     RESOLVER,
     TABLE,
     TABLE6,
@@ -45,6 +47,7 @@ from worker.network.sandbox.rules import (
     steps,
     table_of,
 )
+from worker.network.stale_flows import Earlier, Stale
 
 _FIRST_INDEX = 10  # first interface number in a sandbox, except for links that use `rtnl.AWAY`
 _ANYWHERE = IPv4Network("0.0.0.0/0")
@@ -98,6 +101,14 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
         """Return the interface number of the link in the sandbox."""
         first = _FIRST_INDEX if self.near and not self.away else rtnl.AWAY
         return first + int(self.name.removeprefix("eth"))
+
+    @property
+    def overlay_subnets(self) -> list[Range]:
+        """Return the subnets of the endpoint's network; none if that is not an overlay."""
+        if not self.network_id or self.local:
+            return []
+        texts = filter(None, (self.address, self.address6, *self.routes))
+        return [ip_network(text, strict=False) for text in texts]
 
 
 class SandboxRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -248,6 +259,8 @@ class Namespace:
         self._new = False  # whether nftables has no tables in this namespace yet
         # addresses of removed tasks, to which connections are refused
         self.refused: set[str] = set()
+        self._subnets: list[Range] = []  # of the overlays, at the last `load`
+        self.earlier = Earlier()
         self.udp: socket.socket | None = None
         self.tcp: socket.socket | None = None
 
@@ -272,13 +285,17 @@ class Namespace:
     @contextmanager
     def _channel(self, family: int) -> Iterator[Channel]:
         if family not in self._open:
-            with self._helper.inside(self._descriptor):
-                self._open[family] = Channel.open(family)
+            self._open[family] = self.open_channel(family)
         try:
             yield self._open[family]
         finally:
             if family not in self._kept:
                 self._open.pop(family).close()
+
+    def open_channel(self, family: int) -> Channel:
+        """Open a netlink connection in the sandbox. The caller closes it."""
+        with self._helper.inside(self._descriptor):
+            return Channel.open(family)
 
     def close_unneeded_channels(self) -> None:
         """Close the netlink connections that do not have to stay open."""
@@ -395,7 +412,7 @@ class Namespace:
         with self._helper.inside(self._descriptor):
             self.udp, self.tcp = netns.udp_and_tcp(RESOLVER)
 
-    def load(self, groups: Groups) -> None:
+    def load(self, groups: Groups, endpoints: Sequence[Endpoint]) -> None:
         """Replace Shoal's nftables tables in the sandbox, in one transaction."""
         assert self.udp is not None
         assert self.tcp is not None
@@ -406,15 +423,17 @@ class Namespace:
         if BY_ADDRESS6 in self._layouts:
             requests += make(TABLE6)
         requests += redirects(self.udp.getsockname()[1], self.tcp.getsockname()[1])
+        subnets = [subnet for endpoint in endpoints for subnet in endpoint.overlay_subnets]
         for shape in self._layouts:
-            requests += balancing(shape)
+            requests += balancing(shape, subnets)
         wanted = {}
         for shape, counts, ready in self._own(steps(groups.everything())):
             wanted[shape] = counts
             requests += [*nft_maps.chains(table_of(shape), shape, counts), *ready]
         with self._channel(NETFILTER) as channel:
             nft.transaction(channel, requests)
-        self._chains, self._new = wanted, False
+        self.earlier = Earlier(set() if self._new else None)
+        self._chains, self._subnets, self._new = wanted, subnets, False
         self.refused = set()
 
     def balance(self, changes: Sequence[Step]) -> None:
@@ -449,7 +468,7 @@ class Namespace:
 
     def wanted(self, groups: Mapping[bytes, Collection[bytes]]) -> set[KernelFact]:
         """Return the content that the sandbox's tables should have with these VIPs."""
-        rules = {shape: nft_maps.rules(balancing(shape)) for shape in self._layouts}
+        rules = {shape: nft_maps.rules(balancing(shape, self._subnets)) for shape in self._layouts}
         for shape, chains in self._chains.items():
             rules[shape] += len(chains)
         ipv4 = {key: value for key, value in groups.items() if len(key) == 4}
@@ -477,25 +496,34 @@ class Namespace:
             if entry.mac and entry.state & _VALID and not entry.is_permanent
         ]
 
-    def forget_flows(self, idle: Sequence[str], gone: Sequence[str]) -> None:
-        """Make conntrack forget connections of this sandbox to certain tasks.
+    def give_up(self, idle: Sequence[str], gone: Sequence[str]) -> Stale:
+        """Return the connections to certain tasks that conntrack may have, and has to forget.
 
         `idle`: addresses of tasks that get no new connections. Only UDP connections to them are
-        forgotten, so that the next packets go to other tasks. `gone`: addresses of removed tasks.
-        If there are connections to such an address, they are forgotten. Then the sandbox refuses
-        TCP connections to the address until `accept` or `load` is called.
+        stale. `gone`: addresses of removed tasks. If the sandbox has used such an address, it
+        refuses TCP connections to it until `accept` or `load` is called: the next packet of a
+        forgotten connection looks like a new one.
         """
         with self._channel(NETFILTER) as channel:
             if not conntrack.count(channel):
-                return
-            conntrack.carry_out(channel, [conntrack.forget(at, conntrack.UDP) for at in idle])
-            left = conntrack.with_flows(channel, gone) if gone else []
-            if left:
-                # Refuse new connections first: the next packet of a forgotten connection looks like
-                # a new one.
-                nft.transaction(channel, refusals(self._layouts, left, ()))
-                self.refused |= set(left)
-                conntrack.carry_out(channel, [conntrack.forget(address) for address in left])
+                return Stale()
+            balanced = self._noted(channel, BALANCED, [*idle, *gone])
+            called = self._noted(channel, CALLED, gone)
+            left = called | {at for at in gone if at in self.earlier}
+            requests = refusals(self._layouts, left, ())
+            for name, noted in ((CALLED, called), (BALANCED, balanced & {*gone})):
+                for key in map(nft_maps.address_key, noted):
+                    requests += nft.delete_elements(_table_for(key), name, [key])
+            nft.transaction(channel, requests)
+        self.refused |= left
+        return Stale(left, balanced | {at for at in (*idle, *gone) if at in self.earlier})
+
+    def _noted(self, channel: Channel, name: str, addresses: Sequence[str]) -> set[str]:
+        """Return those of `addresses` that are in the nftables set `name`."""
+        keys = {at: nft_maps.address_key(at) for at in addresses}
+        return {
+            at for at, key in keys.items() if nft.has_element(channel, _table_for(key), name, key)
+        }
 
     def accept(self, back: Sequence[str]) -> None:
         """Allow connections to the addresses `back`, which belong to tasks again."""
@@ -532,6 +560,10 @@ class Namespace:
 
 # states of usable ARP and NDP entries: reachable, stale, delay, probe
 _VALID = 0x02 | 0x04 | 0x08 | 0x10
+
+
+def _table_for(address: bytes) -> str:
+    return TABLE if len(address) == 4 else TABLE6
 
 
 def _prepare(sysctls: dict[str, str]) -> tuple[Channel, Channel]:

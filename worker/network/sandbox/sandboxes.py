@@ -5,7 +5,7 @@ Use `SandboxManager` only on the thread of `NamespaceHelper`, except where a met
 
 import logging
 import random
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -29,6 +29,7 @@ from worker.network.sandbox.sandbox import (
     Namespace,
     SandboxRecord,
 )
+from worker.network.stale_flows import Stale, StaleFlows
 from worker.network.state_files import Journal
 
 log = logging.getLogger(__name__)
@@ -84,8 +85,10 @@ class SandboxManager:
         ports: Ports,
         attacher: NetworkAttacher,
         present: PresentSandboxes,
+        flows: StaleFlows,
         rng: random.Random,
     ) -> None:
+        self._flows = flows
         self._helper = helper
         self._journal = journal
         self._folder = folder
@@ -316,6 +319,7 @@ class SandboxManager:
         self._create_links(namespace, endpoints)
 
     def _create_links(self, namespace: Namespace, endpoints: Sequence[Endpoint]) -> None:
+        self._flows.before_reuse(_reached_at(endpoints))
         links = [
             self._attacher.prepare_link(endpoint, namespace.descriptor) for endpoint in endpoints
         ]
@@ -439,6 +443,7 @@ class SandboxManager:
                     namespace.disconnect(children)
             self._attacher.dismiss(namespace, record.legs)
             namespace.destroy()
+            self._flows.drop(namespace)
         self.records.pop(container_id, None)
         self.namespaces.pop(container_id, None)
         self._present.lost.discard(container_id)
@@ -450,11 +455,7 @@ class SandboxManager:
 
     def forget_flows(self, endpoints: Iterable[Endpoint]) -> None:
         """Make conntrack forget the connections from published ports to removed endpoints."""
-        for endpoint in endpoints:
-            if not endpoint.network_id or endpoint.gateway:
-                self._tables[0].forget_flows(endpoint.address.split("/")[0], everything=True)
-            if endpoint.gateway6:
-                self._tables[0].forget_flows(endpoint.address6.split("/")[0], everything=True)
+        self._flows.add(Stale(gone=set(_reached_at(endpoints))))
 
     def _release(self, record: SandboxRecord) -> None:
         self._ports.release(record.spec.id)
@@ -482,6 +483,15 @@ class SandboxManager:
             bridged = self.subnet6 is not None and ip_address(ipv6) in self.subnet6
             ipv6 = ipv6 if bridged else ""
         return ipv4.partition("/")[0], ipv6
+
+
+def _reached_at(endpoints: Iterable[Endpoint]) -> Iterator[str]:
+    """Yield the addresses of `endpoints` to which published ports can lead."""
+    for endpoint in endpoints:
+        if endpoint.address and (not endpoint.network_id or endpoint.gateway):
+            yield endpoint.address.partition("/")[0]
+        if endpoint.gateway6:
+            yield endpoint.address6.partition("/")[0]
 
 
 def _must_go_first(endpoint: Endpoint, record: SandboxRecord) -> bool:

@@ -1,0 +1,97 @@
+"""Counts the searches of conntrack's table, and checks that stale connections are forgotten."""
+
+import asyncio
+import threading
+
+import pytest
+
+from common.protocol.endpoint_table import NetworkChange, key
+from tests.kernel.network.conftest import MakeLab
+from tests.kernel.network.rig import DEADLINE_S, ask, enter, spec
+from tests.kernel.network.test_changes import endpoint, flow_to, say, service
+from worker.network.controller import flow_sweeper
+from worker.network.netlink import conntrack
+from worker.network.stale_flows import Search
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def searched(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Return a list that gets the sandbox of each search, or None for the machine."""
+    found = []
+    forget = Search._forget
+
+    def noted(search):
+        found.append(search.sandbox)
+        forget(search)
+
+    monkeypatch.setattr(Search, "_forget", noted)
+    return found
+
+
+@pytest.mark.parametrize("restarted", [False, True], ids=["new", "after a restart"])
+async def test_only_clients_of_a_removed_task_are_searched(
+    make_lab: MakeLab, searched: list[object], restarted: bool
+) -> None:
+    lab = await make_lab(1)
+    web = await service(lab, per_node=4)
+    (node,), (client, other, called, last) = lab.nodes, web.replicas
+    assert len(await ask(f"{lab.prefix}-client", node.address, 8080, 100)) == 4
+    flow = await flow_to(client.sandbox.netns, called.endpoint.address, "tcp", "web.12")
+    if restarted:  # the first search of each sandbox finds out where its connections lead
+        await lab.restart(node)
+        await web.drop(last)
+    searched.clear()
+    await web.drop(other)
+    assert not any(searched)
+    await node.networks.close_sandbox(called.sandbox.id)
+    await lab.remove(called.endpoint, called.backend)
+    namespaces = node.networks._machine.sandboxes.namespaces
+    assert list(filter(None, searched)) == [namespaces[client.sandbox.id]]
+    assert await say(flow) == "!ConnectionResetError"
+    flow.kill()
+    await flow.communicate()
+
+
+async def test_nothing_waits_for_a_search_and_the_next_one_serves_all(
+    make_lab: MakeLab, searched: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab = await make_lab(1)
+    web = await service(lab, per_node=4)
+    networks = lab.nodes[0].networks
+    began, go_on = threading.Event(), threading.Event()
+    monkeypatch.setattr(conntrack, "forget_many", lambda *_: (began.set(), go_on.wait(DEADLINE_S)))
+    searched.clear()
+    for number, replica in enumerate(web.replicas, 20):
+        removes = (key(replica.endpoint), key(replica.backend))
+        puts = (endpoint(f"new{number}", f"10.0.1.{number}", "n1"),)
+        await networks.apply(NetworkChange(puts=puts, removes=removes))
+        assert await asyncio.to_thread(began.wait, DEADLINE_S)
+        await networks.close_sandbox(replica.sandbox.id)
+        await networks.open_sandbox(spec(f"new{number}", f"10.0.1.{number}"))
+    assert searched == [None]
+    go_on.set()
+    await networks.forget_stale_flows()
+    assert searched == [None, None]
+
+
+async def test_a_late_search_spares_the_next_owner_of_an_address(
+    make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(flow_sweeper.FlowSweeper, "wake", lambda self: None)
+    lab = await make_lab(1)
+    web = await service(lab)
+    (node,), (task,) = lab.nodes, web.replicas
+    await node.networks.apply(NetworkChange(removes=(key(task.backend),)))
+    await node.networks.apply(NetworkChange(puts=(task.backend,)))
+    flow = await asyncio.create_subprocess_exec(
+        *enter(f"{lab.prefix}-client", "keep", node.address, "8080", "tcp"),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+    )
+    assert await say(flow) == "web.10"
+    await web.activate(task, False)  # a forgotten connection would find no backend now
+    assert await say(flow) == "web.10"
+    flow.kill()
+    await flow.communicate()

@@ -1,0 +1,72 @@
+"""Runs the searches of `StaleFlows` on a thread for which no other network operation waits."""
+
+import asyncio
+import contextlib
+import logging
+
+from worker.network.netns import NamespaceHelper
+from worker.network.stale_flows import StaleFlows
+
+# Seconds between two rounds, in which stale connections add up. Those of TCP lead to a task that
+# has ended, so the pause delays only an error. Those of UDP have to move before their task stops.
+_PAUSE_S = 0.5
+_UDP_PAUSE_S = 0.05
+_RETRY_S = 5.0
+
+log = logging.getLogger(__name__)
+
+
+class FlowSweeper:
+    """Makes conntrack forget stale connections, until `close`. Use it on the event loop."""
+
+    def __init__(
+        self, helper: NamespaceHelper, searcher: NamespaceHelper, flows: StaleFlows
+    ) -> None:
+        self._helper = helper
+        self._searcher = searcher
+        self._flows = flows
+        self._lock = asyncio.Lock()
+        self._woken = asyncio.Event()
+        self._task = asyncio.get_running_loop().create_task(self._work())
+        self.wake()
+
+    def wake(self) -> None:
+        """Call this after each operation that may have left stale connections."""
+        if self._flows.is_due:
+            self._woken.set()
+
+    async def close(self) -> None:
+        """Run the searches that are due, and end the thread."""
+        async with self._lock:
+            self._task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await self._task
+        await self.sweep()
+        await asyncio.to_thread(self._searcher.close)
+
+    async def sweep(self, *, urgent_only: bool = False) -> bool:
+        """Run the searches that are due. Return whether all succeeded; the others stay due."""
+        succeeded = True
+        async with self._lock:
+            for place in await self._helper.run(self._flows.places, urgent_only=urgent_only):
+                try:
+                    if search := await self._helper.run(self._flows.begin, place):
+                        await self._searcher.run(search.run)
+                        await self._helper.run(self._flows.end)
+                except OSError as error:
+                    log.warning("trying again later to forget stale connections: %s", error)
+                    succeeded = False
+        return succeeded
+
+    async def _work(self) -> None:
+        now, all_at = asyncio.get_running_loop().time, 0.0
+        while True:
+            await self._woken.wait()
+            self._woken.clear()
+            everything, succeeded = now() >= all_at, True
+            if everything or self._flows.is_urgent:
+                succeeded = await self.sweep(urgent_only=not everything)
+            if everything:
+                all_at = now() + _PAUSE_S
+            await asyncio.sleep(_UDP_PAUSE_S if succeeded else _RETRY_S)
+            self.wake()

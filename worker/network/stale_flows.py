@@ -1,0 +1,165 @@
+"""Collects the connections that conntrack has to forget, so that one search serves many tasks.
+
+The kernel has one table for all namespaces, and each search reads all of it. So changes of the
+network only say what is stale. `FlowSweeper` searches a moment later, on a thread of its own.
+"""
+
+import threading
+from collections.abc import Iterable
+from contextlib import closing
+from dataclasses import dataclass, field
+from socket import AF_INET, AF_INET6
+from typing import Protocol
+
+from worker.network.netlink import conntrack
+from worker.network.netlink.codec import address
+from worker.network.netlink.connection import NETFILTER, Channel
+
+
+@dataclass
+class Stale:
+    """The stale connections of one namespace."""
+
+    gone: set[str] = field(default_factory=set)  # all connections to these addresses
+    idle: set[str] = field(default_factory=set)  # UDP connections to these addresses
+    # UDP connections to a published port, unless they lead to one of its backends:
+    # (address family, port) -> (address, port) of the backends
+    ports: dict[tuple[int, int], set[tuple[bytes, int]]] = field(default_factory=dict)
+
+    @property
+    def has_udp(self) -> bool:
+        return bool(self.idle or self.ports)
+
+    def then(self, later: "Stale") -> "Stale":
+        return Stale(self.gone | later.gone, self.idle | later.idle, self.ports | later.ports)
+
+
+@dataclass
+class Earlier:
+    """Where a sandbox had connections to before its present nftables tables began to record that.
+
+    `backends` is None until a search has found that out. Until then, it may be any address.
+    """
+
+    backends: set[bytes] | None = None
+
+    def __contains__(self, text: str) -> bool:
+        return self.backends is None or address(text) in self.backends
+
+
+class Sandbox(Protocol):
+    """The network namespace of a container."""
+
+    earlier: Earlier
+
+    def open_channel(self, family: int) -> Channel: ...
+
+
+class Search:
+    """The removal of stale connections from one namespace. `sandbox` is None for the machine's."""
+
+    def __init__(self, stale: Stale, sandbox: Sandbox | None) -> None:
+        self.stale, self.sandbox = stale, sandbox
+        self._earlier = sandbox.earlier if sandbox else Earlier(set())
+        self._channel = sandbox.open_channel(NETFILTER) if sandbox else Channel.open(NETFILTER)
+        self._lock = threading.Lock()
+        self._has_run = False
+        self.error: OSError | None = None
+
+    def run(self) -> None:
+        """Search, or wait for the thread that does. Call this in the machine's namespace."""
+        with self._lock:
+            if self._has_run:
+                return
+            self._has_run = True
+            try:
+                with closing(self._channel):
+                    self._forget()
+            except OSError as error:
+                self.error = error
+
+    def _forget(self) -> None:
+        stale, earlier = self.stale, self._earlier
+        for family in (AF_INET, AF_INET6):
+            ports = {port: to for (of, port), to in stale.ports.items() if of == family}
+            conntrack.redirect_udp(self._channel, family, ports)
+        conntrack.forget_many(self._channel, stale.gone, stale.idle)
+        if earlier.backends is None:
+            earlier.backends = conntrack.backends(self._channel)
+        earlier.backends -= set(map(address, stale.gone))
+
+
+class StaleFlows:
+    """The searches that are due. Call the methods only on the thread of `NamespaceHelper`.
+
+    `is_due` and `is_urgent` can be read on any thread.
+    """
+
+    def __init__(self) -> None:
+        self._due: dict[Sandbox | None, Stale] = {}
+        self._begun: Search | None = None
+        self.is_urgent = False  # whether UDP packets go astray until the next search
+
+    @property
+    def is_due(self) -> bool:
+        return bool(self._due)
+
+    def add(self, stale: Stale, sandbox: Sandbox | None = None) -> None:
+        """Note stale connections of a sandbox, or of the machine."""
+        if stale.gone or stale.has_udp:
+            self._due[sandbox] = self._due.get(sandbox, Stale()).then(stale)
+            self.is_urgent |= stale.has_udp
+
+    def drop(self, sandbox: Sandbox) -> None:
+        """Leave out a sandbox that was removed."""
+        self._due.pop(sandbox, None)
+        if self._begun is not None and self._begun.sandbox is sandbox:
+            self._begun = None
+
+    def places(self, *, urgent_only: bool) -> list[Sandbox | None]:
+        """Return the namespaces to search now, those with UDP connections first."""
+        self.is_urgent = False
+        urgent = [place for place, stale in self._due.items() if stale.has_udp]
+        rest = [place for place, stale in self._due.items() if not stale.has_udp]
+        return urgent if urgent_only else urgent + rest
+
+    def begin(self, place: Sandbox | None) -> Search | None:
+        """Return the search that is due for a namespace. Run it, then call `end`.
+
+        Raises OSError.
+        """
+        self._begun = self._take(place) if place in self._due else None
+        return self._begun
+
+    def end(self) -> None:
+        """If the search that has begun has failed, make it due again, and raise its error."""
+        search, self._begun = self._begun, None
+        if search is not None:
+            self._check(search)
+
+    def before_reuse(self, addresses: Iterable[str]) -> None:
+        """Forget the old connections to `addresses` now, because they get a new owner.
+
+        A later search would end the new owner's connections, too. This seldom has to search,
+        because free addresses are given out in turn. Raises OSError.
+        """
+        if self._begun is None and not self._due:
+            return
+        reused = set(addresses)
+        if self._begun is not None and self._begun.stale.gone & reused:
+            self._begun.run()
+            self.end()
+        for place in [place for place, stale in self._due.items() if stale.gone & reused]:
+            search = self._take(place)
+            search.run()
+            self._check(search)
+
+    def _take(self, place: Sandbox | None) -> Search:
+        search = Search(self._due[place], place)
+        del self._due[place]
+        return search
+
+    def _check(self, search: Search) -> None:
+        if search.error is not None:
+            self._due[search.sandbox] = search.stale.then(self._due.get(search.sandbox, Stale()))
+            raise search.error
