@@ -1,6 +1,7 @@
 """Checks which folders import modules of which other folders (docs/design.md, "Folders")."""
 
 import ast
+import functools
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator
@@ -42,8 +43,14 @@ def sources(place: str) -> list[Path]:
     return [path] if path.is_file() else sorted(path.rglob("*.py"))
 
 
+@functools.cache
+def import_statements(path: Path) -> list[ast.Import | ast.ImportFrom]:
+    nodes = ast.walk(ast.parse(path.read_text()))
+    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+
+
 def imports(path: Path) -> Iterator[str]:
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in import_statements(path):
         match node:
             case ast.Import():
                 yield from (alias.name for alias in node.names)
@@ -112,7 +119,7 @@ def imported_modules(path: Path, known: Collection[str]) -> Iterator[str]:
 
     `from a import b` may mean the module `a.b`.
     """
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in import_statements(path):
         if isinstance(node, ast.ImportFrom) and node.module:
             for alias in node.names:
                 name = f"{node.module}.{alias.name}"
