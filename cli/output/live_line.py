@@ -28,6 +28,13 @@ class LiveLine:
         else:
             click.echo(text)
 
+    def note(self, text: str) -> None:
+        """Print `text` to standard error, above the next line."""
+        if self._is_live:
+            click.echo("\r\033[K", nl=False)
+            self._last = ""
+        click.echo(text, err=True)
+
     def end(self, text: str = "") -> None:
         """End the line, so that later output begins below it.
 

@@ -18,6 +18,7 @@ import click
 
 from cli.daemon.client import Client, lines_of, remove_time_limit
 from cli.daemon.errors import ApiError, CliError
+from cli.output.format import printable
 from cli.output.logs import frames, moment
 
 # The text that managers add before a line if the request has `details`.
@@ -32,6 +33,8 @@ _WAITING_MAX = 1000
 # Number of lines to keep in memory to sort them by time. Managers do not sort them: they send the
 # log of one task after the other.
 _SORTED = 10_000
+_SHORT = 500  # maximum length of a log line in an error message
+_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class Line(NamedTuple):
@@ -154,6 +157,23 @@ def show_logs(
         raise CliError("\nError: ".join(errors))
 
 
+def last_lines(client: Client, task: dict[str, Any], count: int) -> list[str]:
+    """Return the last `count` lines of a task's log, shortened and safe for a terminal.
+
+    If the log cannot be read, such as when the node is down, a last line says so.
+    """
+    tty = bool((task["Spec"].get("ContainerSpec") or {}).get("TTY"))
+    query = LogQuery(follow=False, tail=str(count), timestamps=False, since="", until="")
+    found = []
+    try:
+        for *_, text in _lines(client, f"/tasks/{task['ID']}/logs", tty, query, patient=False):
+            found.append(text.rstrip())
+    except (CliError, OSError, http.client.HTTPException) as error:
+        found.append(f"(the log cannot be read: {error})")
+    cut = [line if len(line) <= _SHORT else f"{line[:_SHORT]}…" for line in found[-count:]]
+    return [printable(_COLOUR.sub("", line)) for line in cut]
+
+
 def _find(client: Client, ref: str) -> tuple[str, bool]:
     """Return the path of the log of service or task `ref`, and whether its tasks have terminals."""
     try:
@@ -171,11 +191,11 @@ def _find(client: Client, ref: str) -> tuple[str, bool]:
 
 
 def _lines(
-    client: Client, path: str, tty: bool, query: LogQuery
+    client: Client, path: str, tty: bool, query: LogQuery, *, patient: bool = True
 ) -> Iterator[tuple[str, int, str, str]]:
     """Yield time, stream, task id and text of each line of a log.
 
-    Raises CliError, OSError and HTTPException.
+    With `patient`, there is no time limit. Raises CliError, OSError and HTTPException.
     """
     wishes: dict[str, Any] = {
         "stdout": True,
@@ -188,7 +208,8 @@ def _lines(
         "details": True,
     }
     response = client.open("GET", path, query=wishes)
-    remove_time_limit(response)
+    if patient:
+        remove_time_limit(response)
     for stream, data in _unframed(response) if tty else frames(response):
         text = data.decode(errors="replace")
         found = _TIME.match(text) if query.timestamps else None

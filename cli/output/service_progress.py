@@ -3,8 +3,10 @@
 import contextlib
 import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
+
+import click
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
@@ -12,20 +14,19 @@ from cli.flags.service.spec import mode_name
 from cli.output import format as fmt
 from cli.output.live_line import LiveLine
 from cli.output.manager_wait import ManagerWait
-from cli.output.tasks import slot
+from cli.output.service_logs import last_lines
+from cli.output.setbacks import Activity, Setbacks, TasksFailed, is_updating, place, update_waits
 
 POLL_S = 0.2  # seconds between two requests, as in the docker CLI
 # Tasks without a health check count as stable if none starts or ends for this many seconds
 STABLE_S = 5.0
 _DEAD = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
+LOG_LINES = 10  # number of log lines in the error about a failed task
+HINT = "Ctrl-C stops waiting and leaves the {} in place."
 
 
 class UpdateFailed(CliError):
     """An update was paused or rolled back, or not all tasks were moved to other nodes."""
-
-
-class TasksFailed(CliError):
-    """Tasks failed, and the restart policy allows no further attempts."""
 
 
 class Progress(NamedTuple):
@@ -59,46 +60,87 @@ class Watch:
         self._has_check = has_check
         self._rollback, self._forced = rollback, forced
         self._clock = clock
+        self.setbacks = Setbacks()
         self._why = ""  # the error that caused a rollback
         # Ids of the running tasks, and the time when these ids last changed.
         self._running: tuple[frozenset[str], float] | None = None
 
+    @property
+    def is_troubled(self) -> bool:
+        """Whether a task has failed or is blocked, so that the wait may take long."""
+        return self.setbacks.attempts > 0 or self.setbacks.is_blocked
+
     def progress(
-        self, service: dict[str, Any], tasks: list[dict[str, Any]], nodes: list[dict[str, Any]]
+        self,
+        service: dict[str, Any],
+        tasks: list[dict[str, Any]],
+        nodes: list[dict[str, Any]],
+        around: Activity | None = None,
     ) -> Progress:
         """Return the progress of `service`.
 
         `service` must include the field `ServiceStatus`. `tasks` must contain only the service's
-        tasks with the current spec.
+        tasks with the current spec. For `around`, see `Setbacks.look`.
         """
         next_run = service.get("JobStatus", {}).get("NextExecution")
         if next_run and not self._forced:
             return Progress(f"scheduled: next run at {next_run}", over=True)
-        if mode_name(service["Spec"]["Mode"]).endswith("-job"):
-            return _job_progress(service, tasks)
-        status = service.get("UpdateStatus") or {}
+        is_job = mode_name(service["Spec"]["Mode"]).endswith("-job")
+        if is_job:
+            run = service["JobStatus"]["JobIteration"]
+            tasks = [task for task in tasks if task.get("JobIteration") == run]
+        hopeless = self.setbacks.look(service, tasks, self._clock(), around)
+        now = self._of_job(service, tasks) if is_job else self._of_service(service, tasks, nodes)
+        return now if now.over or hopeless is None else Progress(now.text, True, hopeless)
+
+    def _of_service(
+        self, service: dict[str, Any], tasks: list[dict[str, Any]], nodes: list[dict[str, Any]]
+    ) -> Progress:
+        status, counts = service.get("UpdateStatus") or {}, service.get("ServiceStatus") or {}
         running, wanted, trouble = count(service, tasks, nodes)
-        if "Global" in service["Spec"]["Mode"]:
+        is_global = "Global" in service["Spec"]["Mode"]
+        if is_global:
             # `tasks` lacks the old tasks that the update still has to replace.
-            wanted = max(wanted, (service.get("ServiceStatus") or {}).get("DesiredTasks", 0))
-        text = _text(running, wanted, trouble)
+            wanted = max(wanted, counts.get("DesiredTasks", 0))
+        head = f"{running} of {wanted} tasks running"
+        serving = counts.get("RunningTasks", 0)  # includes the tasks with an old spec
+        has_old = "PreviousSpec" in service and running < min(serving, wanted)
+        if (has_old or is_updating(service)) and not status.get("Rebalancing"):
+            head = f"{running} of {wanted} updated, {serving} running"
+        text = self._text(head, fmt.printable(update_waits(service)) or trouble)
         if failure := self._ended_badly(status):
             return Progress(text, over=True, failure=failure)
-        if not wanted and "Global" in service["Spec"]["Mode"]:
+        gone = ended_for_good(service, tasks)
+        if is_global and not wanted and not gone:
             return Progress(text)  # no tasks yet, or no node is allowed to run a task
-        state = status.get("State", "")
-        if running >= wanted and state not in ("updating", "rollback_started"):
+        if running >= wanted and (wanted or not is_global) and not is_updating(service):
             if not self._are_stable(service, tasks):
                 text = f"{running} of {wanted} tasks running; waiting {STABLE_S:g} s"
                 ended = f", as one ended: {trouble}" if trouble else ""
                 return Progress(f"{text} to see that they stay up{ended}")
             return _converged(running, wanted, status)
         self._running = None
-        gone = ended_for_good(service, tasks)
-        if gone and running + len(gone) >= wanted and not state:
+        if gone and running + len(gone) >= wanted and not is_updating(service):
             text = f"{running} of {wanted} tasks running, {len(gone)} ended for good"
             return Progress(text, over=True, failure=_failure(gone))
         return Progress(text)
+
+    def _of_job(self, service: dict[str, Any], tasks: list[dict[str, Any]]) -> Progress:
+        wanted = [t for t in tasks if t["DesiredState"] in ("ready", "running", "complete")]
+        completed = sum(task["Status"]["State"] == "complete" for task in wanted)
+        mode = service["Spec"]["Mode"]
+        total = mode.get("ReplicatedJob", {}).get("TotalCompletions", len({*map(place, tasks)}))
+        if completed >= total and (tasks or "ReplicatedJob" in mode):
+            return Progress(f"{completed} of {total} tasks completed: job done", over=True)
+        text = self._text(f"{completed} of {total} tasks completed", _trouble(tasks))
+        ended = ended_for_good(service, tasks)
+        failure = _failure(ended) if tasks and completed == len(wanted) else None
+        return Progress(text, over=failure is not None, failure=failure)
+
+    def _text(self, head: str, trouble: str) -> str:
+        attempts = self.setbacks.attempts
+        failed = f", {fmt.counted(attempts, 'failed attempt')}" if attempts else ""
+        return head + failed + (f": {trouble}" if trouble else "")
 
     def _are_stable(self, service: dict[str, Any], tasks: list[dict[str, Any]]) -> bool:
         """Whether the running tasks are stable.
@@ -161,7 +203,21 @@ def wait_converged(
     """
     shown = LiveLine(quiet=quiet)
     watch = Watch(rollback=rollback, forced=forced, has_check=image_checks(client))
-    managers = ManagerWait()
+    managers, has_hinted = ManagerWait(), quiet
+    with interruptible("service"):
+        while not (now := _ask(client, service_id, watch, managers)).over:
+            if watch.is_troubled and not has_hinted:
+                has_hinted = True
+                shown.note(HINT.format("service"))
+            shown.line(now.text)
+            time.sleep(POLL_S)
+    shown.end(now.text if now.failure is None else "")
+    if now.failure is not None:
+        raise explained(client, service_id, now.failure)
+
+
+def _ask(client: Client, service_id: str, watch: Watch, managers: ManagerWait) -> Progress:
+    """Return the progress of a service, as soon as a manager can answer."""
     while True:
         try:
             found = client.get("/services", filters={"id": [service_id]}, status=True)
@@ -172,33 +228,42 @@ def wait_converged(
         except ApiError as error:
             managers.check(error)
             time.sleep(POLL_S)
-            continue
-        managers.answered()
-        if not now.over:
-            shown.line(now.text)
-            time.sleep(POLL_S)
-            continue
-        shown.end(now.text if now.failure is None else "")
-        if now.failure is not None:
-            raise explained(client, service_id, now.failure)
-        return
+        else:
+            managers.answered()
+            return now
+
+
+@contextlib.contextmanager
+def interruptible(what: str) -> Iterator[None]:
+    """After Ctrl-C, tell the user that this has not undone anything."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        click.echo(f"\nStopped waiting, and left the {what} in place.", err=True, nl=False)
+        raise
 
 
 def explained(client: Client, service_id: str, failure: CliError) -> CliError:
-    """Return `failure`. If this is an UpdateFailed, add the newest error of a task to the message.
+    """Return `failure` with further lines: the end of the failed task's log, and what to do.
 
-    The message can lack the reason for a rollback, because a fast rollback can end before this
-    command sees the reason.
+    An UpdateFailed also gets the newest error of a task. Its message can lack the reason for a
+    rollback, because a fast rollback can end before this command sees the reason.
     """
-    why = ""
-    if isinstance(failure, UpdateFailed):
+    lines, task = [str(failure)], None
+    if isinstance(failure, TasksFailed):
+        task = failure.task
+    else:
         with contextlib.suppress(ApiError):
-            why = _trouble(client.get("/tasks", filters={"service": [service_id]}))
-    return type(failure)(f"{failure}: {why}") if why and why not in str(failure) else failure
-
-
-def _text(done: int, wanted: int, trouble: str, what: str = "running") -> str:
-    return f"{done} of {wanted} tasks {what}" + (f": {trouble}" if trouble else "")
+            task = _troubled(client.get("/tasks", filters={"service": [service_id]}))
+        if task is not None and (why := _trouble([task])) not in lines[0]:
+            lines[0] += f": {why}"
+    has_run = task is not None and task["Status"].get("ContainerStatus")
+    if task is not None and has_run and (log := last_lines(client, task, LOG_LINES)):
+        lines += [f"Last log lines of task {fmt.printable(task.get('Name') or task['ID'])}:"]
+        lines += [f"  {line}" for line in log]
+    if isinstance(failure, TasksFailed):
+        lines.append("The service stays in place. For what to do, run: shoal why")
+    return type(failure)("\n".join(lines))
 
 
 def _converged(running: int, wanted: int, status: dict[str, Any]) -> Progress:
@@ -211,27 +276,6 @@ def _converged(running: int, wanted: int, status: dict[str, Any]) -> Progress:
     return Progress(f"{running} of {wanted} tasks running: converged", over=True)
 
 
-def _job_progress(service: dict[str, Any], tasks: list[dict[str, Any]]) -> Progress:
-    run = service["JobStatus"]["JobIteration"]
-    tasks = [task for task in tasks if task.get("JobIteration") == run]
-    wanted = [task for task in tasks if task["DesiredState"] in ("ready", "running", "complete")]
-    completed = sum(task["Status"]["State"] == "complete" for task in wanted)
-    mode = service["Spec"]["Mode"]
-    total = mode.get("ReplicatedJob", {}).get("TotalCompletions", len({*map(_place, tasks)}))
-    if completed >= total and (tasks or "ReplicatedJob" in mode):
-        return Progress(f"{completed} of {total} tasks completed: job done", over=True)
-    text = _text(completed, total, _trouble(tasks), "completed")
-    ended = ended_for_good(service, tasks)
-    failure = _failure(ended) if tasks and completed == len(wanted) else None
-    return Progress(text, over=failure is not None, failure=failure)
-
-
-def _place(task: dict[str, Any]) -> tuple[int, str]:
-    """Return the slot of a task, or its node if the service is global."""
-    number = slot(task)
-    return (number, "") if number else (0, task.get("NodeID", ""))
-
-
 def ended_for_good(service: dict[str, Any], tasks: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the last task of each slot that stays empty because of the restart policy."""
     policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
@@ -239,7 +283,7 @@ def ended_for_good(service: dict[str, Any], tasks: list[dict[str, Any]]) -> list
         return []
     latest: dict[tuple[int, str], dict[str, Any]] = {}
     for task in sorted(tasks, key=lambda task: str(task["CreatedAt"])):
-        latest[_place(task)] = task
+        latest[place(task)] = task
     return [
         task
         for task in latest.values()
@@ -253,7 +297,8 @@ def _failure(over: list[dict[str, Any]]) -> TasksFailed | None:
     if not failed:
         return None
     count = fmt.counted(len(failed), "task")
-    return TasksFailed(f"{count} failed for good: {_trouble(failed)}".rstrip(": "))
+    text = f"{count} failed for good: {_trouble(failed)}"
+    return TasksFailed(text.rstrip(": "), _troubled(failed))
 
 
 def count(
@@ -279,10 +324,17 @@ def count(
 
 
 def _trouble(tasks: list[dict[str, Any]]) -> str:
-    troubled = [
-        task for task in tasks if task["Status"].get("Err") and task["Status"]["State"] != "running"
-    ]
-    if not troubled:
-        return ""
-    latest = max(troubled, key=lambda task: task["Status"]["Timestamp"])
-    return fmt.printable(str(latest["Status"]["Err"]))
+    """Return the newest reason why one of `tasks` does not run, or ""."""
+    task = _troubled(tasks)
+    return "" if task is None else fmt.printable(_reason(task))
+
+
+def _troubled(tasks: list[dict[str, Any]]) -> dict[str, Any] | None:
+    troubled = [task for task in tasks if _reason(task) and task["Status"]["State"] != "running"]
+    return max(troubled, key=lambda task: str(task["Status"]["Timestamp"]), default=None)
+
+
+def _reason(task: dict[str, Any]) -> str:
+    """Return a task's error, or else its message if this says what the task waits for."""
+    message = task["Status"].get("Message", "")
+    return str(task["Status"].get("Err") or (message if message.startswith("wait") else ""))

@@ -11,11 +11,21 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.output.manager_wait import ManagerWait
-from cli.output.service_progress import POLL_S, Progress, Watch, explained, image_checks
+from cli.output.service_progress import (
+    HINT,
+    POLL_S,
+    Progress,
+    Watch,
+    explained,
+    image_checks,
+    interruptible,
+)
+from cli.output.setbacks import Activity
 
 # Maximum number of ids in a request's filter. For a larger stack, all services are requested.
 _NAMED_MAX = 100
 _NAMES_MAX = 3  # maximum number of services that an error names
+_PER_POLL = 50  # for each such number of services, the pause between requests grows by POLL_S
 
 
 class DeployTimeout(CliError):
@@ -43,18 +53,24 @@ def wait_deployed(
     found: dict[str, Progress] = {}
     deadline = None if timeout_s is None else clock() + timeout_s
     managers = ManagerWait(clock)
-    while services:
-        found = _progress(client, services, watches, found, managers)
-        shown.show(found)
-        if found and (any(one.failure for one in found.values()) or not _left(found)):
-            break
-        if deadline is not None and clock() >= deadline:
-            states = [f"{name} ({found[name].text})" for name in _left(found)]
-            raise DeployTimeout(
-                f"not done after {timeout_s:g} s: {named(states or list(services.values()))}; "
-                "the cluster goes on with it; to see what is in the way, run: shoal why"
-            )
-        pause(POLL_S)
+    with interruptible("services"):
+        while services:
+            found = _progress(client, services, watches, found, managers)
+            if any(watch.is_troubled for watch in watches.values()):
+                shown.hint()
+            shown.show(found)
+            if found and (any(one.failure for one in found.values()) or not _left(found)):
+                break
+            if deadline is not None and clock() >= deadline:
+                states = [f"{name} ({found[name].text})" for name in _left(found)]
+                raise DeployTimeout(
+                    f"not done after {timeout_s:g} s: {named(states or list(services.values()))}; "
+                    "the cluster goes on with it; to see what is in the way, run: shoal why"
+                )
+            pause(POLL_S * (1 + len(services) // _PER_POLL))
+    failed = [(id, name, why) for id, name in services.items() if (why := found[name].failure)]
+    for id, name, why in failed[:_NAMES_MAX]:
+        found[name] = found[name]._replace(failure=explained(client, id, why))
     return found
 
 
@@ -75,15 +91,17 @@ def _progress(
         managers.check(error)
         return before
     managers.answered()
-    found = dict(before)
+    found = {}
+    left = {*_left(before)}
+    around = max(
+        (watches[id].setbacks.activity for id, name in services.items() if name in left),
+        default=Activity.TRYING,
+    )
+    # Services that have converged are followed, too: they may crash while others are starting.
     for id, name in services.items():
         if id not in states:
             raise CliError(f"service {name} was removed before all its tasks ran")
-        if name in before and before[name].over:
-            continue
-        now = watches[id].progress(*states[id])
-        failure = now.failure and explained(client, id, now.failure)
-        found[name] = now._replace(failure=failure)
+        found[name] = watches[id].progress(*states[id], around)
     return found
 
 
@@ -94,9 +112,14 @@ def _left(found: Mapping[str, Progress]) -> list[str]:
 def check(found: Mapping[str, Progress]) -> None:
     """Raise CliError if a service failed."""
     failed = [f"{name}: {one.failure}" for name, one in found.items() if one.failure]
-    if failed:
-        more = f"; still under way: {named(_left(found))}" if _left(found) else ""
-        raise CliError("\nError: ".join(failed) + more)
+    if not failed:
+        return
+    others = len(failed) - _NAMES_MAX
+    more = f"; {others} more failed" if others > 0 else ""
+    more += f"; still under way: {named(_left(found))}" if _left(found) else ""
+    *first, last = failed[:_NAMES_MAX]
+    reason, newline, details = last.partition("\n")
+    raise CliError("\nError: ".join([*first, reason + more + newline + details]))
 
 
 def named(names: list[str]) -> str:
@@ -131,8 +154,19 @@ class _Display:
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet
         self._live = sys.stdout.isatty()
+        self._has_hinted = False
         self._last: dict[str, str] = {}
         self._height = 0  # number of lines on the terminal that can be rewritten
+
+    def hint(self) -> None:
+        """Say once what Ctrl-C does."""
+        if self._quiet or self._has_hinted:
+            return
+        self._has_hinted = True
+        if self._height:
+            click.echo(f"\033[{self._height}A\r\033[J", nl=False)
+            self._height, self._last = 0, {}
+        click.echo(HINT.format("services"), err=True)
 
     def show(self, found: Mapping[str, Progress]) -> None:
         texts = {name: str(one.failure or one.text) for name, one in found.items()}

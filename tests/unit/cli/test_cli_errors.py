@@ -15,7 +15,8 @@ from cli.daemon.errors import ApiError, CliError
 from cli.flags import types
 from cli.main import shoal
 from cli.output.command import for_each
-from cli.output.service_progress import Progress, TasksFailed, UpdateFailed, Watch, wait_converged
+from cli.output.service_progress import Progress, UpdateFailed, Watch, wait_converged
+from cli.output.setbacks import TasksFailed
 
 
 @pytest.fixture(autouse=True)

@@ -43,7 +43,7 @@ def test_a_service_has_converged_when_its_tasks_ran_for_5_seconds() -> None:
         (14, [task("c")]),
     ]:
         looks.append(watch.progress(service(), tasks, NODES))
-    down = Progress("0 of 1 tasks running: task: non-zero exit (1)")
+    down = Progress("0 of 1 tasks running, 1 failed attempt: task: non-zero exit (1)")
     again = Progress(f"{WAITING.text}, as one ended: task: non-zero exit (1)")
     assert looks == [WAITING, down, again, again, WAITING, DONE]
 

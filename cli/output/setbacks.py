@@ -1,0 +1,198 @@
+"""Decides when a command stops waiting for tasks that keep failing or cannot start. Does no I/O.
+
+The cluster never gives up on them, unless the restart policy says so. But a deployment has to end.
+"""
+
+import enum
+import re
+from typing import Any
+
+from cli.daemon.errors import CliError
+from cli.flags.service.spec import mode_name
+from cli.output import format as fmt
+from cli.output.tasks import slot
+
+Json = dict[str, Any]
+
+ATTEMPTS = 3  # a slot must fail at least this often
+REJECTED_S = 5.0  # seconds for which nodes must have rejected the tasks of a slot
+# Seconds for which the tasks of a slot must have crashed while no other task was starting. An app
+# may crash until its database accepts connections, which is some time after the database's start.
+CRASHING_S = 20.0
+# The same while other tasks are starting. There is a limit, as they may wait for the crashing one.
+CRASHING_MAX_S = 60.0
+# Seconds for which tasks must have been without a node or an address. The stop grace period is
+# added, because old tasks may still hold what the new ones need.
+BLOCKED_S = 20.0
+_GRACE_NS = 10 * fmt.SECOND_NS  # the default stop grace period
+_DEPENDENCY = re.compile(r"waits for (the update of )?service ")
+_NO_NODE = "no node is available that matches the service's constraints"
+
+
+class TasksFailed(CliError):
+    """Tasks have failed or cannot start. The log of `task` may say why."""
+
+    def __init__(self, message: str, task: Json | None = None) -> None:
+        super().__init__(message)
+        self.task = task
+
+
+class Activity(enum.IntEnum):
+    """What the tasks of a service are doing. The higher, the more can still change by itself."""
+
+    IDLE = 0  # done, or waiting for another service
+    BLOCKED = 1  # waiting for a node, a port or an address
+    TRYING = 2  # restarting after a failure, or waiting for something that takes its time
+    STARTING = 3  # a first attempt is not healthy yet, or a job runs
+    PULLING = 4
+
+
+class Setbacks:
+    """Follows the failed and the blocked tasks of one service through repeated calls of `look`."""
+
+    def __init__(self) -> None:
+        self.activity = Activity.TRYING
+        self.is_blocked = False
+        self._template: Json | None = None
+        self._seen: set[str] = set()  # ids of ended tasks
+        # By slot: the number of failures, and the time of the first one. They are counted here,
+        # because managers keep only a few old tasks.
+        self._failures: dict[tuple[int, str], tuple[int, float]] = {}
+        self._starting_at = self._pulling_at = float("-inf")  # when a task last did this
+        self._moved_at: float | None = None  # when waiting last seemed worthwhile
+
+    @property
+    def attempts(self) -> int:
+        """The highest number of failures in one slot."""
+        return max((count for count, _ in self._failures.values()), default=0)
+
+    def look(
+        self, service: Json, tasks: list[Json], now: float, around: Activity | None
+    ) -> TasksFailed | None:
+        """Take note of the tasks with the current spec. Return an error if waiting is useless.
+
+        `around` is the highest activity among the services that are deployed together, or None for
+        a single service.
+        """
+        is_job = mode_name(service["Spec"]["Mode"]).endswith("-job")
+        failed = self._note_failures(service, tasks, now, is_job=is_job)
+        states = [self._state(task, is_job=is_job) for task in tasks if _is_wanted(task)]
+        states.append(_service_state(service, is_empty=not tasks))
+        self.activity, reason = max(states, key=lambda state: (state[0], bool(state[1])))
+        self.is_blocked = any(activity is Activity.BLOCKED for activity, _ in states)
+        activity = max(self.activity, around or Activity.IDLE)
+        if activity >= Activity.STARTING:
+            self._starting_at = now
+        if activity is Activity.PULLING:
+            self._pulling_at = now
+        for task in failed:
+            if self._keeps_failing(task, now):
+                count = self._failures[place(task)][0]
+                return TasksFailed(f"a task failed {count} times: {_ending(task)}", task)
+        # A single service may wait for another one that this command does not follow.
+        is_hopeless = (
+            reason and activity is self.activity and (self.is_blocked or around is not None)
+        )
+        if self._moved_at is None or not is_hopeless:
+            self._moved_at = now
+        container = service["Spec"]["TaskTemplate"].get("ContainerSpec") or {}
+        limit_s = BLOCKED_S + container.get("StopGracePeriod", _GRACE_NS) / fmt.SECOND_NS
+        if now - self._moved_at >= limit_s:
+            return TasksFailed(f"a task could not start for {limit_s:g} s: {fmt.printable(reason)}")
+        return None
+
+    def _note_failures(
+        self, service: Json, tasks: list[Json], now: float, *, is_job: bool
+    ) -> list[Json]:
+        """Count the tasks that have failed since the last look, and return them."""
+        # A task of a service that exits with 0 is restarted like any other.
+        policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
+        must_run = not is_job and policy.get("Condition", "") in ("", "any")
+        bad = ("failed", "rejected", "complete") if must_run else ("failed", "rejected")
+        new = [t for t in tasks if t["Status"]["State"] in bad and t.get("ID") not in self._seen]
+        self._seen.update(task.get("ID", "") for task in new)
+        if self._template != service["Spec"]["TaskTemplate"]:
+            # At the first look or after a rollback, older failures are history. Only the last one
+            # of each slot that still lacks a running task counts.
+            self._template, self._failures = service["Spec"]["TaskTemplate"], {}
+            up = {place(task) for task in tasks if task["Status"]["State"] == "running"}
+            new.sort(key=lambda task: str(task.get("CreatedAt")))
+            new = list({place(task): task for task in new if place(task) not in up}.values())
+        for task in new:
+            count, since = self._failures.get(place(task), (0, now))
+            self._failures[place(task)] = count + 1, since
+        return new
+
+    def _keeps_failing(self, task: Json, now: float) -> bool:
+        count, since = self._failures[place(task)]
+        if count < ATTEMPTS:
+            return False
+        if task["Status"]["State"] == "rejected":  # other services have no part in this
+            return now - since >= REJECTED_S
+        return (
+            now - max(since, self._starting_at) >= CRASHING_S
+            or now - max(since, self._pulling_at) >= CRASHING_MAX_S
+        )
+
+    def _state(self, task: Json, *, is_job: bool) -> tuple[Activity, str]:
+        """Return what a wanted task is doing, and the reason if it may wait in vain."""
+        state, reason = task["Status"]["State"], task["Status"].get("Err", "")
+        if state == "complete" or (state == "running" and not is_job):
+            return Activity.IDLE, ""
+        if state in ("new", "pending") and reason:
+            return _waiting(task, reason)
+        if reason or place(task) in self._failures:
+            return Activity.TRYING, ""
+        return (Activity.PULLING if state == "preparing" else Activity.STARTING), ""
+
+
+def place(task: Json) -> tuple[int, str]:
+    """Return the slot of a task, or its node if the service is global."""
+    number = slot(task)
+    return (number, "") if number else (0, task.get("NodeID", ""))
+
+
+def update_waits(service: Json) -> str:
+    """Return why the update of a service waits for another service or a volume, or ""."""
+    status = service.get("UpdateStatus") or {}
+    reason = status.get("Message", "").partition(" ")[2]  # it begins with update or rollback
+    waits = reason.startswith("waits for ") and not reason.startswith("waits for task ")
+    return reason if waits and is_updating(service) else ""
+
+
+def is_updating(service: Json) -> bool:
+    """Whether an update, a rollback or a rebalancing is in progress."""
+    return (service.get("UpdateStatus") or {}).get("State") in ("updating", "rollback_started")
+
+
+def _service_state(service: Json, *, is_empty: bool) -> tuple[Activity, str]:
+    """Return what a service is doing beside its tasks, and the reason if it may wait in vain."""
+    if reason := update_waits(service):
+        return _waiting({}, reason)
+    if is_updating(service):
+        is_held = " waits for task " in service["UpdateStatus"].get("Message", "")
+        return (Activity.IDLE if is_held else Activity.TRYING), ""
+    if is_empty and mode_name(service["Spec"]["Mode"]).startswith("global"):
+        return Activity.BLOCKED, _NO_NODE
+    return Activity.IDLE, ""
+
+
+def _waiting(task: Json, reason: str) -> tuple[Activity, str]:
+    if _DEPENDENCY.match(reason):
+        return (Activity.BLOCKED if "does not exist" in reason else Activity.IDLE), reason
+    mounts = ((task.get("Spec") or {}).get("ContainerSpec") or {}).get("Mounts") or ()
+    # A volume may be being moved, or being created by a storage plugin.
+    if reason.startswith("wait") or any(mount.get("Type") == "cluster" for mount in mounts):
+        return Activity.TRYING, ""
+    return Activity.BLOCKED, reason
+
+
+def _is_wanted(task: Json) -> bool:
+    return task["DesiredState"] in ("ready", "running", "complete")
+
+
+def _ending(task: Json) -> str:
+    reason = (
+        task["Status"].get("Err") or "its command ended with exit code 0, but has to keep running"
+    )
+    return fmt.printable(reason)
