@@ -5,8 +5,10 @@ its addresses until its state is final, or until it is deleted. Before that, a p
 answer at these addresses.
 """
 
-from collections.abc import Collection, Generator, Hashable, Iterator
+from collections.abc import Callable, Collection, Generator, Hashable, Iterator
+from functools import partial
 from itertools import zip_longest
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -23,6 +25,7 @@ from manager.allocator.ipam import (
     BadSubnet,
     Pools,
     SubnetPool,
+    added_subnet,
     by_family,
     mac,
     parse,
@@ -35,12 +38,16 @@ from manager.allocator.vni import node_indexes, requested_vni, vnis
 from manager.control.chunked import for_each_in_chunks
 from manager.store.view import View
 
+T = TypeVar("T")
+
 # Values of `Blocked.cause`. The cause can also be ("network", id or name) or ("service", id).
 SUBNETS = "subnets"
 PORTS = "ports"
 INDEXES = "indexes"
 
 PENDING_MESSAGE = "pending task scheduling"  # message of a task that waits for the scheduler
+# A network grows to at most this many IPv4 subnets. Each container has a route for each of them.
+SUBNETS_MAX = 64
 
 
 class Blocked(Exception):
@@ -53,6 +60,14 @@ class Blocked(Exception):
         super().__init__(reason)
         self.cause = cause
         self.reason = reason
+
+
+class NetworkFull(Blocked):
+    """A network has no free IPv4 address."""
+
+    def __init__(self, network: Network, reason: str) -> None:
+        super().__init__(("network", network.id), reason)
+        self.network = network
 
 
 def holds_addresses(task: Task) -> bool:
@@ -173,12 +188,28 @@ class AllocationState:
         for subnet in wishes(network.spec):
             if any(number in self.indexes for number in node_numbers(self.node_pool, subnet)):
                 raise BadSubnet(f"subnet {subnet} overlaps with addresses of the nodes' containers")
+        return self._beside(near, partial(plan_ipam, network, self.subnets))
+
+    def _beside(self, near: Collection[HostRange], take: Callable[[set[str]], T]) -> T:
+        """Call `take` with the ranges to avoid. If it finds no subnet, allow large routes."""
         try:
-            return plan_ipam(network, self.subnets, {str(item.range) for item in near})
+            return take({str(item.range) for item in near})
         except BadSubnet:
             size = self.subnets.ipv4.size
             hard = [item for item in near if not item.routed or item.range.prefixlen >= size]
-            return plan_ipam(network, self.subnets, {str(item.range) for item in hard})
+            return take({str(item.range) for item in hard})
+
+    def grow(self, network: Network, near: Collection[HostRange]) -> Network:
+        """Return `network` with one more IPv4 subnet from the pool. Raises BadSubnet.
+
+        For `near`, see `allocate_network`.
+        """
+        addresses = self._networks[network.id][0]
+        if len(addresses.ranges) >= SUBNETS_MAX:
+            raise BadSubnet(f"it has {SUBNETS_MAX} subnets; use a network with a larger --subnet")
+        config = self._beside(near, partial(added_subnet, network, self.subnets.ipv4))
+        addresses.add(config)
+        return replace(network, ipam=replace(network.ipam, config=(*network.ipam.config, config)))
 
     def release_network(self, network: Network) -> None:
         if network.vni:
@@ -299,8 +330,8 @@ class AllocationState:
             except BadSubnet as error:
                 raise Blocked(cause, str(error)) from error
             if address is None:
-                name = network.spec.name
-                raise Blocked(cause, f"no free address in network {name}: {addresses.usage} in use")
+                why = f"no free address in network {network.spec.name}: {addresses.usage} in use"
+                raise NetworkFull(network, why) if addresses is families[0] else Blocked(cause, why)
             found.append(address)
         return tuple(found)
 

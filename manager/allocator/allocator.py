@@ -8,6 +8,8 @@
                          reported
   Container attachment   address of a container that is not a task, or an error
 
+A full network gets one more subnet, unless the user has chosen its subnets.
+
 If something is not available, such as a port that is in use, the object has to wait. The status of
 networks and tasks shows the reason. The allocator tries again when this reason may no longer apply.
 It also tries again when a waiting service was updated. Container attachments do not wait: they get
@@ -16,10 +18,12 @@ an error.
 
 import datetime as dt
 import itertools
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from typing import TypeVar
 
 from msgspec.structs import replace
 
+from common.errors import Conflict
 from common.model.attachment import ContainerAttachment
 from common.model.base import Object
 from common.model.cluster import Cluster
@@ -33,19 +37,27 @@ from manager.allocator.allocations import (
     SUBNETS,
     AllocationState,
     Blocked,
+    NetworkFull,
     endpoint_spec,
     holds_addresses,
     is_allocated,
     is_current,
 )
 from manager.allocator.host_networks import host_networks, numbers_in_use, ranges_changed
+from manager.allocator.ipam import BadSubnet, wishes
 from manager.allocator.pending import PendingObjects
 from manager.allocator.port_allocator import without
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
 from manager.control.loop import PlaceTasks, leave_to_scheduler
+from manager.specs.node_release import check_release
 from manager.store.change import Event
 from manager.store.view import Tx, View
 
+T = TypeVar("T")
+Owner = TypeVar("Owner", bound=Object)
+
+# Nodes of earlier releases do not add routes for a new subnet to their running containers.
+_GROWS_SINCE = "0.3.0"
 # Maximum number of objects in a transaction. So the transaction stays far below the size limit of a
 # Raft entry.
 PER_TX = 1000
@@ -70,6 +82,7 @@ class Allocator:
         self._served: list[Task] = []
         self._room = 1  # number of tasks in `_served` that fit into the current transaction
         self._reasons: dict[str, str] = {}  # service id -> why its endpoint is not ready
+        self._cannot_grow: dict[str, str] = {}  # id of a full network -> why it gets no subnet
         # Numbers of the subnets that new nodes should not get; None: not calculated yet.
         self._avoided: list[range] | None = None
         self._dirty: dict[type[Object], dict[str, None]] = {}
@@ -78,6 +91,7 @@ class Allocator:
     def _clear(self) -> None:
         self._pending = PendingObjects()
         self._reasons = {}
+        self._cannot_grow = {}
         self._dirty = {kind: {} for kind in _ORDER}
 
     def restore(self, view: View) -> Iterator[None]:
@@ -110,6 +124,8 @@ class Allocator:
                 self._forget_node(node) if gone else self._note_node(node)
                 if gone or ranges_changed(event.old, node):
                     self._wake(SUBNETS)
+                if self._cannot_grow and (gone or _is_described_anew(event.old, node)):
+                    self._retry_growth()
             case Network() as network:
                 self._forget_network(network) if gone else self._note_network(network)
             case Service() as service:
@@ -163,6 +179,7 @@ class Allocator:
     def _forget_network(self, network: Network) -> None:
         self._drop(network)
         self._books.release_network(network)
+        self._retry_growth()
         self._wake(SUBNETS)
 
     def _note_service(self, service: Service) -> None:
@@ -200,6 +217,10 @@ class Allocator:
     def _wake(self, cause: Hashable) -> None:
         for kind, id in self._pending.wake(cause):
             self._dirty[kind][id] = None
+
+    def _retry_growth(self) -> None:
+        networks, self._cannot_grow = self._cannot_grow, {}
+        self._wake_all(("network", id) for id in networks)
 
     def _wake_all(self, causes: Iterable[Hashable]) -> None:
         for cause in causes:
@@ -259,7 +280,7 @@ class Allocator:
         if not is_current(service, tx):
             self._take_over(tx, service)
             try:
-                endpoint = self._books.allocate_endpoint(service, tx)
+                endpoint = self._growing(tx, self._books.allocate_endpoint, service)
             except Blocked as blocked:
                 self._pending.add((Service, service.id), blocked.cause)
                 self._reasons[service.id] = blocked.reason
@@ -292,7 +313,7 @@ class Allocator:
             return
         try:
             service = self._ready_service(tx, task)
-            attachments = self._books.attach(task, tx)
+            attachments = self._growing(tx, self._books.attach, task)
         except Blocked as blocked:
             self._pending.add((Task, task.id), blocked.cause)
             _show_reason(tx, task, blocked.reason, now)
@@ -324,9 +345,35 @@ class Allocator:
         if item.ready or item.error:
             return
         try:
-            tx.put(self._books.attach_container(item, tx))
+            tx.put(self._growing(tx, self._books.attach_container, item))
         except Blocked as blocked:
             tx.put(replace(item, error=blocked.reason))
+
+    def _growing(self, tx: Tx, allocate: Callable[[Owner, View], T], object: Owner) -> T:
+        """Return the result of `allocate`. Add subnets to full networks. Raises Blocked."""
+        while True:
+            try:
+                return allocate(object, tx)
+            except NetworkFull as full:
+                self._grow(tx, full)
+
+    def _grow(self, tx: Tx, full: NetworkFull) -> None:
+        """Add a subnet to a full network. Raises Blocked if that is not possible."""
+        network = full.network
+        if any(subnet.version == 4 for subnet in wishes(network.spec)):
+            raise full
+        if network.id not in self._cannot_grow:
+            try:
+                for node in tx.all(Node):
+                    if node.description.engine.engine_version:
+                        check_release(node, _GROWS_SINCE)
+                tx.put(self._books.grow(network, list(host_networks(tx))))
+            except (BadSubnet, Conflict) as error:
+                self._cannot_grow[network.id] = str(error)
+            else:
+                self._wake_network(network)
+                return
+        raise Blocked(full.cause, f"{full}, and it cannot grow: {self._cannot_grow[network.id]}")
 
     def _ready_service(self, tx: Tx, task: Task) -> Service | None:
         """Return the service of `task`, or None. If it lacks ports or VIPs, assign them first.
@@ -346,6 +393,10 @@ class Allocator:
 
 def _state(old: Object | None) -> TaskState | None:
     return old.status.state if isinstance(old, Task) else None
+
+
+def _is_described_anew(old: Object | None, node: Node) -> bool:
+    return not isinstance(old, Node) or old.description != node.description
 
 
 def _wants_addresses(task: Task) -> bool:

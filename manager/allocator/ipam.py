@@ -223,6 +223,11 @@ def plan_ipam(network: Network, pools: Pools, avoid: Iterable[str] = ()) -> IPAM
     return replace(network.spec.ipam or IPAM(), config=tuple(subnets.values()))
 
 
+def added_subnet(network: Network, pool: SubnetPool, avoid: Iterable[str]) -> IPAMConfig:
+    """Take one more subnet for `network` from `pool`, and return it. Raises BadSubnet."""
+    return _complete(IPAMConfig(), pool.take(network.spec.name, avoid))
+
+
 def _lacking(spec: NetworkSpec, subnets: Iterable[Range], pools: Pools) -> list[SubnetPool]:
     """Return the pools from which `spec` still needs a subnet: that of IPv4, IPv6 or both."""
     have = {subnet.version for subnet in subnets}
@@ -286,6 +291,10 @@ class Addresses:
     @property
     def ranges(self) -> list[Range]:
         return [subnet.network for subnet in self._subnets]
+
+    def add(self, config: IPAMConfig) -> None:
+        """Add a subnet, from which addresses are taken when the others are full."""
+        self._subnets.append(Subnet(config))
 
     def claim(self, owner: str, cidr: str) -> None:
         """Record that `owner` has this address.

@@ -55,12 +55,14 @@ async def test_overlays_can_have_ipv4_and_ipv6(make_lab: MakeLab) -> None:
 
 
 async def test_tasks_in_two_subnets_of_a_network_reach_each_other(make_lab: MakeLab) -> None:
+    """The first task runs before the network gets its second subnet."""
     lab = await make_lab(2)
     await lab.join()
     more = Subnet(subnet="10.0.9.0/24", gateway="10.0.9.1")
     web = Service(lab, "web", "10.0.9.2")
-    await lab.put(replace(NETWORK, subnets=(*NETWORK.subnets, more)), web.entry)
+    await lab.put(NETWORK)
     first = await web.add(lab.nodes[0], "10.0.1.10")
+    await lab.put(replace(NETWORK, subnets=(*NETWORK.subnets, more)), web.entry)
     second = await web.add(lab.nodes[1], "10.0.9.11")
     for here, there in ((first, second), (second, first)):
         netns = here.sandbox.netns

@@ -293,6 +293,7 @@ class DataPlane:
         for network_id, overlay in self._networks.overlays.items():
             overlay.repair(self._networks.remotes(network_id, table))
             self._networks.fill(network_id, table)
+            self.sandboxes.follow_subnets(network_id, table)
         for name in private:
             self.vips.reload(name, table)
         if self._networks.member is not None:
@@ -428,6 +429,8 @@ class DataPlane:
             overlay = self._networks.overlays.get(network_id)
             if overlay is not None:
                 overlay.program(self._networks.remotes(network_id, table))
+        for network_id in touched.networks:
+            self.sandboxes.follow_subnets(network_id, table)
         self.vips.follow(touched, table)
         if touched.published:
             self._narrow(table)

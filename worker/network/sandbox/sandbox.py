@@ -358,6 +358,11 @@ class Namespace:
             route.send(gone, GONE)
             route.send(made)
 
+    def route_subnets(self, endpoint: Endpoint) -> None:
+        """Set the routes to the other IPv4 subnets of the endpoint's network."""
+        with self._channel(ROUTE) as route:
+            route.send(_subnet_routes(endpoint, ipv6=False), GONE)
+
     def disconnect(self, names: Sequence[str]) -> None:
         """Remove the network interfaces `names` of the sandbox, if they exist.
 

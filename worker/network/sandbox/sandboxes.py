@@ -7,7 +7,7 @@ import logging
 import random
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import Protocol
 
@@ -161,6 +161,27 @@ class SandboxManager:
         for port in record.sandbox.host_ports:
             self._ports.claim(record.spec.id, port, force=True)
         self._open_hosts(record)
+
+    def follow_subnets(self, network_id: str, table: Table) -> None:
+        """Give the sandboxes on an overlay routes to the subnets that it has got since their start.
+
+        Raises OSError.
+        """
+        network = table.network(network_id)
+        if network is None or len(subnets := [o.subnet for o in network.subnets]) == 1:
+            return
+        for container_id in self._present.on(network_id):
+            record, legs = self.records[container_id], []
+            for leg in record.legs:
+                own = [address for address in (leg.address, leg.address6) if address]
+                if leg.network_id != network_id or len(own) + len(leg.routes) >= len(subnets):
+                    legs.append(leg)
+                    continue
+                direct = {str(ip_interface(address).network) for address in own}
+                legs.append(replace(leg, routes=tuple(one for one in subnets if one not in direct)))
+                self.namespaces[container_id].route_subnets(legs[-1])
+            if tuple(legs) != record.legs:
+                self._keep(replace(record, legs=tuple(legs)))
 
     def finish_changes(self, table: Table) -> None:
         """Complete the interrupted changes of all sandboxes. Errors are only logged."""

@@ -654,3 +654,48 @@ async def test_a_service_never_gets_the_same_published_port_twice(world: World) 
     await world.put(replace(world.service(web.id), spec=both.spec))
     ports = world.service(web.id).endpoint.ports
     assert [(port.target_port, port.published_port) for port in ports] == [(80, 30001), (81, 30000)]
+
+
+async def test_a_full_network_gets_more_subnets_from_the_pool(world: World) -> None:
+    """No address or subnet is assigned twice, also not by a new leader."""
+    services = [build.service(f"s{number}", networks=["big"]) for number in range(300)]
+    await world.put(build.network("big", ipv6=True), *services)
+    await world.put(build.network("other"), *(build.task(one, slot=1) for one in services))
+    world.new_leader()
+    await world.put(*tasks_of(services[0], range(2, 200)))
+    assert {task.status.state for task in world.store.view().find(Task)} == {TaskState.PENDING}
+    given = all_addresses(world.store)
+    assert len(given) == len(set(given)) == 2 * (600 + 198)
+    subnets = [config.subnet for config in world.network("network-big").ipam.config]
+    assert [one for one in subnets if ":" not in one] == [f"10.0.{n}.0/24" for n in (0, 1, 3, 4)]
+    await world.delete(*world.store.view().find(Task), *services, world.network("network-big"))
+    await world.put(build.network("again", subnets=["10.0.4.0/24"]))
+    assert world.network("network-again").allocation_error == ""
+
+
+async def test_a_full_network_grows_as_soon_as_nodes_and_pool_allow_it(world: World) -> None:
+    def node(release: str):
+        found = world.store.view().get(Node, build.node("m1").id) or build.node("m1")
+        engine = replace(found.description.engine, engine_version=release)
+        return replace(found, description=replace(found.description, engine=engine))
+
+    web = build.service("web", networks=["a"], mode="dnsrr")
+    await world.put(build.cluster(default_addr_pool=("10.7.0.0/28",), subnet_size=29))
+    await world.put(node("0.2.0"), build.network("a"), build.network("b"), web)
+    await world.put(*tasks_of(web, range(1, 7)))
+    assert world.task("task-web-6").status.err == (
+        "no free address in network a: 6/6 in use, and it cannot grow: "
+        "install release 0.3.0 on m1 first"
+    )
+    await world.put(node("0.3.0"))
+    assert "has no free /29 subnet left" in world.task("task-web-6").status.err
+    await world.delete(world.network("network-b"))
+    assert address(world.task("task-web-6")) == "10.7.0.10/29"
+
+
+async def test_a_network_grows_only_to_its_limit(world: World) -> None:
+    web = build.service("web", networks=["a"], mode="dnsrr")
+    await world.put(build.cluster(subnet_size=29))
+    await world.put(build.network("a"), web, *tasks_of(web, range(1, 64 * 5 + 2)))
+    (error,) = filter(None, (task.status.err for task in world.store.view().find(Task)))
+    assert error.endswith("it has 64 subnets; use a network with a larger --subnet")
