@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from cli.daemon.client import Client
+from cli.daemon.errors import CliError
 from cli.flags import types
 from cli.flags.service.spec import mode_name
 from cli.output import format as fmt
@@ -23,6 +24,8 @@ from cli.output.command import (
 )
 from cli.output.pretty import pretty_file
 from cli.output.stack_progress import check, wait_deployed
+
+_READ_MAX = 2 << 20  # bytes; managers check the exact limits of secrets and configs
 
 
 def _create(kind: str) -> click.Command:
@@ -212,10 +215,16 @@ def _spec(
     """Return the spec of a secret or config. Raises UsageError if `file` is a terminal."""
     if file is sys.stdin.buffer and sys.stdin.isatty():
         raise click.UsageError(f"name the FILE that holds the {kind}, or pipe it in")
+    data = file.read(_READ_MAX + 1)
+    if len(data) > _READ_MAX:
+        raise CliError(
+            f"the {kind} is too large: a secret may have 500 KiB, and a config 1000 KiB; "
+            "put large files into an image or a volume"
+        )
     spec: dict[str, Any] = {
         "Name": name,
         "Labels": types.pairs(labels, "--label"),
-        "Data": base64.b64encode(file.read()).decode(),
+        "Data": base64.b64encode(data).decode(),
     }
     return spec | ({"Templating": {"Name": template_driver}} if template_driver else {})
 

@@ -324,8 +324,16 @@ def _spec(
 
 
 def _read_file(path: Path) -> bytes:
-    """Return the content of a file, or standard input for "-"."""
-    return sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes()
+    """Return the content of a file, or standard input for "-".
+
+    Of a file that is too large, return only enough to show that.
+    """
+    from common.compose.decode_text import FILE_BYTES_MAX
+
+    if str(path) == "-":
+        return sys.stdin.buffer.read(FILE_BYTES_MAX + 1)
+    with path.open("rb") as file:
+        return file.read(FILE_BYTES_MAX + 1)
 
 
 def _working_folder() -> Path:

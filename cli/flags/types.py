@@ -19,6 +19,8 @@ from common.errors import Invalid
 T = TypeVar("T")
 _LIMIT = re.compile(r"-1|[0-9]+")
 
+_FILE_MAX = 4 << 20  # maximum length of a file with variables or labels
+
 
 def _read(
     read: Callable[[str], T],
@@ -132,13 +134,17 @@ def lines_of(files: tuple[str, ...], flag: str) -> list[str]:
     lines: list[str] = []
     for file in files:
         try:
-            text = Path(file).read_text(encoding="utf-8-sig")
+            with open(file, encoding="utf-8-sig") as opened:
+                text = opened.read(_FILE_MAX + 1)
         except OSError as error:
             raise click.BadParameter(f"{file}: {error.strerror}", param_hint=flag) from error
         except UnicodeDecodeError as error:
             raise click.BadParameter(
                 f"{file} is not text; write NAME=VALUE, one a line", param_hint=flag
             ) from error
+        if len(text) > _FILE_MAX:
+            why = f"{file} is too large; a file may have {_FILE_MAX >> 20} MiB"
+            raise click.BadParameter(why, param_hint=flag)
         lines += [
             line.lstrip()
             # Not splitlines(): values may contain other line separators.

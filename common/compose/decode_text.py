@@ -48,7 +48,7 @@ def decoded(data: bytes, file: str) -> str:
     """Return the text of `data` with line ends as \\n. Raises Invalid."""
     if len(data) > FILE_BYTES_MAX:
         limit = FILE_BYTES_MAX >> 20
-        raise Invalid(f"{file}: has {len(data)} bytes; a file may have {limit} MiB")
+        raise Invalid(f"{file}: is too large; a file may have {limit} MiB")
     mark, encoding = next((pair for pair in _MARKS if data.startswith(pair[0])), (b"", "utf-8"))
     data = data[len(mark) :]
     try:

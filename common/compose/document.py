@@ -19,6 +19,7 @@ from common.errors import Invalid
 VALUES_MAX = 100_000
 LETTERS_MAX = 16 << 20  # maximum length of all values together; each use of an alias counts
 DEPTH_MAX = 100
+_TOO_MANY = f"has more than {VALUES_MAX} values, those of aliases included"
 _NULLS = ("", "~", "null", "Null", "NULL")
 _MERGE = "<<"
 # Texts that need quotes, because some YAML readers take them for numbers, such as 7e10 and 0o17
@@ -115,12 +116,13 @@ class _Composer:
     """Builds YAML nodes from the events of PyYAML's parser.
 
     Unlike PyYAML's composer, this class accepts an anchor that is defined twice, as Docker does. It
-    also limits how deeply nodes are nested.
+    also limits the number of nodes, and how deeply they are nested.
     """
 
     def __init__(self, text: str) -> None:
         self._events: Iterator[yaml.Event] = yaml.parse(text, Loader=_Loader)
         self._anchors: dict[str, yaml.Node] = {}
+        self._nodes = 0  # in all documents
 
     def documents(self) -> Iterator[yaml.Node]:
         for event in self._events:
@@ -129,6 +131,9 @@ class _Composer:
                 yield self._node(next(self._events), 1)
 
     def _node(self, event: yaml.Event, depth: int) -> yaml.Node:
+        self._nodes += 1
+        if self._nodes > 2 * VALUES_MAX:  # keys are nodes, too; `_Walk` counts exactly
+            raise _marked(_TOO_MANY, event)
         if isinstance(event, yaml.AliasEvent):
             if event.anchor not in self._anchors:
                 why = f"alias *{event.anchor} has no complete anchor &{event.anchor} before it"
@@ -173,7 +178,7 @@ class _Walk:
     def value(self, node: yaml.Node, keys: Keys) -> Any:
         self._values += 1
         if self._values > VALUES_MAX:
-            raise _marked(f"has more than {VALUES_MAX} values, those of aliases included", node)
+            raise _marked(_TOO_MANY, node)
         self.lines.setdefault(keys, node.start_mark.line + 1)
         found = self._plain(node, keys)
         if node.tag == "!reset":

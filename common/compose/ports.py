@@ -10,6 +10,8 @@ from common.errors import Invalid
 
 Port = dict[str, Any]  # a port in the form of Docker's API
 Identity = tuple[str, int, int, str]  # address, published port, target port, protocol
+# More ports do not fit into a spec in any form. Managers check the exact size of the spec.
+PORTS_MAX = 11_000
 
 
 def ports(section: Section) -> list[Port]:
@@ -23,6 +25,10 @@ def ports(section: Section) -> list[Port]:
             if port["Protocol"] == "sctp":
                 section.problems.add(keys, "protocol sctp is not supported: use tcp or udp")
             found[_identity(port)] = port
+        if len(found) > PORTS_MAX:
+            why = "a service can publish about 7,500 ports, and a range counts in full"
+            section.problems.add(keys, f"{why}; use a smaller range, or network_mode: host")
+            return []
     return list(found.values())
 
 

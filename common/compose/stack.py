@@ -12,9 +12,11 @@ from common.compose.problems import Keys
 from common.compose.project import Project, active_services, read_env, shown
 from common.compose.section import Section
 from common.compose.start_order import start_order
+from common.compose.subnet_size import shortage
 from common.compose.typed_keys import is_typed
 from common.errors import Invalid
 from common.model import extension_labels
+from common.model.secret import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 
 _TOP = ("version", "name", "services", "networks", "volumes", "secrets", "configs")
 # Networks that every node has; they do not support aliases
@@ -81,6 +83,9 @@ class _Stack:
             self._service(name, section, order[name], files) for name, section in sections.items()
         ]
         networks = [self._network(key) for key in self._used]
+        for key, network in zip(self._used, networks, strict=True):
+            if network is not None and (why := shortage(network, made)):
+                self._project.problems.add(("networks", key, "ipam"), why)
         return {
             "Name": self._name,
             "Services": made,
@@ -276,11 +281,17 @@ class _Stack:
             return b""
         value = section.text(given[0])
         try:
-            return sources[given[0]](value)
+            data = sources[given[0]](value)
         except OSError as error:
             section.bad(given[0], f"{value}: {error.strerror}")
         except KeyError:
             section.bad(given[0], f"variable {value} is not set")
+        else:
+            most = SECRET_BYTES_MAX if kind == "secrets" else CONFIG_BYTES_MAX
+            if len(data) <= most:
+                return data
+            why = f"is larger than {most} bytes, the limit for {kind}"
+            section.bad(given[0], f"{why}; put large files into an image or a volume")
         return b""
 
 

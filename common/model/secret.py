@@ -61,3 +61,4 @@ class Config(File, frozen=True, kw_only=True):
 
 
 SECRET_BYTES_MAX = 500 * 1024
+CONFIG_BYTES_MAX = 1000 * 1024

@@ -14,7 +14,14 @@ from common.ids import Ids
 from common.list_filters import has_label
 from common.model import task_template
 from common.model.base import Model
-from common.model.secret import SECRET_BYTES_MAX, Config, ConfigSpec, Secret, SecretSpec
+from common.model.secret import (
+    CONFIG_BYTES_MAX,
+    SECRET_BYTES_MAX,
+    Config,
+    ConfigSpec,
+    Secret,
+    SecretSpec,
+)
 from common.model.service import Service
 from manager.api.list_filters import Filters, Test, select
 from manager.orchestrator import secret_versions
@@ -22,7 +29,6 @@ from manager.specs import cluster_volumes
 from manager.specs.lookup import outdated, resolve
 from manager.store.store import Store, Tx, View
 
-CONFIG_BYTES_MAX = 1000 * 1024
 NAME_MAX = 64
 _NAME = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9_.-]*[a-zA-Z0-9])?")
 

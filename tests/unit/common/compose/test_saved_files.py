@@ -81,7 +81,7 @@ def test_encoding_line_ends_and_comments_do_not_change_the_stack(data: bytes) ->
         (b"services: {a: {Image: a}}", "services.a.Image: is not known; did you mean image?"),
         (b"", "c.yaml: services: there is none"),
         (b"a: " + b"[" * 101 + b"]" * 101, "c.yaml:1: is nested more than 100 deep"),
-        (b"#" * (4 << 20) + b"#", "c.yaml: has 4194305 bytes; a file may have 4 MiB"),
+        (b"#" * (4 << 20) + b"#", "c.yaml: is too large; a file may have 4 MiB"),
         (b"a: [" + b"1," * 100_000 + b"]", "c.yaml:1: has more than 100000 values"),
         (b"a: &a " + b"x" * 1_000_000 + b"\nb: [" + b"*a," * 17 + b"]", "more than 16 MiB of text"),
         (b"include: [c.yaml]", "c.yaml: includes itself, perhaps"),
