@@ -71,7 +71,9 @@ def release(request: pytest.FixtureRequest) -> Path:
 
 def unpack(archive: Path, folder: Path) -> None:
     with tarfile.open(archive) as tar:
-        tar.extractall(folder, filter="tar")
+        # Debian 12's Python 3.11.2 has no filters, and newer ones warn without one.
+        tar.extraction_filter = getattr(tarfile, "tar_filter", None)
+        tar.extractall(folder)
 
 
 def files(folder: Path) -> set[str]:
