@@ -66,7 +66,7 @@ class Machine(Namespaces):
         if init is None:
             return None
         with contextlib.suppress(FileNotFoundError, ValueError):
-            return process.inside(init).get(int((self.folder / "daemon.pid").read_text()))
+            return process.find_inside(init, int((self.folder / "daemon.pid").read_text()))
         return None
 
     @property

@@ -48,6 +48,10 @@ class Process(msgspec.Struct, frozen=True):
             os.close(descriptor)
 
 
+# Earlier results of `find_inside`, because a search reads all of /proc
+_found_inside: dict[tuple[Process, int], Process | None] = {}
+
+
 def of(pid: int) -> Process | None:
     """Return the process that has this id now, or None."""
     started = _start_of(pid)
@@ -85,6 +89,14 @@ def inside(init: Process) -> dict[int, Process]:
             if os.readlink(f"/proc/{pid}/ns/pid") == namespace and (process := of(pid)):
                 found[_inner_pid(pid)] = process
     return found
+
+
+def find_inside(init: Process, pid: int) -> Process | None:
+    """Return the process that has the id `pid` inside a lab machine, or None."""
+    known = _found_inside.get((init, pid))
+    if known is None or not known.alive:
+        known = _found_inside[init, pid] = inside(init).get(pid)
+    return known
 
 
 def pids() -> list[int]:

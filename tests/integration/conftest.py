@@ -20,12 +20,22 @@ _LOOP_CTL_ADD = 0x4C80  # from the kernel's header linux/loop.h
 # Metrics that stay zero unless another program changes Shoal's state, or Shoal has a fault.
 COUNTERS = ("shoal_network_differences", "shoal_network_repairs", "shoal_dispatcher_table")
 
-# These tests take a minute each. They start first, so that shorter ones fill the remaining time.
-LONG = ("test_chaos.py", "test_docker_cli.py", "test_recovery.py", "test_cluster_formation.py")
+# These files take a minute or more. They start first, so that shorter ones fill the remaining time.
+LONG = (
+    "test_chaos.py",
+    "test_cluster_formation.py",
+    "test_docker_cli.py",
+    "test_documented_order.py",
+    "test_main_job.py",
+    "test_recovery.py",
+    "test_shop.py",
+)
+# These start no lab, and most take a few seconds. They come last, so that all workers end together.
+SHORT = ("test_engine_", "test_oci_")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: item.path.name not in LONG)
+    items.sort(key=lambda item: (item.path.name not in LONG, item.path.name.startswith(SHORT)))
 
 
 def missing_requirement() -> str:
