@@ -1,8 +1,8 @@
 """Measures a rolling upgrade: `python -m bench.upgrade [--rounds N]`. Needs root.
 
-Three managers and two workers of the lab have release 0.1.0, and run a service with five tasks. The
-daemons are restarted in the order of docs/upgrading.md, each when the previous one is ready again.
-One cluster is restarted with release 0.1.0. Another cluster is restarted with the present code, and
+Three managers and two workers of the lab have the last release, and run a service with five tasks.
+Daemons are restarted in the order of docs/upgrading.md, each when the previous one is ready again.
+One cluster is restarted with that release. Another cluster is restarted with the present code, and
 then once more. Meanwhile, clients send requests to the published port of every node, and to the
 virtual IP of the service. `lost` counts how often the managers declared a node down and replaced
 its tasks, which happens on a busy machine.
@@ -17,11 +17,12 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
+from lab import release
 from lab.cluster import Cluster
 from lab.upgrade import PRESENT, Upgrade
 
 PREFIX = "shoal-bench-upgrade"
-OLD = "0.1.0"
+OLD = release.LAST
 # The steps for each cluster, and the release of its machines after each step.
 CLUSTERS = (
     {f"restart of {OLD}": OLD},

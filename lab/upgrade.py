@@ -21,7 +21,7 @@ _START = "start"  # label of the daemon, with a new value at each start
 class Upgrade(Scenario):
     """The steps of an upgrade. Each machine can run its own release.
 
-    A release is `0.1.0`, or `present` for the current code.
+    A release is a key of `release.COMMITS`, or `present` for the current code.
     """
 
     def __init__(self, cluster: Cluster, releases: Path | None = None) -> None:
@@ -56,6 +56,12 @@ class Upgrade(Scenario):
         machine.stop_daemon()
         self.start(machine, version)
         self.wait_back(machine)
+
+    def finish(self) -> None:
+        """Let the cluster work as the release of its managers at once."""
+        self.shoal(self.manager, "swarm", "update", "--upgrade", "finish")
+        api = self.manager.api
+        wait_until(lambda: "still works as" not in str(api.get("/info")), "the upgrade ends", 30)
 
     def wait_back(self, machine: Machine) -> None:
         """Wait until the managers know about the daemon's last start, and its node is ready."""

@@ -1,4 +1,4 @@
-"""Upgrades the daemon while the keeper of release 0.1.0 continues to run."""
+"""Upgrades the daemon while the keeper of an earlier release continues to run."""
 
 import asyncio
 import shutil
@@ -11,6 +11,9 @@ import pytest
 from common.errors import ShoalError
 from common.model.container import ContainerCreate, HostConfig
 from common.model.task import HealthConfig
+from common.releases import FIRST
+from lab import release
+from tests.integration.test_engine_renewal import code_of
 from tests.support import old_release
 from tests.support.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
@@ -33,13 +36,23 @@ class Upgraded(NamedTuple):
     sleeper: str
 
 
+@pytest.fixture(params=release.COMMITS)
+def version(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture
-async def upgraded(tmp_path: Path) -> AsyncIterator[Upgraded]:
-    """Start a keeper of release 0.1.0, and replace the files of its code by today's."""
+async def upgraded(version: str, tmp_path: Path) -> AsyncIterator[Upgraded]:
+    """Start a keeper of an earlier release, and replace the files of its code by today's.
+
+    The keeper still runs its old code, as it does until the new daemon renews or replaces it.
+    """
     code = tmp_path / "code"
-    old_release.install("0.1.0", code)
+    old_release.install(version, code)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(shim_client, "_KEEPER", code / "worker/runtime/run_keeper.py")
+        program = "run_keeper.py" if version == FIRST else "shim/run.py"
+        patch.setattr(shim_client, "_KEEPER", code / "worker/runtime" / program)
+        patch.setattr(shim_version, "installed", lambda: version)
         patch.setattr(shim_version, "plan", lambda *_: shim_version.Plan.KEEP)
         context = engine_node(tmp_path)
         node = await context.__aenter__()
@@ -47,7 +60,10 @@ async def upgraded(tmp_path: Path) -> AsyncIterator[Upgraded]:
     keeper = node.engine.keeper_pid
     old_release.upgrade(code)
     try:
-        await node.restart(orderly=False)
+        with pytest.MonkeyPatch.context() as patch:
+            if version != FIRST:  # a keeper of the first release cannot be renewed
+                patch.setattr(shim_version, "plan", lambda *_: shim_version.Plan.KEEP)
+            await node.restart(orderly=False)
         yield Upgraded(node, keeper, sleeper)
     finally:
         await context.__aexit__(None, None, None)
@@ -107,6 +123,22 @@ async def test_a_new_daemon_works_with_an_old_keeper(upgraded: Upgraded) -> None
     assert engine.keeper_pid == upgraded.keeper
 
 
+@pytest.mark.parametrize("version", list(release.COMMITS)[1:])
+async def test_an_old_keeper_loads_the_new_code_and_keeps_its_containers(
+    upgraded: Upgraded,
+) -> None:
+    node = upgraded.node
+    process = node.engine.find(upgraded.sleeper).pid
+    await node.restart(orderly=False)
+    assert (node.engine.keeper_pid, code_of(node)) == (upgraded.keeper, str(shim_client._KEEPER))
+    assert node.engine.find(upgraded.sleeper).pid == process
+    assert await inside(node, "echo more") == "more\n"
+    await node.engine.kill(upgraded.sleeper)
+    assert await node.engine.wait(upgraded.sleeper) == 137
+    assert [line.data async for line in node.engine.logs(upgraded.sleeper)] == [b"before\n"]
+
+
+@pytest.mark.parametrize("version", [FIRST])
 @pytest.mark.parametrize("attached", [False, True])
 async def test_a_new_keeper_replaces_an_old_one_when_no_container_runs(
     upgraded: Upgraded, attached: bool

@@ -17,10 +17,10 @@ __all__ = ["lab_allowed"]
 
 @pytest.fixture(scope="session")
 def releases(lab_allowed: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder with the code of release 0.1.0. Skips the tests if git does not have it."""
+    """Return a folder with the code of the last release. Skips the tests if git lacks it."""
     folder = tmp_path_factory.mktemp("releases")
     try:
-        release.extract("0.1.0", folder / "0.1.0")
+        release.extract(release.LAST, folder / release.LAST)
     except LabError as error:
         pytest.skip(str(error))
     return folder

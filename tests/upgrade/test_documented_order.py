@@ -2,13 +2,14 @@
 
 import pytest
 
+from lab.release import LAST
 from lab.upgrade import PRESENT, Upgrade
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(170)]
 
 
 def test_an_upgrade_loses_no_request_and_replaces_no_task(upgrade: Upgrade) -> None:
-    upgrade.up("0.1.0", machines=4, managers=3)
+    upgrade.up(LAST, machines=4, managers=3)
     upgrade.serve(replicas=3)
     tasks = upgrade.tasks()
     with upgrade.requests(upgrade.cluster.machines) as loads:
@@ -19,7 +20,7 @@ def test_an_upgrade_loses_no_request_and_replaces_no_task(upgrade: Upgrade) -> N
     } == {}
     assert all(load.answers.answered for load in loads.values())
     back = upgrade.documented_order()[0]
-    for version in ("0.1.0", PRESENT):
+    for version in (LAST, PRESENT):
         upgrade.change(back, version)
     assert upgrade.tasks() == tasks
     assert upgrade.lost_nodes() == []

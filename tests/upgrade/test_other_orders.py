@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
+from common.releases import FIRST
 from lab.machine import Machine
+from lab.release import COMMITS, LAST
 from lab.upgrade import PRESENT, Upgrade
 from tests.upgrade.stored_objects import storage_plugin, stored, write
 
@@ -17,9 +19,14 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 
 
 @pytest.fixture
-def old_cluster(upgrade: Upgrade, tmp_path: Path) -> Iterator[Upgrade]:
-    """Start three managers and a worker of release 0.1.0, with a service."""
-    upgrade.up("0.1.0", machines=4, managers=3)
+def first_release() -> str:
+    return LAST
+
+
+@pytest.fixture
+def old_cluster(upgrade: Upgrade, first_release: str, tmp_path: Path) -> Iterator[Upgrade]:
+    """Start three managers and a worker of an earlier release, with a service."""
+    upgrade.up(first_release, machines=4, managers=3)
     upgrade.serve(replicas=3)
     with storage_plugin(upgrade.cluster.machine("m4"), tmp_path):
         yield upgrade
@@ -45,6 +52,19 @@ def test_the_leader_or_the_workers_can_be_upgraded_first(old_cluster: Upgrade, f
         check(old_cluster, stored(managers[0]))
 
 
+@pytest.mark.parametrize("first_release", [FIRST])
+def test_a_cluster_of_the_first_release_gets_each_release_in_turn(old_cluster: Upgrade) -> None:
+    write(old_cluster.manager, "before")
+    for version in [*list(COMMITS)[1:], PRESENT]:
+        written = stored(old_cluster.manager)
+        for machine in old_cluster.documented_order():
+            old_cluster.change(machine, version)
+        check(old_cluster, written)
+        old_cluster.finish()
+        old_cluster.wait_running(3)
+
+
+@pytest.mark.parametrize("first_release", COMMITS)
 def test_all_managers_lose_power_and_start_with_the_new_release(old_cluster: Upgrade) -> None:
     managers = old_cluster.managers()
     write(managers[0], "before")
@@ -80,7 +100,7 @@ def test_managers_of_both_releases_join_a_mixed_cluster(old_cluster: Upgrade) ->
     old_cluster.change(first, PRESENT)
     written = stored(leader)
     old_cluster.join("manager", PRESENT, via=leader)
-    old_cluster.join("manager", "0.1.0", via=first)
+    old_cluster.join("manager", LAST, via=first)
     check(old_cluster, written)
     for machine in old_cluster.documented_order():
         old_cluster.change(machine, PRESENT)
@@ -96,14 +116,14 @@ def test_both_releases_lead_and_write(old_cluster: Upgrade) -> None:
     write(first, "old-leads-new")
     check(old_cluster, stored(leader))
 
-    old_cluster.change(leader, "0.1.0")
+    old_cluster.change(leader, LAST)
     assert old_cluster.cluster.leader() in (first, second)
     write(leader, "new-leads-old")
     write(first, "new-leads-new")
     check(old_cluster, stored(leader))
 
     *_, following, leading, _ = old_cluster.documented_order()
-    old_cluster.change(following, "0.1.0")
+    old_cluster.change(following, LAST)
     old_cluster.change(leading, PRESENT)
     assert old_cluster.cluster.leader() in (leader, following)
     write(leading, "old-leads-again")
