@@ -59,7 +59,7 @@ packages: ## install the Debian packages that the tests need (root)
 .PHONY: test
 test: ## run all tests that can run on this machine, and say which ones cannot (root)
 	@./tests/support/packages.sh base
-	@$(MAKE) --jobs --output-sync=line lint test-programs conda-programs
+	@$(MAKE) --jobs lint test-programs conda-programs
 	@log=$$(mktemp); trap 'rm -f $$log' EXIT; \
 		$(MAKE) --jobs --keep-going lab-tests other-tests LOG=$$log; status=$$?; cat $$log; exit $$status
 
