@@ -25,6 +25,7 @@ from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.garbage_collector import GarbageCollector
+from manager.orchestrator.home_keeper import HomeKeeper
 from manager.orchestrator.reaper import Reaper
 from manager.orchestrator.rebalance import Rebalancer
 from manager.orchestrator.volume_enforcer import VolumeEnforcer
@@ -95,6 +96,7 @@ class ManagerParts:
             BackupJobs(self._ids),
             ConstraintEnforcer(),
             VolumeEnforcer(),
+            HomeKeeper(),
             Reaper(),
             GarbageCollector(),
             Autoscaler(dispatcher.usage),

@@ -10,7 +10,15 @@ from cli.daemon.errors import CliError
 from cli.flags import cluster_volume, types
 from cli.flags.option_groups import GroupedCommand, option_group
 from cli.output import format as fmt
-from cli.output.command import for_each, list_options, pass_client, show_each, template_option
+from cli.output.command import (
+    for_each,
+    list_options,
+    output_option,
+    pass_client,
+    quiet_option,
+    show_each,
+    template_option,
+)
 from cli.output.volume_move import show_move
 
 
@@ -143,10 +151,10 @@ def remove(client: Client, force: bool, volumes: tuple[str, ...]) -> None:
 def move(client: Client, source: str, name: str, node: str) -> None:
     """Move a volume, and the service that uses it, to a node.
 
-    The service is stopped while the files are copied and checked, and then starts on NODE. If
-    anything fails before that, or you press Ctrl-C, the service starts again on its old node.
-    Repeat the command to try again. The old node keeps its copy under another name until you remove
-    it.
+    The service's other volumes move, too. The service is stopped while the files are copied and
+    checked, and then starts on NODE, which is their home from then on. If anything fails before
+    that, or you press Ctrl-C, the service starts again on its old node. Repeat the command to try
+    again. The old node keeps its copy under another name until you remove it.
     """
     query: dict[str, object] = {"to": node, "from": source}
     path = f"/shoal/volumes/{name}/move"
@@ -163,9 +171,16 @@ def move(client: Client, source: str, name: str, node: str) -> None:
         "as $SHOAL_BACKUP_VERSION."
     ),
 )
+@click.option(
+    "--to",
+    metavar="NODE",
+    default="",
+    help="Node that gets the restored volumes and the service (default: their home). The home may "
+    "be down.",
+)
 @click.argument("service")
 @pass_client
-def restore(client: Client, version: str, service: str) -> None:
+def restore(client: Client, version: str, to: str, service: str) -> None:
     """Restore the volumes of a service from its backup.
 
     The service is stopped, and its backup program fills new volumes. Then the service starts with
@@ -174,8 +189,72 @@ def restore(client: Client, version: str, service: str) -> None:
 
     The label shoal.backup.by of the service contains the name of the job with the backup program.
     """
-    query: dict[str, object] = {"version": version}
+    query: dict[str, object] = {"version": version, "to": to}
     show_move(client.objects("POST", f"/shoal/services/{service}/restore", body=b"", query=query))
+
+
+@volume.command()
+@output_option
+@quiet_option
+@pass_client
+def homes(client: Client, quiet: bool, output: str) -> None:
+    """List the nodes that have the local volumes of services.
+
+    A service with one replica runs where its named volumes are, and so does each replica that has a
+    volume of its own. POLICY says what it does if that node cannot take it: wait (home), or start
+    without its files (anywhere). Services in parentheses were removed.
+    """
+    found = client.get("/shoal/volume-homes")
+    rows = [
+        (
+            home["Volume"],
+            home["Service"] if home["ServiceID"] else f"({home['Service'] or 'none'})",
+            home["Node"] + ("" if home["NodeState"] == "ready" else f" ({home['NodeState']})"),
+            home["Policy"] or "-",
+            ", ".join(home["Copies"]) or "-",
+        )
+        for home in found
+    ]
+    headings = ("VOLUME", "SERVICE", "HOME", "POLICY", "OTHER COPIES")
+    fmt.show(headings, rows, found, quiet=quiet, output=output)
+
+
+_which_home = click.option(
+    "--from",
+    "source",
+    metavar="NODE",
+    default="",
+    help="Present home; needed if services have volumes of this name on different nodes.",
+)
+
+
+@volume.command("set-home")
+@_which_home
+@click.argument("name")
+@click.argument("node")
+@pass_client
+def set_home(client: Client, source: str, name: str, node: str) -> None:
+    """Let services use the copy of a volume that a node has.
+
+    Nothing is copied or deleted. Tasks that have the volume on another node are replaced.
+    """
+    query: dict[str, object] = {"node": node, "from": source}
+    client.call("PUT", f"/shoal/volumes/{name}/home", body=b"", query=query)
+    click.echo(name)
+
+
+@volume.command()
+@_which_home
+@click.argument("names", nargs=-1, required=True)
+@pass_client
+def forget(client: Client, source: str, names: tuple[str, ...]) -> None:
+    """Let services start with a new, empty volume.
+
+    Use this if the node with the volume is lost, and you have no backup. Nothing is deleted: if the
+    node returns, it still has the files, but does not get the services back.
+    """
+    query: dict[str, object] = {"from": source}
+    for_each(names, lambda name: client.call("DELETE", f"/shoal/volumes/{name}/home", query=query))
 
 
 volume.add_command(prune)

@@ -18,6 +18,7 @@ _PLACES = {
     "slow_follower_entries": ("Raft", "LogEntriesForSlowFollowers"),
     "rebalance": ("Labels", extension_labels.REBALANCE),
     "backup": ("Labels", extension_labels.BACKUP),
+    "volumes": ("Labels", extension_labels.VOLUMES),
     "upgrade": ("Labels", extension_labels.UPGRADE),
 }
 
@@ -76,6 +77,15 @@ _FLAGS = (
         help=(
             "Time between the backups that each manager keeps on its disk, such as 24h "
             "(default: 0, none)."
+        ),
+    ),
+    click.option(
+        "--volumes",
+        type=click.Choice(["home", "anywhere"]),
+        help=(
+            "What a task does if the node with its local volumes cannot take it. home: it waits; "
+            "anywhere: it starts on another node, without its files (default: home; in clusters "
+            "from before release 0.3.0, anywhere)."
         ),
     ),
     click.option(

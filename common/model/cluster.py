@@ -193,3 +193,6 @@ class Cluster(Object, frozen=True, kw_only=True):
     removed_nodes: dict[str, str] = {}  # node id -> time until which the node is refused (ISO 8601)
     # Release whose features the cluster uses. Fields that later releases added are refused.
     release: str = FIRST
+    # Whether tasks wait for the home of their volumes if no label shoal.volumes decides. False in
+    # clusters from before release 0.3.0, whose users expect a lost node's tasks to be replaced.
+    waits_for_homes: bool = False

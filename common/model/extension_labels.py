@@ -25,6 +25,7 @@ PRIVILEGED = "shoal.privileged"
 PUBLISH_AT = "shoal.publish.at"
 # On a service: on or off. On the cluster: number of tasks to move per minute
 REBALANCE = "shoal.rebalance"
+VOLUMES = "shoal.volumes"  # on a service or the cluster: home or anywhere
 UPGRADE = "shoal.upgrade"  # on the cluster: auto, hold or finish
 # On a service: when to back up its volumes. On the cluster: how often to back up its state
 BACKUP = "shoal.backup"

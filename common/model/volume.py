@@ -143,3 +143,20 @@ class ClusterVolume(Object, frozen=True, kw_only=True):
     @property
     def access(self) -> AccessMode:
         return self.spec.access_mode or AccessMode()
+
+
+class VolumeHome(Object, frozen=True, kw_only=True):
+    """The node that has the files of a service's local volume.
+
+    It names the service instead of belonging to it, so it outlives `stack rm`, as the files do.
+    `manager/specs/homes.py` has the rules.
+    """
+
+    volume: str
+    service: str  # name of the service, in lower case
+    service_id: str  # id of the service that last had this name and used the volume
+    node_id: str  # "": the user has given up the files, and the next task starts without them
+    hostname: str = ""  # for messages after the node's removal
+    is_new: bool = False  # the node has not reported the volume yet
+    # Id -> hostname of earlier homes that the service had to leave, and that still have its files
+    left: dict[str, str] = {}

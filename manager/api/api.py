@@ -13,6 +13,7 @@ from manager.api.secrets import configs, secrets
 from manager.api.services import Services
 from manager.api.stacks import Stacks
 from manager.api.tasks import Tasks
+from manager.api.volume_homes import VolumeHomes
 from manager.api.volumes import Volumes
 from manager.dry_run.planner import Planner
 from manager.store.store import Store
@@ -42,6 +43,7 @@ class Api:
         self.configs = configs(store, ids, clock)
         self.stacks = Stacks(store, ids, clock, self.secrets, self.configs)
         self.volumes = Volumes(store, ids)
+        self.homes = VolumeHomes(store)
         self.rebalancing = Rebalancing(store)
         self.planner = Planner(store, clock)
         self.cluster = Clusters(store, clock, new_token, new_unlock_key, new_root)

@@ -20,8 +20,9 @@ from common.model.task import SECOND
 from common.releases import is_older
 from manager.api import validate
 from manager.ca import external, root_rotation
-from manager.specs.extensions import duration
+from manager.specs.extensions import duration, volume_policy
 from manager.specs.lookup import outdated
+from manager.specs.node_release import VOLUME_HOMES, check_managers
 from manager.store.new_fields import AUTO, FINISH, HOLD, NEWEST, obstacle
 from manager.store.store import Store, Tx, View
 
@@ -31,7 +32,12 @@ CERT_EXPIRY_MIN_NS = 3600 * SECOND
 HEARTBEAT_MIN_NS = SECOND // 10
 HEARTBEAT_MAX_NS = 60 * SECOND
 BACKUP_MIN = dt.timedelta(minutes=1)
-_LABELS = (extension_labels.REBALANCE, extension_labels.UPGRADE, extension_labels.BACKUP)
+_LABELS = (
+    extension_labels.REBALANCE,
+    extension_labels.UPGRADE,
+    extension_labels.BACKUP,
+    extension_labels.VOLUMES,
+)
 
 
 class Clusters:
@@ -108,6 +114,8 @@ class Clusters:
             if cluster.version.index != version:
                 raise outdated("the cluster", version)
             _check_change(cluster.spec, spec)
+            if extension_labels.VOLUMES in spec.labels:
+                check_managers(tx, VOLUME_HOMES, "homes of volumes")
             ca = cluster.root_ca if root is None else root_rotation.begin(cluster.root_ca, *root)
             if rotate_worker_token:
                 ca = replace(ca, join_token_worker=self._new_token(ca.certificate))
@@ -169,6 +177,8 @@ def check(spec: ClusterSpec) -> None:
             raise Invalid(f"label {name} = {text[:80]!r}: use {AUTO}, {HOLD} or {FINISH}")
         if name == extension_labels.BACKUP and dt.timedelta() < duration(name, text) < BACKUP_MIN:
             raise Invalid(f"label {name} = {text[:80]!r} is too short: use 1m or more, or 0")
+        if name == extension_labels.VOLUMES:
+            volume_policy(name, text)
         if name.startswith(extension_labels.PREFIX) and name not in _LABELS:
             raise Invalid(f"label {name[:80]!r} of the cluster is not known")
 

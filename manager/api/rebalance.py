@@ -17,7 +17,7 @@ from manager.api.services import find_service
 from manager.orchestrator import rebalance
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import Move, moves
-from manager.specs import extensions
+from manager.specs import extensions, homes
 from manager.store.store import Store, Tx, View
 
 MOVES_MAX = 1000  # highest number of moves in one request
@@ -61,6 +61,11 @@ class Rebalancing:
             raise Conflict(
                 f"an update of service {name} is in progress or paused; let it end first"
             )
+        if homes.stays(self._store.view(), service):
+            raise Conflict(
+                f"service {name} must not be moved (volumes): it stays with their files; to move "
+                "both, run: shoal volume move VOLUME NODE"
+            )
         if not (force or rebalance.is_movable(service)):
             why = (
                 "its label says so"
@@ -85,7 +90,9 @@ class Rebalancing:
             raise Conflict(
                 f"node {ref} accepts no tasks, because it is not ready, paused or drained"
             )
-        services = [s for s in view.find(Service) if rebalance.is_movable(s)]
+        services = [
+            s for s in view.find(Service) if rebalance.is_movable(s) and not homes.stays(view, s)
+        ]
         chosen = [service for service in services if not rebalance.is_busy(service)]
         return await self._spread(chosen, {node.id}, dry=dry)
 

@@ -3,7 +3,7 @@
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from manager.scheduler.nodeset import is_ready
-from manager.specs import constraint, defaults, extensions
+from manager.specs import constraint, defaults, extensions, homes, local_volumes
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
 
@@ -13,8 +13,31 @@ def warnings(view: View, service: Service) -> list[str]:
     return [
         *_backup_warnings(view, service),
         *_order_warnings(view, service),
+        *_volume_warnings(view, service),
         *_spec_warnings(service.spec),
     ]
+
+
+def _volume_warnings(view: View, service: Service) -> list[str]:
+    name, spec = service.spec.name, service.spec.task_template
+    found = [
+        f"update order start-first: during an update of {name}, the old and the new task both "
+        f"write to volume {volume}; for a database, choose stop-first"
+        for volume in local_volumes.shared_at_update(service)[:1]
+    ]
+    slot = local_volumes.slots_of(service)[0]
+    for volume in local_volumes.with_homes(service, slot) if constraints(spec) else ():
+        own = homes.home_of(view, service, volume)
+        copies = homes.holders(view, volume)
+        if own is not None:
+            ids = {own.node_id, *own.left}
+            copies = [node for node in copies if node.id in ids]
+        if copies and not any(constraint.fits(constraints(spec), node) for node in copies):
+            found.append(
+                f"{name} starts without the files of volume {volume}, because its constraints "
+                f"exclude {homes.names_of(copies)}"
+            )
+    return found
 
 
 def _spec_warnings(spec: ServiceSpec) -> list[str]:

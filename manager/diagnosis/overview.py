@@ -15,6 +15,7 @@ from common.model.extension_labels import STACK
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import SECOND, Task
+from common.model.volume import VolumeHome
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
 from manager.diagnosis.problems import (
@@ -29,7 +30,7 @@ from manager.store.store import Event
 from manager.store.view import View
 from manager.store.watch import Kinds
 
-KINDS: Kinds = frozenset({Node, Service, Task})
+KINDS: Kinds = frozenset({Node, Service, Task, VolumeHome})
 STEP = 50  # number of services after which the event loop does other work
 
 
@@ -106,6 +107,8 @@ class Overview:
                     self._changed[Service].add(id)
                 case Node(id=id):
                     self._changed[Node].add(id)
+                case VolumeHome(service_id=service_id):
+                    self._changed[Service].add(service_id)
                 case Task(service_id=service_id, node_id=node_id):
                     self._changed[Service].add(service_id)
                     self._changed[Node].add(node_id)
@@ -130,13 +133,13 @@ class Overview:
             problem.id
             for own in self._problems.values()
             for problem in own
-            if problem.kind == "service" and problem.tried
+            if problem.kind == "service" and (problem.tried or changed[Node])
         }
         for number, id in enumerate(sorted(changed[Service] | failing)):
             if number % STEP == 0:
                 await asyncio.sleep(0)
             rows = self._update_service(view, id, names, history)
-            # Of the other services, only the number of failures in the last hour may have changed.
+            # Of the other services, only failures in the last hour or remedies may have changed.
             if id in changed[Service]:
                 services += rows
         machines = [
@@ -167,7 +170,7 @@ class Overview:
             return []
         tasks = view.find(Task, service_id=id)
         status = status_of(service, tasks, self._down)
-        self._problems[id] = tuple(service_problems(service, tasks, status, names, history))
+        self._problems[id] = tuple(service_problems(view, service, tasks, status, names, history))
         return [_service_row(service, status)]
 
     def _update_node(self, view: View, id: str, leader_id: str) -> list[NodeRow]:
@@ -176,7 +179,7 @@ class Overview:
         if node is None:
             self._problems.pop(id, None)
             return []
-        self._problems[id] = tuple(node_problems(node))
+        self._problems[id] = tuple(node_problems(view, node))
         return [_node_row(node, view.find(Task, node_id=id), id == leader_id)]
 
 

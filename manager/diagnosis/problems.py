@@ -10,13 +10,16 @@ from common.model.base import Model
 from common.model.node import Node, NodeState, Role
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.model.volume import VolumeHome
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
 from manager.control.chunked import by_age
+from manager.diagnosis import volume_problems
 from manager.diagnosis.remedies import remedy
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited, key_of
 from manager.orchestrator.restart import may_restart
+from manager.specs.local_volumes import has_local_data
 from manager.store.view import View
 
 REASONS_MAX = 5  # maximum number of reasons shown for one problem
@@ -46,13 +49,13 @@ def all_problems(
     nodes = view.find(Node)
     found = [*manager_problems(managers, nodes)]
     for node in nodes:
-        found += node_problems(node)
+        found += node_problems(view, node)
     happened, names = list(history), names_of(nodes)
     down = {node.id for node in nodes if node.status.state is NodeState.DOWN}
     for service in view.find(Service):
         tasks = view.find(Task, service_id=service.id)
         status = status_of(service, tasks, down)
-        found += service_problems(service, tasks, status, names, happened)
+        found += service_problems(view, service, tasks, status, names, happened)
     return sorted(found, key=lambda problem: _SEVERITIES.index(problem.severity))
 
 
@@ -98,11 +101,14 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
     )
 
 
-def node_problems(node: Node) -> Iterator[Problem]:
+def node_problems(view: View, node: Node) -> Iterator[Problem]:
     """Yield a problem if the node is down, or if it has reported warnings."""
     name = _name(node)
     demote = f"shoal node demote {name}; " if node.role is Role.MANAGER else ""
     if node.status.state is NodeState.DOWN:
+        kept = sorted({home.volume for home in view.all(VolumeHome) if home.node_id == node.id})
+        more = f" and {len(kept) - REASONS_MAX} more" if len(kept) > REASONS_MAX else ""
+        volumes = f"it has the only files of {', '.join(kept[:REASONS_MAX])}{more}" if kept else ""
         yield Problem(
             severity="error",
             kind="node",
@@ -110,7 +116,7 @@ def node_problems(node: Node) -> Iterator[Problem]:
             name=name,
             text="is down",
             since=node.status.down_since or node.updated_at,
-            reasons=(node.status.message,) if node.status.message else (),
+            reasons=tuple(filter(None, (node.status.message, volumes))),
             tried="its tasks run on other nodes, where the services allow that",
             remedy=f"on that machine, see: systemctl status shoald; journalctl -u shoald. If it is "
             f"gone for good: {demote}shoal node rm --force {name}",
@@ -133,6 +139,7 @@ def names_of(nodes: Iterable[Node]) -> dict[str, str]:
 
 
 def service_problems(
+    view: View,
     service: Service,
     tasks: Sequence[Task],
     status: ServiceStatus,
@@ -140,6 +147,8 @@ def service_problems(
     history: Sequence[TimelineEntry],
 ) -> Iterator[Problem]:
     """Yield a problem if an update or rollback is paused, or if too few tasks are running.
+
+    Tasks that wait for their files, or run without them, are a problem of their own.
 
     Jobs need no running tasks. `nodes` are the names of all nodes, by their ids.
     """
@@ -157,8 +166,36 @@ def service_problems(
             reasons=(state.message,) if state.message else (),
             remedy=f"correct the cause and update again, or go back: shoal service rollback {name}",
         )
-    if not service.spec.mode.is_job and status.running_tasks < status.desired_tasks:
+    explained = 0
+    if has_local_data(service.spec.task_template):
+        waiting: dict[volume_problems.Finding, dt.datetime] = {}
+        for task in filter(_waits, tasks):
+            if finding := volume_problems.waiting(view, service, task):
+                waiting.setdefault(finding, task.created_at)
+                explained += 1
+        for finding, since in list(waiting.items())[:REASONS_MAX]:
+            yield _of_volumes(service, finding, since)
+        for finding in volume_problems.left_behind(view, service, tasks):
+            yield _of_volumes(service, finding)
+        if finding := volume_problems.without_backups(service):
+            yield _of_volumes(service, finding)
+    if not service.spec.mode.is_job and status.running_tasks + explained < status.desired_tasks:
         yield _too_few(service, tasks, nodes, status.running_tasks, status.desired_tasks, history)
+
+
+def _of_volumes(
+    service: Service, finding: volume_problems.Finding, since: dt.datetime | None = None
+) -> Problem:
+    return Problem(
+        severity="error",
+        kind="service",
+        id=service.id,
+        name=service.spec.name,
+        text=finding.text,
+        since=since,
+        reasons=finding.reasons,
+        remedy=finding.remedy,
+    )
 
 
 def _too_few(

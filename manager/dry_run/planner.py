@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from common.clock import Clock
 from common.ids import Ids
@@ -20,6 +21,8 @@ from common.model.task import Task
 from manager.control.chunked import by_age
 from manager.dry_run.simulation import Simulation
 from manager.orchestrator.reconcile_state import Key, is_active, key_of
+from manager.specs import homes
+from manager.specs.local_volumes import has_local_data, shared_at_update, volumes_of, with_homes
 from manager.store.change import Event
 from manager.store.store import Store, Tx, View
 
@@ -40,6 +43,7 @@ class Step(Model, frozen=True, kw_only=True):
     from_node: str = msgspec.field(default_factory=str)
     to_node: str = msgspec.field(default_factory=str)
     reason: str = ""
+    leaves_volumes: tuple[str, ...] = ()  # local volumes whose files the new task will not have
 
 
 class Plan(Model, frozen=True, kw_only=True):
@@ -138,8 +142,32 @@ def _step(before: View, after: View, old: Task | None, new: Task | None) -> Step
         waits = f"it waits for service {new.waits_for}" if new.waits_for else "it is not placed"
         return _made("wait", new, here, "", new.status.err or waits)
     if old is None or not runs:
-        return _made("create", new, "", there)
-    return _made("replace" if old.node_id == new.node_id else "move", new, here, there)
+        return _with_volumes(before, after, None, new, _made("create", new, "", there))
+    action = "replace" if old.node_id == new.node_id else "move"
+    return _with_volumes(before, after, old, new, _made(action, new, here, there))
+
+
+def _with_volumes(before: View, after: View, old: Task | None, new: Task, step: Step) -> Step:
+    """Return `step` with a warning if `new` lacks the files of its volumes, or shares them."""
+    service = after.get(Service, new.service_id)
+    if service is None or not has_local_data(new.spec):
+        return step
+    names = [v.name for v in volumes_of(service, new.slot, new.spec) if v.is_plain]
+    kept = [name for name in names if old is not None and homes.uses(service, old, name)]
+    left = dict.fromkeys(kept, step.from_node) if step.action == "move" else {}
+    for name in with_homes(service, new.slot, new.spec):
+        was, now = (homes.home_of(view, service, name) for view in (before, after))
+        if now is not None:
+            left.pop(name, None)
+            for id in now.left.keys() - (was.left if was is not None else ()):
+                left[name] = now.left[id]
+    if left:
+        reason = ", ".join(f"volume {name} stays on {node}" for name, node in left.items())
+        reason = f"starts without its files: {reason}"
+        return replace(step, reason=reason, leaves_volumes=tuple(left))
+    if step.action == "replace" and (shared := shared_at_update(service)):
+        return replace(step, reason=f"start-first: old and new task both use volume {shared[0]}")
+    return step
 
 
 def _ended(task: Task) -> bool:

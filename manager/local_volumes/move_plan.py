@@ -2,8 +2,8 @@
 
 Does no I/O.
 
-A placement constraint with a node's name or id keeps a service on the node with its local volume.
-A move replaces this constraint, or adds one. These are the states of a move:
+A move changes the home of the volumes (`manager/specs/homes.py`). It replaces a constraint that
+names the old node, and adds one only for volumes that have no home. These are the states of a move:
 
   copying         the tasks of the services are stopped, new ones wait, and the files are copied
   placing         the services belong to the new node; their tasks wait until the copy is in place
@@ -15,12 +15,12 @@ The state is stored in the services. If no service uses the volume, it is stored
 
 import datetime as dt
 from collections.abc import Iterable
-from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 
 from common.errors import Conflict
-from common.model.node import Availability, Node, NodeState
+from common.model.node import Availability, Node, NodeDescription, NodeState
 from common.model.service import (
     ReplicatedService,
     Service,
@@ -29,8 +29,10 @@ from common.model.service import (
     VolumeMove,
 )
 from common.model.task import Placement, Task, TaskState
-from manager.local_volumes.node_volumes import has_volume
-from manager.specs import constraint, defaults, revisions
+from common.model.volume import VolumeHome
+from manager.specs import constraint, homes, local_volumes, revisions
+from manager.specs.homes import name_of
+from manager.specs.local_volumes import NamedVolume, Scope, slot_with
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
 
@@ -39,9 +41,12 @@ COPYING, PLACING, SETTING_ASIDE = "copying", "placing", "setting-aside"
 _UNFINISHED = ("updating", "paused", "rollback_started", "rollback_paused")
 
 
-def name_of(node: Node) -> str:
-    """Return the hostname of `node`, or its id if it has none."""
-    return node.description.hostname or node.id
+class Load(msgspec.Struct, frozen=True):
+    """Everything that has to move together with one volume."""
+
+    volumes: tuple[NamedVolume, ...]  # the other volumes of the tasks that move
+    services: tuple[Service, ...]
+    is_of_one_slot: bool  # True: no service moves as a whole
 
 
 def check_node(node: Node, *, is_new: bool) -> None:
@@ -60,7 +65,7 @@ def check_node(node: Node, *, is_new: bool) -> None:
 
 
 def services_of(view: View, volume: str, source: Node) -> list[Service]:
-    """Return the services with the local `volume` that have tasks on `source`, or are bound to it.
+    """Return the services that use the local `volume` on `source`, now or with their next task.
 
     Jobs are left out, and keep their constraints.
     """
@@ -69,8 +74,76 @@ def services_of(view: View, volume: str, source: Node) -> list[Service]:
         for service in view.find(Service)
         if not service.pending_delete
         and not service.spec.mode.is_job
-        and has_volume(service.spec.task_template, volume)
-        and (_pins(service.spec, source) or _tasks(view, service, source))
+        and (slot := slot_with(service, volume, source)) is not None
+        and (
+            pins(service.spec, source)
+            or source.id in _nodes(view, service, volume, source)
+            or any(
+                (found.volume, found.node_id) == (volume, source.id)
+                for found in homes.locate_all(view, service, slot)
+            )
+        )
+    ]
+
+
+def load_of(view: View, volume: str, source: Node) -> Load:
+    """Return the services that move with `volume`, their other volumes, and so on."""
+    services: dict[str, Service] = {}
+    found: dict[str, NamedVolume] = {}
+    names, is_of_one_slot = [volume], True
+    for name in names:
+        for service in services_of(view, name, source):
+            services[service.id] = service
+            is_whole = _moves_whole(service, (name,), source)
+            is_of_one_slot &= not is_whole
+            for other in _companions(service, name, source, is_whole=is_whole):
+                if other.name != volume and other.name not in found:
+                    found[other.name] = other
+                    names += [other.name] if can_go(other) else []
+    return Load(tuple(found.values()), tuple(services.values()), is_of_one_slot and bool(services))
+
+
+def can_go(volume: NamedVolume) -> bool:
+    """Whether tasks on another node would use a copy of `volume`."""
+    return volume.is_plain and volume.scope in (Scope.SERVICE, Scope.SLOT)
+
+
+def _companions(service: Service, name: str, source: Node, *, is_whole: bool) -> list[NamedVolume]:
+    """Return the volumes of those tasks of `service` that move with the volume `name`."""
+    slot = slot_with(service, name, source) or 0
+    own = local_volumes.volumes_of(service, slot, node=source)
+    if not is_whole:  # the other slots keep the volumes that all slots on a node share
+        with_homes = local_volumes.with_homes(service, slot)
+        own = [v for v in own if v.name in with_homes or v.scope is not Scope.SERVICE]
+    elif any(volume.scope is Scope.SLOT for volume in own):
+        # Slots that are empty now may have left volumes, too.
+        there = source.volumes.plain if source.volumes is not None else ()
+        slots = {*local_volumes.slots_of(service), *(slot_with(service, n, source) for n in there)}
+        for other in sorted(filter(None, slots)):
+            own += local_volumes.volumes_of(service, other, node=source)
+    mounted = source.volumes.mounted if source.volumes is not None else ()
+    return [
+        replace(volume, is_plain=volume.is_plain and volume.name not in mounted)
+        for volume in own
+        if volume.scope is not Scope.TASK
+    ]
+
+
+def _moves_whole(service: Service, names: Iterable[str], source: Node) -> bool:
+    """Whether all tasks of `service` move with these volumes, and not only those of one slot."""
+    return pins(service.spec, source) or any(
+        scope is not Scope.SLOT for scope in _scopes(service, names, source)
+    )
+
+
+def _scopes(service: Service, names: Iterable[str], source: Node) -> list[Scope]:
+    slots = ((name, slot_with(service, name, source)) for name in names)
+    return [
+        volume.scope
+        for name, slot in slots
+        if slot is not None
+        for volume in local_volumes.volumes_of(service, slot, node=source)
+        if volume.name == name
     ]
 
 
@@ -80,6 +153,7 @@ def check_services(view: View, services: Iterable[Service], volume: str, source:
     for service in services:
         own = service.spec.name
         state = service.update_status.state if service.update_status is not None else ""
+        nodes = _nodes(view, service, volume, source)
         if service.spec.mode.global_ is not None:
             raise Conflict(
                 f"service {own} is global: it runs on every node, with a volume {volume} on each. "
@@ -90,52 +164,65 @@ def check_services(view: View, services: Iterable[Service], volume: str, source:
                 f"volume {service.volume_move.volume} of service {own} is being moved; wait until "
                 "that is done"
             )
-        if state in _UNFINISHED:
+        # An update whose task waits for its home can only finish after the move.
+        if state in _UNFINISHED and nodes:
             raise Conflict(
                 f"the update of service {own} is {state.replace('_', ' ')}; let it finish, or run: "
                 f"shoal service rollback {own}"
             )
-        tasks = view.find(Task, service_id=service.id)
-        others = {task.node_id for task in tasks if _uses_node(task)} - {source.id}
-        if others:
+        if nodes - {source.id}:
             raise Conflict(
                 f"service {own} also has tasks on other nodes, each node with its own volume "
                 f"{volume}, and a constraint is for all tasks. Keep them on {name} first: shoal "
                 f"service update --constraint-add node.hostname=={name} {own}"
             )
     for job in view.find(Service):
-        uses = job.spec.mode.is_job and has_volume(job.spec.task_template, volume)
-        if uses and _tasks(view, job, source):
+        if job.spec.mode.is_job and source.id in _nodes(view, job, volume, source):
             raise Conflict(
                 f"job {job.spec.name} runs with volume {volume} on {name}; wait until it ends"
             )
 
 
-def moved_spec(spec: ServiceSpec, source: Node, destination: Node) -> ServiceSpec:
-    """Return `spec` with a constraint that binds its tasks to `destination` instead of `source`.
+def check_name(services: Iterable[Service], volume: str, source: Node) -> None:
+    """Raise Conflict if a service would look for `volume` under another name on another node."""
+    for service in services:
+        if Scope.NODE in _scopes(service, (volume,), source):
+            raise Conflict(
+                f"service {service.spec.name} names volume {volume} after its node, so it would "
+                "not use it on another one; give the volume a name without {{.Node}}"
+            )
 
-    Raises Conflict if the new node does not meet another constraint.
-    """
-    moved = _bound(spec, source, destination)
-    for text in constraints(moved.task_template):
+
+def check_constraints(service: Service, source: Node, destination: Node) -> None:
+    """Raise Conflict if `service` may not run on `destination` after its move from `source`."""
+    spec = _bound(service.spec, source, destination, add=False)
+    for text in constraints(spec.task_template):
         if not constraint.fits((text,), destination):
             raise Conflict(
                 f"service {spec.name} may not run on {name_of(destination)}: its constraint {text} "
                 "does not hold there; change the constraint, or the node's labels"
             )
-    return moved
 
 
-def earlier_spec(spec: ServiceSpec, volume: str, source: Node, destination: Node) -> ServiceSpec:
-    """Return an earlier spec of a service as it has to be after the move of `volume`.
+def moved_spec(
+    view: View, service: Service, move: VolumeMove, source: Node, destination: Node
+) -> ServiceSpec:
+    """Return the spec with which `service` runs on `destination` after `move`.
 
-    If tasks of `spec` could have used the volume on `source`, they are bound to `destination`, even
-    if another constraint does not hold there. After a rollback, the tasks would then wait.
+    This also serves for earlier specs. They are changed only if their tasks could have used a
+    volume on `source`, but even if another constraint does not hold on `destination`. After a
+    rollback, the tasks would then wait.
     """
-    could_run = _pins(spec, source) or constraint.fits(constraints(spec.task_template), source)
-    if not has_volume(spec.task_template, volume) or not could_run:
+    spec = service.spec
+    slots = {name: slot_with(service, name, source) for name in move.volumes}
+    used = {name: slot for name, slot in slots.items() if slot is not None}
+    could_run = pins(spec, source) or constraint.fits(constraints(spec.task_template), source)
+    if not used or not could_run or source.id == destination.id:
         return spec
-    return _bound(spec, source, destination)
+    has_home = homes.are_stored(view) and any(
+        name in local_volumes.with_homes(service, slot) for name, slot in used.items()
+    )
+    return _bound(spec, source, destination, add=not has_home)
 
 
 def state_holder(move: VolumeMove) -> Service:
@@ -159,24 +246,38 @@ def hold(tx: Tx, services: Iterable[Service], move: VolumeMove) -> None:
     Raises Conflict if a service was removed, or if the volume or a service already takes part in
     another move.
     """
-    others = (service.volume_move for service in tx.find(Service))
-    if any(o is not None and (o.volume, o.source) == (move.volume, move.source) for o in others):
-        raise Conflict(f"volume {move.volume} is being moved already; wait until that is done")
+    for name in move.volumes:
+        others = (service.volume_move for service in tx.find(Service, moved_volume=name))
+        if any(other is not None and other.source == move.source for other in others):
+            raise Conflict(f"volume {name} is being moved already; wait until that is done")
     for service in services:
         is_new = service.id == move.id  # the result of `state_holder`
         found = service if is_new else tx.get(Service, service.id)
         if found is None or found.volume_move is not None or (found.pending_delete and not is_new):
             raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
         tx.put(replace(found, volume_move=move))
-        for task in tx.find(Task, service_id=service.id):
-            if task.desired_state.to_run:
-                tx.put(replace(task, desired_state=TaskState.SHUTDOWN))
+        stop(tx, found, move)
 
 
-def are_stopped(view: View, services: Iterable[Service]) -> bool:
-    """Whether no task of `services` uses a node any more."""
+def stop(tx: Tx, service: Service, move: VolumeMove) -> None:
+    """Stop the tasks of `service` that `move` concerns."""
+    for task in _concerned(tx, service, move):
+        if task.desired_state.to_run:
+            tx.put(replace(task, desired_state=TaskState.SHUTDOWN))
+
+
+def _concerned(view: View, service: Service, move: VolumeMove) -> list[Task]:
+    return [
+        task
+        for task in view.find(Task, service_id=service.id)
+        if not move.is_of_one_slot or any(homes.uses(service, task, n) for n in move.volumes)
+    ]
+
+
+def are_stopped(view: View, services: Iterable[Service], move: VolumeMove) -> bool:
+    """Whether no task that `move` concerns uses a node any more, except nodes that are down."""
     return not any(
-        _uses_node(task) for service in services for task in view.find(Task, service_id=service.id)
+        _uses_node(view, task) for service in services for task in _concerned(view, service, move)
     )
 
 
@@ -184,13 +285,6 @@ def are_held(view: View, services: Iterable[Service], move: VolumeMove) -> bool:
     """Whether all of `services` still wait for `move`, and the move is still in the same state."""
     found = (view.get(Service, service.id) for service in services)
     return all(service is not None and service.volume_move == move for service in found)
-
-
-def have_successors(view: View, services: Iterable[Service]) -> bool:
-    """Whether each replica of `services` has a new task, which waits for the end of the move."""
-    return all(
-        len(_waiting(view, service)) >= defaults.replicas(service.spec) for service in services
-    )
 
 
 def held_by(view: View, move_id: str) -> list[Service]:
@@ -214,17 +308,63 @@ def commit(tx: Tx, services: Iterable[Service], move: VolumeMove, now: dt.dateti
         found = tx.get(Service, service.id)
         if found is None or found.volume_move != move:
             raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
-        spec = moved_spec(found.spec, source, destination)
-        changed = revisions.with_revision(found, spec, f"move of volume {move.volume}", now)
-        # After a rollback, the tasks must not start on another node, where their files are missing
-        follow = partial(earlier_spec, volume=move.volume, source=source, destination=destination)
-        changed = revisions.with_earlier_specs(changed, follow)
-        before = follow(found.previous_spec) if found.previous_spec is not None else None
-        step = replace(move, state=PLACING)
-        tx.put(replace(changed, previous_spec=before, volume_move=step))
+        check_constraints(found, source, destination)
+    rebind(tx, held_by(tx, move.id), move, now)
+    proceed(tx, move.id, replace(move, state=PLACING))
+
+
+def rebind(tx: Tx, services: Iterable[Service], move: VolumeMove, now: dt.datetime) -> None:
+    """Make the new node the home of the volumes, and correct the constraints of `services`."""
+    source, destination = source_of(tx, move.source), tx.get(Node, move.destination)
+    if destination is None:
+        return
+    for name in move.volumes:
+        for home in tx.find(VolumeHome, volume=name):  # also those of jobs and removed services
+            if home.node_id == move.source:
+                new = replace(home, node_id=destination.id, hostname=name_of(destination))
+                tx.put(replace(new, is_new=False))
+    for service in services:
+        for name in move.volumes if homes.are_stored(tx) else ():
+            slot = slot_with(service, name, source)
+            if slot is not None and name in local_volumes.with_homes(service, slot):
+                own = homes.home_of(tx, service, name)
+                left = own.left if own is not None and not move.swaps else {}
+                homes.put_home(tx, service, name, destination, is_new=False, left=left)
+        _respecify(tx, service, move, source, destination, now)
+    # The first service to use the volume must not rely on the nodes' reports, which come later.
+    if (
+        homes.are_stored(tx)
+        and not tx.has(VolumeHome, volume=move.volume)
+        and tx.get(Service, move.id)
+    ):
+        homes.put_home(tx, homes.NOBODY, move.volume, destination, is_new=False, left={})
+
+
+def _respecify(
+    tx: Tx, service: Service, move: VolumeMove, source: Node, destination: Node, now: dt.datetime
+) -> None:
+    def follow(spec: ServiceSpec) -> ServiceSpec:
+        return moved_spec(tx, replace(service, spec=spec), move, source, destination)
+
+    changed, spec = service, follow(service.spec)
+    if spec != service.spec:
+        cause = f"{'restore' if move.swaps else 'move'} of volume {move.volume}"
+        changed = revisions.with_revision(service, spec, cause, now)
         # Remove tasks with the old spec; the orchestrator creates new ones
         for task in _waiting(tx, service):
             tx.delete(Task, task.id)
+    # After a rollback, the tasks must not look for their files on the old node
+    changed = revisions.with_earlier_specs(changed, follow)
+    before = follow(service.previous_spec) if service.previous_spec is not None else None
+    tx.put(replace(changed, previous_spec=before))
+
+
+def source_of(view: View, node_id: str) -> Node:
+    """Return the node with this id. If it was removed, return what the homes still know of it."""
+    if (node := view.get(Node, node_id)) is not None:
+        return node
+    names = (home.hostname for home in view.all(VolumeHome) if home.node_id == node_id)
+    return Node(id=node_id, description=NodeDescription(hostname=next(names, "")))
 
 
 def commit_restore(tx: Tx, services: Iterable[Service], move: VolumeMove, now: dt.datetime) -> None:
@@ -239,18 +379,17 @@ def commit_restore(tx: Tx, services: Iterable[Service], move: VolumeMove, now: d
     proceed(tx, move.id, replace(move, state=PLACING))
 
 
-def end_move(tx: Tx, move_id: str, state: str) -> None:
-    """End a move that is still in `state`. Its services start again on their old node.
+def finish_restore(tx: Tx, move: VolumeMove, now: dt.datetime) -> None:
+    """Let the services start with the restored volumes, which are in place now."""
+    rebind(tx, held_by(tx, move.id), move, now)
+    proceed(tx, move.id, None)
 
-    Their waiting tasks are assigned to this node, because a service may have no constraint for it.
-    """
+
+def give_up(tx: Tx, move_id: str) -> None:
+    """End a move whose files are not copied yet. Its services start again on their old node."""
     for service in held_by(tx, move_id):
-        move = service.volume_move
-        if move is None or move.state != state:
-            continue
-        for task in _waiting(tx, service) if tx.get(Node, move.source) is not None else ():
-            tx.put(replace(task, node_id=move.source))
-        _store(tx, service, move_id, None)
+        if service.volume_move is not None and service.volume_move.state == COPYING:
+            _store(tx, service, move_id, None)
 
 
 def proceed(tx: Tx, move_id: str, step: VolumeMove | None) -> None:
@@ -266,13 +405,22 @@ def _store(tx: Tx, service: Service, move_id: str, step: VolumeMove | None) -> N
         tx.put(replace(service, volume_move=step))
 
 
-def _tasks(view: View, service: Service, node: Node) -> list[Task]:
-    tasks = view.find(Task, service_id=service.id)
-    return [task for task in tasks if task.node_id == node.id and _uses_node(task)]
+def _nodes(view: View, service: Service, volume: str, source: Node) -> set[str]:
+    """Return the ids of the nodes on which tasks of `service` have a volume of this name now."""
+    return {
+        task.node_id
+        for task in view.find(Task, service_id=service.id)
+        if _uses_node(view, task)
+        and any(
+            found.name == volume
+            for found in local_volumes.volumes_of(service, task.slot, task.spec, source)
+        )
+    }
 
 
-def _uses_node(task: Task) -> bool:
-    return bool(task.node_id) and task.status.state.on_node
+def _uses_node(view: View, task: Task) -> bool:
+    node = view.get(Node, task.node_id) if task.status.state.on_node else None
+    return node is not None and node.status.state is not NodeState.DOWN
 
 
 def _waiting(view: View, service: Service) -> list[Task]:
@@ -280,15 +428,18 @@ def _waiting(view: View, service: Service) -> list[Task]:
     return [t for t in tasks if t.desired_state.to_run and not t.status.state.has_node]
 
 
-def _bound(spec: ServiceSpec, source: Node, destination: Node) -> ServiceSpec:
+def _bound(spec: ServiceSpec, source: Node, destination: Node, *, add: bool) -> ServiceSpec:
+    """Replace `source` by `destination` in the constraints. With `add`, one has to name it."""
     texts = tuple(_moved(text, source, destination) for text in constraints(spec.task_template))
-    if not any(_pin(text, destination) for text in texts):
+    if add and not any(_pin(text, destination) for text in texts):
         texts = (*texts, f"node.id=={destination.id}")
+    if texts == constraints(spec.task_template):
+        return spec
     placement = replace(spec.task_template.placement or Placement(), constraints=texts)
     return replace(spec, task_template=replace(spec.task_template, placement=placement))
 
 
-def _pins(spec: ServiceSpec, node: Node) -> bool:
+def pins(spec: ServiceSpec, node: Node) -> bool:
     """Whether a placement constraint in `spec` binds the tasks to `node`."""
     return any(_pin(text, node) for text in constraints(spec.task_template))
 

@@ -4,8 +4,11 @@ from typing import Protocol
 
 from common.model.base import Model
 from common.model.node import Node
-from common.model.task import Task, TaskSpec
+from common.model.service import Service
+from common.model.task import Task
 from common.protocol.local_volumes import LIST, VolumeReply, VolumeRequest
+from manager.local_volumes.move_plan import services_of
+from manager.specs.local_volumes import volumes_of
 from manager.specs.node_release import LOCAL_VOLUMES, check_release
 from manager.store.view import View
 
@@ -38,7 +41,7 @@ async def volumes_on(view: View, asks: Asks, node: Node) -> list[NodeVolume]:
         NodeVolume(
             name=volume.name,
             size=volume.size,
-            services=services_with(view, node.id, volume.name),
+            services=services_with(view, node, volume.name),
             containers=volume.containers,
             obstacle=volume.obstacle,
         )
@@ -46,17 +49,15 @@ async def volumes_on(view: View, asks: Asks, node: Node) -> list[NodeVolume]:
     ]
 
 
-def services_with(view: View, node_id: str, volume: str) -> tuple[str, ...]:
-    """Return the names of the services that have tasks with the local `volume` on a node.
+def services_with(view: View, node: Node, volume: str) -> tuple[str, ...]:
+    """Return the names of the services that use the local `volume` of `node`, or have used it.
 
     Tasks that have ended count too, as long as the cluster keeps them.
     """
-    tasks = view.find(Task, node_id=node_id)
-    found = {task.service_annotations.name for task in tasks if has_volume(task.spec, volume)}
-    return tuple(sorted(found))
-
-
-def has_volume(spec: TaskSpec, volume: str) -> bool:
-    """Whether tasks of `spec` mount the local `volume`."""
-    mounts = spec.container_spec.mounts if spec.container_spec is not None else ()
-    return any(mount.type == "volume" and mount.source == volume for mount in mounts)
+    found = {
+        service.spec.name
+        for task in view.find(Task, node_id=node.id)
+        if (service := view.get(Service, task.service_id)) is not None
+        and any(v.name == volume for v in volumes_of(service, task.slot, task.spec, node))
+    }
+    return tuple(sorted(found | {service.spec.name for service in services_of(view, volume, node)}))

@@ -9,7 +9,7 @@ move.
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 import msgspec
@@ -21,11 +21,12 @@ from common.clock import Clock
 from common.errors import Conflict, NotFound, ShoalError, Unavailable, describe
 from common.ids import Ids
 from common.model.base import Model
+from common.model.cluster import Cluster
 from common.model.extension_labels import STACK
-from common.model.node import Node, NodeState
-from common.model.service import Service, VolumeMove
+from common.model.node import Node, NodeState, VolumeInventory
+from common.model.service import MovedVolume, Service, VolumeMove
 from common.model.task import Task
-from common.model.volume import ClusterVolume
+from common.model.volume import ClusterVolume, VolumeHome
 from common.protocol.local_volumes import (
     DISCARD,
     FETCH,
@@ -42,8 +43,12 @@ from manager.api.nodes import find_node
 from manager.dispatcher.volume_requests import VolumeRequests
 from manager.dry_run.planner import Planner
 from manager.local_volumes import move_plan
-from manager.local_volumes.move_plan import COPYING, PLACING, SETTING_ASIDE, name_of
+from manager.local_volumes.move_plan import COPYING, PLACING, SETTING_ASIDE
+from manager.specs import homes
+from manager.specs.homes import name_of
+from manager.specs.local_volumes import NamedVolume, volume_mounts
 from manager.specs.node_release import LOCAL_VOLUMES, check_managers, check_release
+from manager.store import new_fields
 from manager.store.store import Store, Tx, View, WatchLagged
 
 log = logging.getLogger(__name__)
@@ -52,8 +57,6 @@ log = logging.getLogger(__name__)
 ASK_AT_ONCE = 32
 PROGRESS_S = 1.0  # seconds between two progress reports to the client
 RETRY_MIN_S, RETRY_MAX_S = 0.5, 30.0
-# Maximum number of seconds to wait for new tasks from the orchestrator after a failed move
-SUCCESSORS_S = 2.0
 NAMES_MAX = 20  # number of names that are tried for an old copy: NAME, NAME-2, NAME-3 …
 MB = 1_000_000
 ROOM = 1.05  # a copy on another file system may need this many times the space
@@ -114,8 +117,9 @@ class VolumeMoves:
         self._planner = planner
         self._clock = clock
         self._ids = ids
-        # Ids of moves that `carry_out` handles now, because their client is connected
-        self._carried_out: set[str] = set()
+        # Id of a move that `carry_out` handles now, because its client is connected -> why the
+        # move was undone after the copy, or ""
+        self._carried_out: dict[str, str] = {}
         self._finishing: set[str] = set()
         self._group: asyncio.TaskGroup | None = None
 
@@ -133,30 +137,44 @@ class VolumeMoves:
         move_plan.check_node(new, is_new=True)
         check_release(new, LOCAL_VOLUMES)
         check_managers(view, LOCAL_VOLUMES, "moves of volumes")
-        old, found = await self._find(view, volume, new, source)
-        if found.obstacle:
-            raise Conflict(f"volume {volume} cannot be moved: {found.obstacle}; copy it by hand")
-        if found.containers:
-            raise Conflict(
-                f"container {found.containers[0]} on {name_of(old)} has volume {volume} too, and "
-                "does not move with it; remove the container first"
+        old, found = await self._find(view, volume, new, source or _home(view, volume, new))
+        load = move_plan.load_of(view, volume, old)
+        move_plan.check_name(load.services, volume, old)
+        others = [await self._look(old, v.name) for v in load.volumes if move_plan.can_go(v)]
+        volumes = [found, *(other for other in others if other is not None)]
+        for each in volumes:
+            _check_volume(each, volume, old)
+            users = move_plan.services_of(view, each.name, old)
+            move_plan.check_services(view, users, each.name, old)
+        await self._check_room(volumes, new)
+        moved = [
+            MovedVolume(
+                name=each.name,
+                old_name=await self.free_name(f"{each.name}{homes.MOVED}{name_of(new)}", old),
             )
-        await self._check_room(volume, found.size, new)
-        services = move_plan.services_of(view, volume, old)
-        move_plan.check_services(view, services, volume, old)
-        for service in services:
-            await self._check_place(service, old, new)
+            for each in volumes
+        ]
         move = VolumeMove(
             id=self._ids.new(),
             volume=volume,
             source=old.id,
             destination=new.id,
-            old_name=await self.free_name(f"{volume}.moved-to-{name_of(new)}", old),
+            old_name=moved[0].old_name,
             state=COPYING,
+            more=tuple(moved[1:]),
+            is_of_one_slot=load.is_of_one_slot,
         )
-        notes = tuple(filter(None, (_stack_note(service, new) for service in services)))
-        held = tuple(services) or (move_plan.state_holder(move),)
-        return Prepared(move, found.size, held, old, new, notes)
+        staying = [other for other in load.volumes if not move_plan.can_go(other)]
+        notes = [*_staying_notes(staying, load.services, old, new)]
+        await self.check_place(load.services, move, old, new)
+        notes += stack_notes(load.services, old, new)
+        held = load.services or (move_plan.state_holder(move),)
+        for service in held:
+            new_fields.check_used(
+                replace(service, volume_move=move), view.all(Cluster), view.all(Node)
+            )
+        size = -1 if found.size < 0 else sum(max(each.size, 0) for each in volumes)
+        return Prepared(move, size, held, old, new, tuple(notes))
 
     async def _find(
         self, view: View, volume: str, new: Node, source: str
@@ -192,34 +210,51 @@ class VolumeMoves:
         reply = await self._ask(node.id, LIST, volume)
         return reply.volumes[0] if reply.volumes else None
 
-    async def _check_room(self, volume: str, size: int, new: Node) -> None:
-        reply = await self._ask(new.id, LIST, volume)
-        if reply.volumes:
+    async def _check_room(self, volumes: list[LocalVolume], new: Node) -> None:
+        free = 0
+        for volume in volumes:
+            reply = await self._ask(new.id, LIST, volume.name)
+            if reply.volumes:
+                raise Conflict(
+                    f"node {name_of(new)} has a volume {volume.name} already; if it is not needed, "
+                    f"remove it there: shoal volume rm {volume.name}"
+                )
+            free = reply.free_bytes
+        if (size := sum(volume.size for volume in volumes)) * ROOM > free:
+            names = " with ".join(volume.name for volume in volumes)
             raise Conflict(
-                f"node {name_of(new)} has a volume {volume} already; if it is not needed, remove "
-                f"it there: shoal volume rm {volume}"
-            )
-        if size * ROOM > reply.free_bytes:
-            raise Conflict(
-                f"volume {volume} has {size / MB:.0f} MB, and {name_of(new)} has only "
-                f"{reply.free_bytes / MB:.0f} MB free; free some space there, or choose another "
-                "node"
+                f"volume {names} has {size / MB:.0f} MB, and {name_of(new)} has only "
+                f"{free / MB:.0f} MB free; free some space there, or choose another node"
             )
 
-    async def _check_place(self, service: Service, old: Node, new: Node) -> None:
-        """Raise Conflict if the scheduler would not place `service` on the new node."""
-        spec = move_plan.moved_spec(service.spec, old, new)
+    async def check_place(
+        self, services: Sequence[Service], move: VolumeMove, old: Node, new: Node
+    ) -> None:
+        """Raise Conflict if the scheduler would not place `services` on the new node."""
+        for service in services:
+            move_plan.check_constraints(service, old, new)
 
         def change(tx: Tx) -> None:
-            tx.put(replace(service, spec=spec, update_status=None))
+            if (node := tx.get(Node, new.id)) is not None and node.volumes is not None:
+                tx.put(replace(node, volumes=VolumeInventory(plain=move.volumes)))
+            calm = [replace(service, update_status=None) for service in services]
+            for service in calm:
+                move_plan.stop(tx, service, move)
+            move_plan.rebind(tx, calm, move, self._clock.now())
 
+        names = {service.spec.name for service in services}
         # If the simulation takes too long, skip this check
         with contextlib.suppress(Unavailable):
-            plan = await self._planner.plan(change)
-            for step in plan.steps:
-                if step.action == "wait" and step.service == service.spec.name:
+            for step in (await self._planner.plan(change)).steps if services else ():
+                if step.service not in names:
+                    continue
+                if step.action == "wait" and step.reason.startswith("no suitable node"):
+                    reason = step.reason.rpartition(f"; {name_of(new)} has its")[0] or step.reason
+                    raise Conflict(f"service {step.service} cannot run on {name_of(new)}: {reason}")
+                if step.leaves_volumes and step.to_node != name_of(new):
                     raise Conflict(
-                        f"service {service.spec.name} cannot run on {name_of(new)}: {step.reason}"
+                        f"service {step.service} cannot run on {name_of(new)}: the node lacks "
+                        "something that its tasks need, such as resources or a port"
                     )
 
     async def free_name(self, wanted: str, node: Node) -> str:
@@ -254,7 +289,7 @@ class VolumeMoves:
         `work` runs while the services are stopped. By default, it copies the files to the new node.
         """
         move = prepared.move
-        self._carried_out.add(move.id)
+        self._carried_out[move.id] = ""
         try:
             if prepared.users:
                 yield Progress(step=f"stopping {_names(prepared.users)}")
@@ -271,22 +306,32 @@ class VolumeMoves:
                 yield Progress(step=f"starting {_names(prepared.users)} on {_new(prepared)}")
             await self.wait_until(lambda view: not _is_left_to_do(view, prepared))
             left = _stored(self._store.view(), prepared)
+            if undone := self._carried_out[move.id]:
+                raise Conflict(undone)
             if left is not None and left.state != SETTING_ASIDE:
                 raise Conflict(left.error)
-            for note in (*prepared.notes, _note_about_old_copy(self._store.view(), prepared)):
+            for note in (*prepared.notes, *_note_about_old_copy(self._store.view(), prepared)):
                 yield Progress(step=note)
             yield Progress(is_done=True)
         except ShoalError as error:
             yield Progress(error=_after_failure(self._store.view(), prepared, describe(error)))
         finally:
-            self._carried_out.discard(move.id)
+            del self._carried_out[move.id]
             self._begin(move)
 
     async def _copy(self, prepared: Prepared) -> AsyncGenerator[Progress, None]:
-        """Copy the volume's files to the new node, which then checks the copy."""
-        move = prepared.move
-        total = max(prepared.size, 0)
-        yield Progress(step=f"copying {move.volume} to {_new(prepared)}", total=total)
+        """Copy the files of all volumes to the new node, which then checks the copies."""
+        total, before = max(prepared.size, 0), 0
+        for move in _each_volume(prepared.move):
+            yield Progress(step=f"copying {move.volume} to {_new(prepared)}", total=total)
+            copied = 0
+            async with contextlib.aclosing(self._copy_one(move)) as copying:
+                async for copied in copying:
+                    yield Progress(copied=before + copied, total=total)
+            before += copied
+
+    async def _copy_one(self, move: VolumeMove) -> AsyncGenerator[int, None]:
+        """Copy one volume, and yield the number of bytes that are copied so far."""
         await self._ask(move.source, OFFER, move.volume, move_id=move.id, peer=move.destination)
         newest = VolumeReply(request_id="")
 
@@ -309,7 +354,7 @@ class VolumeMoves:
         try:
             while not (await asyncio.wait((fetching,), timeout=PROGRESS_S))[0]:
                 # Each byte is counted twice: when it is written, and when it is checked.
-                yield Progress(copied=newest.copied_bytes // 2, total=total)
+                yield newest.copied_bytes // 2
             await fetching
         finally:
             await cancel_and_wait(fetching)
@@ -324,10 +369,12 @@ class VolumeMoves:
             raise Conflict(
                 "the services have started again, because the leader or the services have changed"
             )
-        node = view.get(Node, prepared.source.id)
+        # A restore does not need the old files, so their node may be down.
+        needed = prepared.destination if prepared.move.swaps else prepared.source
+        node = view.get(Node, needed.id)
         if node is None or node.status.state is NodeState.DOWN:
-            raise Unavailable(f"node {name_of(prepared.source)} was lost")
-        return move_plan.are_stopped(view, prepared.services)
+            raise Unavailable(f"node {name_of(needed)} was lost")
+        return move_plan.are_stopped(view, prepared.services, prepared.move)
 
     async def wait_until(self, is_so: Callable[[View], bool]) -> None:
         """Wait until `is_so` returns true.
@@ -393,23 +440,20 @@ class VolumeMoves:
                         move.error or "copying failed, or the client or the last leader was lost"
                     )
                     log.warning("giving up the move of volume %s: %s", move.volume, reason)
-                    await self._until_replaced(held)
-                    give_up = partial(move_plan.end_move, move_id=move_id, state=COPYING)
-                    await self._store.update(give_up)
+                    await self._store.update(partial(move_plan.give_up, move_id=move_id))
                     continue  # to complete the move if it was committed in the meantime
                 try:
                     step = await self._step(move)
                 except ShoalError as error:
                     log.warning("cannot complete the move of volume %s: %s", move.volume, error)
                     step = replace(move, error=describe(error))
-                    # The new node refuses the copy or was removed, and no service needs it there.
-                    # So go back to the state in which a move can be given up.
-                    is_unused = held[0].id == move_id
-                    if is_unused and move.state == PLACING and isinstance(error, Conflict):
-                        step = replace(step, state=COPYING)
+                    if isinstance(error, Conflict) and await self._undo(move, held):
+                        step = replace(step, state=COPYING)  # in which a move can be given up
+                        if move_id in self._carried_out:
+                            self._carried_out[move_id] = step.error
                 if step is None and move.swaps:
-                    end = partial(move_plan.end_move, move_id=move_id, state=PLACING)
-                    await self._store.update(end)
+                    now = self._clock.now()
+                    await self._store.update(partial(move_plan.finish_restore, move=move, now=now))
                 elif step != move:
                     await self._store.update(partial(move_plan.proceed, move_id=move_id, step=step))
                 if step is not None and step.error:
@@ -421,14 +465,25 @@ class VolumeMoves:
         finally:
             self._finishing.discard(move_id)
 
-    async def _until_replaced(self, services: list[Service]) -> None:
-        """Wait until the orchestrator has created new tasks, which will be bound to the old node.
-
-        The wait ends after SUCCESSORS_S, because some slots may get no new task.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SUCCESSORS_S):
-                await self.wait_until(partial(move_plan.have_successors, services=services))
+    async def _undo(self, move: VolumeMove, held: list[Service]) -> bool:
+        """Take back a move that a node has refused to complete. Return whether that worked."""
+        if move.state != PLACING:
+            return False
+        if not move.swaps:
+            return held[0].id == move.id  # only if no service needs the volume on the new node
+        if self._store.view().get(Node, move.destination) is None:
+            return True
+        try:
+            for swap in move.swaps:
+                node = move_plan.source_of(self._store.view(), move.destination)
+                if await self._look(node, swap.old_name) is not None:
+                    await self._ask(
+                        node.id, SWAP, swap.name, new_name=swap.old_name, old_name=swap.new_name
+                    )
+        except ShoalError as error:
+            log.warning("cannot undo the restore of volume %s: %s", move.volume, error)
+            return False
+        return True
 
     async def _step(self, move: VolumeMove) -> VolumeMove | None:
         """Ask the nodes to do what the state of `move` requires.
@@ -437,35 +492,97 @@ class VolumeMoves:
         """
         view = self._store.view()
         if view.get(Node, move.destination) is None:
-            if move.state == PLACING and view.get(Service, move.id) is not None:
-                # No service uses the volume, so the move can be given up.
+            if move.swaps or (move.state == PLACING and view.get(Service, move.id) is not None):
+                # No service is bound to that node yet, so the move can be given up.
                 raise Conflict(f"node {move.destination} was removed")
             log.error(
                 "node %s was removed before the move of volume %s was complete; the volume is "
-                "still on node %s: change the constraints of its services to that node",
+                "still on node %s, see: shoal why",
                 *(move.destination, move.volume, move.source),
             )
             return None
         for swap in move.swaps:
             await self._ask(
-                move.source, SWAP, swap.name, new_name=swap.new_name, old_name=swap.old_name
+                move.destination, SWAP, swap.name, new_name=swap.new_name, old_name=swap.old_name
             )
         if move.swaps:
             return None
         if move.state == PLACING:
-            await self._ask(move.destination, PLACE, move.volume, move_id=move.id)
+            for one in _each_volume(move):
+                await self._ask(move.destination, PLACE, one.volume, move_id=one.id)
             return replace(move, state=SETTING_ASIDE, error="")
         source = self._store.view().get(Node, move.source)
-        # The user may have removed the old copy in the meantime.
-        if source is not None and await self._look(source, move.volume) is not None:
-            await self._ask(move.source, SET_ASIDE, move.volume, new_name=move.old_name)
+        for one in _each_volume(move):
+            # The user may have removed the old copy in the meantime.
+            if source is not None and await self._look(source, one.volume) is not None:
+                await self._ask(move.source, SET_ASIDE, one.volume, new_name=one.old_name)
         return None
 
     async def _discard(self, move: VolumeMove) -> None:
-        for node_id in (move.source, move.destination):
-            # If the request fails, the node deletes the incomplete copy when it starts again.
-            with contextlib.suppress(ShoalError):
-                await self._ask(node_id, DISCARD, move.volume, move_id=move.id)
+        for one in _each_volume(move):
+            for node_id in (move.source, move.destination):
+                # If the request fails, the node deletes the incomplete copy when it starts again.
+                with contextlib.suppress(ShoalError):
+                    await self._ask(node_id, DISCARD, one.volume, move_id=one.id)
+
+
+def _each_volume(move: VolumeMove) -> Iterator[VolumeMove]:
+    """Yield a move for each volume of `move`. Nodes tell the copies apart by the ids."""
+    yield move
+    for number, other in enumerate(move.more, 2):
+        yield replace(move, id=f"{move.id}{number}", volume=other.name, old_name=other.old_name)
+
+
+def _home(view: View, volume: str, new: Node) -> str:
+    """Return the id of the only home of `volume`, or "". Other nodes may have older copies."""
+    found = view.find(VolumeHome, volume=volume)
+    places = {home.node_id: home.hostname for home in found if not homes.is_void(view, home)}
+    if len(places) != 1:
+        return ""
+    [(node_id, hostname)] = places.items()
+    node = view.get(Node, node_id)
+    if node_id == new.id:
+        raise Conflict(f"volume {volume} is on {hostname} already")
+    if node is None or node.status.state is NodeState.DOWN:
+        raise Conflict(
+            f"volume {volume} is on {hostname}, which {'is down' if node else 'was removed'}; to "
+            f"go on without it: shoal volume restore {found[0].service} --to {name_of(new)}"
+        )
+    return node_id
+
+
+def _check_volume(volume: LocalVolume, asked: str, node: Node) -> None:
+    """Raise Conflict if `volume` cannot be copied. It may be one that has to move with `asked`."""
+    name = volume.name if volume.name == asked else f"{volume.name}, which has to go with {asked},"
+    if volume.obstacle:
+        raise Conflict(f"volume {name} cannot be moved: {volume.obstacle}; copy it by hand")
+    if volume.containers:
+        raise Conflict(
+            f"container {volume.containers[0]} on {name_of(node)} has volume {volume.name} too, "
+            "and does not move with it; remove the container first"
+        )
+
+
+def _staying_notes(
+    volumes: Iterable[NamedVolume], services: Sequence[Service], old: Node, new: Node
+) -> Iterator[str]:
+    """Yield a note for each volume that is not copied. Raises Conflict if `new` would lack it."""
+    with_options = {
+        mount.source
+        for service in services
+        for mount in volume_mounts(service.spec.task_template)
+        if mount.volume_options is not None and mount.volume_options.driver_config is not None
+    }
+    for volume in volumes:
+        if volume.is_plain:
+            yield f"volume {volume.name} is named after {name_of(old)}, and stays there"
+        elif volume.name in with_options or (new.volumes and volume.name in new.volumes.mounted):
+            yield f"volume {volume.name} is not copied: {name_of(new)} mounts it by its options"
+        else:
+            raise Conflict(
+                f"the services also need volume {volume.name}, which has options or a driver; "
+                f"create it on {name_of(new)} first, as it is on {name_of(old)}"
+            )
 
 
 def _stored(view: View, prepared: Prepared) -> VolumeMove | None:
@@ -524,29 +641,34 @@ def _search_error(view: View, volume: str, found: list[Node], failed: list[str])
     return NotFound(f"no ready node has a local volume {volume}{unknown}")
 
 
-def _stack_note(service: Service, new: Node) -> str:
-    stack = service.spec.labels.get(STACK, "")
-    if not stack:
-        return ""
-    return (
-        f"before you deploy stack {stack} again, let its compose file keep {service.spec.name} on "
-        f"this node: placement: constraints: [node.hostname=={name_of(new)}]"
-    )
+def stack_notes(services: Iterable[Service], old: Node, new: Node) -> Iterator[str]:
+    """Yield a note for each service whose compose file has a constraint that names `old`."""
+    for service in services:
+        stack = service.spec.labels.get(STACK, "")
+        if stack and old.id != new.id and move_plan.pins(service.spec, old):
+            yield (
+                f"the compose file of stack {stack} still keeps {service.spec.name} on "
+                f"{name_of(old)}; remove that constraint, or name {name_of(new)} in it"
+            )
 
 
-def _note_about_old_copy(view: View, prepared: Prepared) -> str:
+def _note_about_old_copy(view: View, prepared: Prepared) -> Iterator[str]:
     move, old = prepared.move, name_of(prepared.source)
     if move.swaps:
-        return (
-            f"the files from before stay on {old} in {move.old_name}; when you do not need them "
-            f"any more, run there: shoal volume rm {move.old_name}"
-        )
+        if move.old_name:
+            yield (
+                f"the files from before stay on {_new(prepared)} in {move.old_name}; when you do "
+                f"not need them any more, run there: shoal volume rm {move.old_name}"
+            )
+        return
+    names = " ".join(one.old_name for one in _each_volume(move))
     if left := _committed(view, prepared):
-        return f"{old} still has to rename its copy to {move.old_name}: {left.error}"
-    return (
-        f"the old copy stays on {old} as {move.old_name}; when you do not need it any more, run "
-        f"there: shoal volume rm {move.old_name}"
-    )
+        yield f"{old} still has to rename its copy to {names}: {left.error}"
+    else:
+        yield (
+            f"the old copy stays on {old} as {names}; when you do not need it any more, run "
+            f"there: shoal volume rm {names}"
+        )
 
 
 def _after_failure(view: View, prepared: Prepared, reason: str) -> str:
@@ -556,6 +678,7 @@ def _after_failure(view: View, prepared: Prepared, reason: str) -> str:
     if _committed(view, prepared):
         return f"{reason}. The files are copied; the cluster finishes the move by itself"
     names, old = _names(prepared.users), name_of(prepared.source)
-    start = f". {names[0].upper()}{names[1:]} starts again on {old}" if prepared.users else ""
+    is_up = prepared.source.status.state is NodeState.READY and prepared.users
+    start = f". {names[0].upper()}{names[1:]} starts again on {old}" if is_up else ""
     done = "restored" if prepared.move.swaps else "moved"
     return f"{reason}{start}. Nothing was {done}; repeat the command to try again"

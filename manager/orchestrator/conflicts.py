@@ -5,13 +5,16 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from common.errors import Conflict, NotFound
+from common.model import extension_labels
 from common.model.cluster import Cluster
 from common.model.network import ON_EVERY_NODE, Network
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import PortConfig
 from manager.orchestrator import dependencies
-from manager.specs import defaults
+from manager.specs import defaults, homes
+from manager.specs.local_volumes import backup_obstacle
+from manager.specs.node_release import VOLUME_HOMES, check_managers
 from manager.store.view import View
 
 
@@ -25,6 +28,7 @@ def check_among_others(view: View, *services: Service) -> None:
     """
     for service in services:
         _check_ingress(view, service.spec)
+        _check_volumes(view, service)
     _check_ports(view, services)
     dependencies.check(view, services)
 
@@ -38,6 +42,16 @@ def check_way_back(view: View, service: Service, spec: ServiceSpec) -> None:
         if wish.target not in ON_EVERY_NODE and view.get(Network, wish.target) is None:
             raise NotFound(f"network {wish.target} was removed meanwhile")
     check_among_others(view, replace(service, spec=spec))
+
+
+def _check_volumes(view: View, service: Service) -> None:
+    """Raise Conflict if the tasks of `service` or its backups would miss its volumes."""
+    labels = service.spec.labels
+    if extension_labels.VOLUMES in labels:
+        check_managers(view, VOLUME_HOMES, "homes of volumes")
+    homes.check_constraints(view, service)
+    if extension_labels.BACKUP in labels and (why := backup_obstacle(service)):
+        raise Conflict(f"service {service.spec.name} cannot be backed up: {why}")
 
 
 def _check_ports(view: View, services: Iterable[Service]) -> None:

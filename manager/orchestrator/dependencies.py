@@ -59,11 +59,9 @@ def names(spec: ServiceSpec) -> list[str]:
 def waits(view: View, service: Service) -> Waits:
     """Return the reasons why the tasks and the update of `service` have to wait now."""
     move = service.volume_move
-    if move is not None and move.holds_tasks:
-        what = "being restored" if move.swaps else "being moved to another node"
-        reason = f"waits for volume {move.volume}, which is {what}"
-        text = f"{reason}: {move.error}" if move.error else reason
-        return Waits(text, text)
+    # If only one slot moves, the scheduler holds back its task.
+    if move is not None and move.holds_tasks and not move.is_of_one_slot:
+        return Waits(move.waiting_reason, move.waiting_reason)
     tasks, updates = [], []
     wishes = extensions.parse_stored(service.spec)
     if wishes.backup_of and wishes.before_backup and not is_prepared(service):

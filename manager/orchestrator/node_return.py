@@ -17,6 +17,7 @@ from manager.orchestrator.jobs import iteration
 from manager.orchestrator.reconcile_state import goal, is_active, is_unassigned, key_of
 from manager.orchestrator.update import before_pause
 from manager.specs import constraint
+from manager.specs.homes import is_at_home
 from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.store import Tx, View
 
@@ -59,7 +60,7 @@ def _is_wanted(view: View, service: Service, task: Task, node: Node) -> bool:
     """Whether `task` would still run if its node had never been down."""
     if service.pending_delete or service.volume_move is not None:
         return False
-    if task.job_iteration != iteration(service):
+    if task.job_iteration != iteration(service) or not is_at_home(view, service, task):
         return False
     if not all(_is_usable(view.get(ClusterVolume, each.id)) for each in task.volumes):
         return False

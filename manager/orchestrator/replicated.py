@@ -16,6 +16,7 @@ from manager.orchestrator.slot_tracker import refill
 from manager.scheduler.spread import descriptors
 from manager.specs import defaults, extensions
 from manager.specs.constraint import label_of
+from manager.specs.local_volumes import Scope, volumes_of
 from manager.store.store import View
 
 # Maximum number of empty slots of a service that one pass fills. The next pass follows at once.
@@ -46,12 +47,17 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
     dead = {key: slot for key, slot in slots.items() if restart.has_given_up(context, slot)}
     template = context.service.spec.task_template
     keys = descriptors(template.placement)
-    more = surplus(
-        [*filled.values(), *dead.values()],
-        replicas,
-        lambda node: tuple(label_of(key, context.node(node)) for key in keys),
-        pack=extensions.parse_stored(context.service.spec).pack,
-    )
+    present = [*filled.values(), *dead.values()]
+    if any(volume.scope is Scope.SLOT for volume in volumes_of(context.service, 1)):
+        # The slots with the lowest numbers stay, because a new deployment uses their volumes.
+        more = sorted(present, key=_number)[replicas:]
+    else:
+        more = surplus(
+            present,
+            replicas,
+            lambda node: tuple(label_of(key, context.node(node)) for key in keys),
+            pack=extensions.parse_stored(context.service.spec).pack,
+        )
     for slot in more:
         for task in slot.tasks:
             task_plan.desire(task, TaskState.REMOVE)

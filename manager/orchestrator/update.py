@@ -42,6 +42,7 @@ from manager.orchestrator.reconcile_state import (
 )
 from manager.specs import defaults
 from manager.specs.defaults import UpdateRules
+from manager.specs.homes import WAITS
 from manager.specs.revisions import restored_spec, with_revision
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
@@ -238,7 +239,8 @@ def _is_prepared(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bo
     """
     if not is_unassigned(task):
         return TaskState.READY <= task.status.state <= TaskState.RUNNING
-    if task.waits_for:
+    # Stopping the old task does not make the home of its volumes take the new one.
+    if task.waits_for or task.status.err.startswith(WAITS):
         return False
     if task.status.err or (soon := deadline(context.now, task.created_at, REASON_AFTER)) is None:
         return True

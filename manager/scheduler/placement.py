@@ -21,7 +21,12 @@ NEAR_MAX = 256
 
 
 def place(
-    nodes: NodeSet, tasks: Sequence[Task], now: dt.datetime, choices: NodeOrderCache | None = None
+    nodes: NodeSet,
+    tasks: Sequence[Task],
+    now: dt.datetime,
+    choices: NodeOrderCache | None = None,
+    *,
+    among: list[NodeInfo] | None = None,
 ) -> tuple[dict[str, str], str]:
     """Choose nodes for `tasks`.
 
@@ -29,7 +34,8 @@ def place(
 
     All tasks must belong to one service and one version of its spec. Tasks that get a node are
     added to the records of `nodes`. `choices` keeps sorted nodes for later calls with the same
-    `nodes`. Preferred placement rules are met as far as possible, the most important first.
+    `nodes`. Preferred placement rules are met as far as possible, the most important first. With
+    `among`, only these nodes are considered.
     """
     first = tasks[0]
     placing = nodes.placing(first.service_id)
@@ -42,26 +48,30 @@ def place(
     if len(tasks) > 1 and len(must) + len(should) < len(placing.must) + len(placing.should):
         # All tasks of the service should be in one zone. The node of the first task determines this
         # zone, so the first task is placed alone.
-        placed, reason = place(nodes, tasks[:1], now, choices)
+        placed, reason = place(nodes, tasks[:1], now, choices, among=among)
         if placed:
-            more, reason = place(nodes, tasks[1:], now, choices)
+            more, reason = place(nodes, tasks[1:], now, choices, among=among)
             placed |= more
         return placed, reason
     # If the task has volumes, `tasks` contains no other task.
-    if homes := _homes(nodes, first, now):
+    if homes := [i for i in _homes(nodes, first, now) if among is None or i in among]:
         placed = _Group(nodes, first, must, now, None, pack=False, among=homes).place(tasks[:1])
         if placed:
             return placed, ""
     placed = {}
     left = list(tasks)
+    group = functools.partial(
+        _Group, nodes, first, now=now, choices=choices, pack=placing.pack, among=among
+    )
     while left:
         rules = must
         for rule in should:
-            if _Group(nodes, first, (*rules, rule), now, choices, pack=placing.pack).has_place():
+            if group((*rules, rule)).has_place():
                 rules = (*rules, rule)
-        found = _Group(nodes, first, rules, now, choices, pack=placing.pack).place(left)
+        found = group(rules).place(left)
         if not found:
-            return placed, explain(filters(first, nodes.demand(first), nodes, must), nodes.all())
+            asked = filters(first, nodes.demand(first), nodes, must)
+            return placed, explain(asked, nodes.all() if among is None else among)
         placed |= found
         left = left[len(found) :]
     return placed, ""

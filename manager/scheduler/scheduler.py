@@ -16,16 +16,19 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from common.model.base import Object
+from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
-from common.model.volume import ClusterVolume
+from common.model.volume import ClusterVolume, VolumeHome
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
+from manager.scheduler.local_data import place_with_data
 from manager.scheduler.node_order_cache import NodeOrderCache
 from manager.scheduler.nodeinfo import SpecKey, spec_key
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.placement import check, place
 from manager.specs.cluster_volumes import mounts
+from manager.specs.local_volumes import has_local_data, volume_mounts
 from manager.store.change import Event
 from manager.store.view import Tx, View
 
@@ -95,11 +98,15 @@ class Scheduler:
                 self._observe_node(node, event)
             case Service() as service if event.action == "remove":
                 self._nodes.forget_service(service.id)
+                self._retry()  # it may have stored a move, or shared a volume
             case Service() as service:
-                if self._nodes.put_service(service):
+                has_data = has_local_data(service.spec.task_template)
+                if self._nodes.put_service(service) or has_data:
                     self._retry()
             case ClusterVolume() as volume:
                 self._observe_volume(volume, event)
+            case VolumeHome() | Cluster():
+                self._retry()
 
     def _observe_volume(self, volume: ClusterVolume, event: Event) -> None:
         if event.action == "remove":
@@ -185,6 +192,7 @@ class Scheduler:
 
     def _place_all(self, tx: Tx, now: dt.datetime) -> None:
         groups: dict[GroupKey, list[Task]] = {}
+        arrivals = self._nodes.arrivals
         for task in self._take(tx):
             if _wants_end(task):
                 _end_task(tx, task, now)
@@ -192,9 +200,10 @@ class Scheduler:
                 continue
             elif task.node_id:
                 self._check(tx, task, now)
+            elif has_local_data(task.spec) and self._place_with_data(tx, task, now):
+                continue
             else:
                 groups.setdefault(_group(task), []).append(task)
-        arrivals = self._nodes.arrivals
         for tasks in groups.values():
             # Tasks with volumes are placed one by one, because each task may use up a volume that
             # the next one needs.
@@ -230,7 +239,7 @@ class Scheduler:
         arrivals = self._nodes.arrivals
         groups: dict[GroupKey, list[Task]] = {}
         for task in tasks:
-            if _wants_place(task) and not mounts(task.spec):
+            if _wants_place(task) and not mounts(task.spec) and not _may_have_data(tx, task):
                 groups.setdefault(_group(task), []).append(task)
         for group in groups.values():
             service = tx.get(Service, group[0].service_id)
@@ -285,6 +294,19 @@ class Scheduler:
         else:
             self._assign(tx, task, task.node_id, _assigned(now))
 
+    def _place_with_data(self, tx: Tx, task: Task, now: dt.datetime) -> bool:
+        """Place `task` where its files are, or let it wait. Return False if any node will do."""
+        service = tx.get(Service, task.service_id)
+        found = place_with_data(tx, self._nodes, service, task, now) if service else None
+        if found is None:
+            return False
+        node_id, reason = found
+        if node_id:
+            self._assign(tx, task, node_id, _assigned(now))
+        else:
+            self._retry_later(tx, task, reason, now)
+        return True
+
     def _place(self, tx: Tx, tasks: list[Task], now: dt.datetime) -> str:
         """Place `tasks`. Return why some of them have no node, or "" if all have one."""
         has_volumes = bool(mounts(tasks[0].spec))
@@ -334,6 +356,13 @@ def _group(task: Task) -> GroupKey:
     """
     alone = "" if task.service_id and task.spec_version is not None else task.id
     return spec_key(task), alone
+
+
+def _may_have_data(view: View, task: Task) -> bool:
+    """Whether files on some node may decide where `task` goes."""
+    if task.node_id or not has_local_data(task.spec):
+        return False
+    return any(volume_mounts(task.spec)) or view.has(Task, slot=(task.service_id, task.slot))
 
 
 def _wants_place(task: Task) -> bool:

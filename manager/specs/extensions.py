@@ -118,6 +118,7 @@ class ServiceExtensions:
     - `before_backup`: a command to run in the service's containers before a backup
     - `restore`: a command for the job that restores a backup
     - `backup_of`: the service that a job backs up or restores, if the cluster created the job
+    - `volumes`: whether tasks wait for the home of their volumes; "" means the cluster's policy
     """
 
     near: tuple[ServiceAffinity, ...] = ()
@@ -137,6 +138,7 @@ class ServiceExtensions:
     before_backup: str = ""
     restore: str = ""
     backup_of: str = ""
+    volumes: str = ""
 
 
 _NONE = ServiceExtensions()
@@ -356,6 +358,13 @@ def affinities(name: str, text: str) -> tuple[ServiceAffinity, ...]:
     return tuple(found)
 
 
+def volume_policy(name: str, text: str) -> str:
+    """Check whether tasks wait for the home of their volumes. Raises Invalid."""
+    if text not in ("home", "anywhere"):
+        raise Invalid(f"label {name} = {text[:80]!r} is not known; use home or anywhere")
+    return text
+
+
 def strategy(name: str, text: str) -> bool:
     """Whether the strategy is "pack". Raises Invalid if it is unknown."""
     if text not in STRATEGIES:
@@ -454,6 +463,7 @@ _PLACING = (
     extension_labels.NEAR_PREFERRED,
     extension_labels.APART_PREFERRED,
     extension_labels.STRATEGY,
+    extension_labels.VOLUMES,
 )
 _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.DEPENDS_ON: ("depends_on", dependencies),
@@ -479,4 +489,5 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.BACKUP_BEFORE: ("before_backup", text),
     extension_labels.BACKUP_RESTORE: ("restore", text),
     extension_labels.BACKUP_OF: ("backup_of", text),
+    extension_labels.VOLUMES: ("volumes", volume_policy),
 }

@@ -18,11 +18,12 @@ from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
 from common.model.service import Service
 from common.model.task import Task
+from common.model.volume import VolumeHome
 from common.releases import is_older
 from common.version import VERSION
 
 # The newest release that added stored fields.
-NEWEST = "0.2.0"
+NEWEST = "0.3.0"
 
 # Possible values of the label shoal.upgrade.
 AUTO, HOLD, FINISH = "auto", "hold", "finish"
@@ -44,9 +45,15 @@ _TMPFS = "container_spec.mounts.tmpfs_options.options"
 _OPTIONS_OF_TMPFS = "options of tmpfs mounts"
 
 NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
-    Cluster: (NewField("backup_key", "0.2.0", "backups"),),
+    Cluster: (
+        NewField("backup_key", "0.2.0", "backups"),
+        NewField("waits_for_homes", "0.3.0", "homes of volumes"),
+    ),
+    VolumeHome: (NewField("volume", "0.3.0", "homes of volumes"),),
     Service: (
         NewField("volume_move", "0.2.0", "moves of volumes"),
+        NewField("volume_move.more", "0.3.0", "moves of several volumes"),
+        NewField("volume_move.is_of_one_slot", "0.3.0", "moves of one replica's volumes"),
         NewField("prepared_run", "0.2.0", "backups of volumes"),
         NewField(f"spec.task_template.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
         NewField(f"previous_spec.task_template.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),

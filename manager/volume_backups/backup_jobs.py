@@ -16,9 +16,10 @@ from common.errors import ShoalError
 from common.ids import Ids
 from common.model.service import Service
 from common.model.task import Task
+from common.model.volume import VolumeHome
 from manager.api.services import put_changed, put_new
 from manager.control.chunked import for_each_in_chunks
-from manager.specs import extensions
+from manager.specs import extensions, homes, local_volumes
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.volume_backups.backup_spec import backup_job, backup_name, volumes_of
@@ -31,7 +32,7 @@ SERVICES_PER_PASS = 20
 class BackupJobs:
     """Loop of the leader that creates, updates and removes the backup jobs."""
 
-    kinds: Kinds = frozenset({Service, Task})
+    kinds: Kinds = frozenset({Service, Task, VolumeHome})
 
     def __init__(self, ids: Ids) -> None:
         self._ids = ids
@@ -69,6 +70,8 @@ class BackupJobs:
                     not isinstance(old, Task) or old.node_id != task.node_id
                 ):
                     self._dirty[task.service_id] = None
+            case VolumeHome(service_id=id) if id in self._names:
+                self._dirty[id] = None
             case Service() as service:
                 if event.action == "remove":
                     self._forget(service)
@@ -121,11 +124,16 @@ class BackupJobs:
             if job is not None:
                 tx.put(replace(job, pending_delete=True))
             return
+        # An earlier release accepted such a spec, and made empty backups. `shoal why` reports it.
+        if local_volumes.backup_obstacle(service):
+            if job is not None:
+                tx.put(replace(job, pending_delete=True))
+            return
         template, nodes = template_of(tx, service), _nodes(tx, service)
-        if template is None or not nodes or not volumes_of(service.spec):
+        if template is None or not nodes or not volumes_of(service):
             # Keep the job as it is: the volumes may still be on the nodes of earlier tasks.
             return
-        spec = backup_job(service.spec, template.spec, nodes)
+        spec = backup_job(service, template.spec, nodes)
         if job is None:
             job = put_new(tx, self._ids.new(), spec, now)
         else:
@@ -157,6 +165,9 @@ def job_of(view: View, service: str, name: str) -> Service | None:
 
 
 def _nodes(view: View, service: Service) -> set[str]:
-    """Return the ids of the nodes with tasks of `service` that should run."""
+    """Return the ids of the nodes that have the volumes of `service`."""
+    found = homes.locate_all(view, service, local_volumes.slots_of(service)[0])
+    if at_home := {location.node_id for location in found if location.node_id}:
+        return at_home
     tasks = view.find(Task, service_id=service.id)
     return {t.node_id for t in tasks if t.node_id and t.desired_state.to_run}

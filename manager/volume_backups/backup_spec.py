@@ -12,12 +12,22 @@ from msgspec.structs import replace
 
 from common.model import extension_labels as labels
 from common.model.mounts import Mount, VolumeOptions
-from common.model.service import GlobalJob, ReplicatedJob, ServiceMode, ServiceSpec
-from common.model.task import ContainerSpec, Placement, RestartPolicy
+from common.model.node import Node, NodeDescription
+from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode, ServiceSpec
+from common.model.task import ContainerSpec, Placement, Platform, RestartPolicy
+from manager.specs import local_volumes
+from manager.specs.local_volumes import Scope
 
 VOLUMES = "/volumes"  # folder in which each volume is mounted, under its name
 # Labels of the template are not copied to the job if they begin with one of these texts.
-_NOT_TAKEN = (labels.SCHEDULE, labels.BACKUP, labels.STACK)
+_NOT_TAKEN = (labels.SCHEDULE, labels.BACKUP, labels.STACK, labels.VOLUMES)
+_ANY_NODE = Node(
+    id="{{.Node.ID}}",
+    description=NodeDescription(
+        hostname="{{.Node.Hostname}}",
+        platform=Platform(os="linux", architecture="{{.Node.Platform.Architecture}}"),
+    ),
+)
 
 
 def backup_name(service: str) -> str:
@@ -30,19 +40,24 @@ def restore_name(service: str) -> str:
     return f"{service}-restore"
 
 
-def volumes_of(spec: ServiceSpec) -> tuple[str, ...]:
-    """Return the names of the local volumes of a service. Volumes without a name are left out."""
-    container = spec.task_template.container_spec
-    mounts = container.mounts if container is not None else ()
-    found = (mount.source for mount in mounts if mount.type == "volume" and mount.source)
-    return tuple(dict.fromkeys(found))
+def volumes_of(service: Service, node: Node = _ANY_NODE) -> tuple[str, ...]:
+    """Return the names that the volumes of a service's tasks have on `node`.
+
+    Without `node`, names that depend on the node stay templates, which the job's tasks fill in.
+    """
+    slots = local_volumes.slots_of(service)
+    if all(v.scope is not Scope.SLOT for v in local_volumes.volumes_of(service, slots[0])):
+        slots = slots[:1]
+    found = (v for slot in slots for v in local_volumes.volumes_of(service, slot, node=node))
+    return tuple(dict.fromkeys(v.name for v in found if v.scope is not Scope.TASK))
 
 
-def backup_job(service: ServiceSpec, template: ServiceSpec, nodes: Iterable[str]) -> ServiceSpec:
-    """Return the spec of a job that runs on each of `nodes` when a backup of `service` is due."""
+def backup_job(of: Service, template: ServiceSpec, nodes: Iterable[str]) -> ServiceSpec:
+    """Return the spec of a job that runs on each of `nodes` when a backup of a service is due."""
+    service = of.spec
     mounts = [
         Mount(type="volume", source=name, target=f"{VOLUMES}/{name}", read_only=True)
-        for name in volumes_of(service)
+        for name in volumes_of(of)
     ]
     taken = {
         labels.SCHEDULE: service.labels[labels.BACKUP],

@@ -5,7 +5,7 @@ The service's tasks are stopped during this time, as during a move
 old volumes.
 """
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Collection, Iterable
 from functools import partial
 
 import msgspec
@@ -15,14 +15,17 @@ from common.clock import Clock
 from common.errors import Conflict
 from common.ids import Ids
 from common.model import extension_labels as labels
-from common.model.node import Node
+from common.model.node import Node, NodeState
 from common.model.service import Service, VolumeMove, VolumeSwap
-from common.model.task import Task, TaskState
+from common.model.task import Task, TaskSpec, TaskState
+from manager.api.nodes import find_node
 from manager.api.services import find_service, put_new
 from manager.local_volumes import move_plan
-from manager.local_volumes.move_plan import COPYING, name_of
-from manager.local_volumes.volume_moves import Prepared, Progress, VolumeMoves
-from manager.specs.node_release import LOCAL_VOLUMES, check_release
+from manager.local_volumes.move_plan import COPYING
+from manager.local_volumes.volume_moves import Prepared, Progress, VolumeMoves, stack_notes
+from manager.specs import homes, local_volumes
+from manager.specs.homes import name_of
+from manager.specs.node_release import LOCAL_VOLUMES, VOLUME_HOMES, check_managers, check_release
 from manager.store.store import Store, Tx, View
 from manager.volume_backups.backup_jobs import job_of, template_of
 from manager.volume_backups.backup_spec import restore_job, restore_name, volumes_of
@@ -46,11 +49,12 @@ class Restores:
         self._clock = clock
         self._ids = ids
 
-    async def prepare(self, ref: str, version: str) -> PreparedRestore:
+    async def prepare(self, ref: str, version: str, to: str = "") -> PreparedRestore:
         """Check everything that a restore of the service `ref` needs.
 
-        `version` is passed to the restore command. Raises Conflict, Invalid, NotFound or
-        Unavailable. The message says what the user can do.
+        `version` is passed to the restore command. `to` is the node for the restored volumes, if
+        that is not their home. Raises Conflict, Invalid, NotFound or Unavailable. The message says
+        what the user can do.
         """
         view = self._store.view()
         service = find_service(view, ref)
@@ -64,20 +68,23 @@ class Restores:
                 f"job {template.spec.name} has no command for restoring; set its label "
                 f"{labels.BACKUP_RESTORE}"
             )
-        node = _node(view, service)
-        check_release(node, LOCAL_VOLUMES)
-        move_plan.check_node(node, is_new=True)
-        volumes = volumes_of(service.spec)
+        if why := local_volumes.backup_obstacle(service):
+            raise Conflict(f"service {name} cannot be restored: {why}")
+        old, node = _nodes(view, service, to)
+        volumes = volumes_of(service, node)
         if not volumes:
             raise Conflict(
                 f"service {name} has no volumes with a name; there is nothing to restore"
             )
         services = {service.id: service}  # even if none of its tasks runs now
         for volume in volumes:
-            users = {user.id: user for user in move_plan.services_of(view, volume, node)}
+            users = {user.id: user for user in move_plan.services_of(view, volume, old)}
             users[service.id] = service
-            move_plan.check_services(view, users.values(), volume, node)
+            move_plan.check_services(view, users.values(), volume, old)
             services |= users
+        # If the old node is lost, such a service waits until its other volumes are restored, too.
+        if old.id != node.id and old.status.state is NodeState.READY:
+            _check_nothing_stays(view, services.values(), volumes, old)
         id = self._ids.new()
         swaps = [
             VolumeSwap(
@@ -87,16 +94,25 @@ class Restores:
             )
             for volume in volumes
         ]
+        replaced = [s for s in swaps if old.id == node.id or not homes.lacks(node, s.name)]
         move = VolumeMove(
             id=id,
             volume=", ".join(volumes),
-            source=node.id,
+            source=old.id,
             destination=node.id,
-            old_name=" ".join(swap.old_name for swap in swaps),
+            old_name=" ".join(swap.old_name for swap in replaced),
             state=COPYING,
             swaps=tuple(swaps),
         )
-        prepared = Prepared(move, -1, tuple(services.values()), node, node, ())
+        held, notes = tuple(services.values()), []
+        if old.id != node.id:
+            await self._moves.check_place(held, move, old, node)
+            notes = [
+                f"{name_of(node)} is the home of {move.volume} now; {name_of(old)} keeps its "
+                "files, but does not get the service back",
+                *stack_notes(held, old, node),
+            ]
+        prepared = Prepared(move, -1, held, old, node, tuple(notes))
         return PreparedRestore(prepared, service, template, version)
 
     def carry_out(self, asked: PreparedRestore) -> AsyncGenerator[Progress, None]:
@@ -114,7 +130,7 @@ class Restores:
         name = restore_name(asked.service.spec.name)
         volumes = {swap.name: swap.new_name for swap in prepared.move.swaps}
         spec = restore_job(
-            asked.service.spec, asked.template.spec, prepared.source.id, volumes, asked.version
+            asked.service.spec, asked.template.spec, prepared.destination.id, volumes, asked.version
         )
         await self._remove(asked)
         yield Progress(step=f"restoring {prepared.move.volume}; job {name} has the log")
@@ -151,17 +167,43 @@ class Restores:
         )
 
 
-def _node(view: View, service: Service) -> Node:
-    """Return the node with the volumes of `service`, which is the node of its newest task."""
+def _nodes(view: View, service: Service, to: str) -> tuple[Node, Node]:
+    """Return the node that has the volumes of `service`, and the one that gets the restored ones.
+
+    The first may be down or removed. Raises Conflict and NotFound.
+    """
+    found = homes.locate_all(view, service, local_volumes.slots_of(service)[0])
     tasks = [task for task in view.find(Task, service_id=service.id) if task.node_id]
-    newest = max(tasks, key=lambda task: task.created_at, default=None)
-    node = view.get(Node, newest.node_id) if newest is not None else None
-    if node is None:
+    places = [each.node_id for each in found] if found else [t.node_id for t in reversed(tasks)]
+    old_id, name = next(filter(None, places), ""), service.spec.name
+    if not to and not old_id:
+        raise Conflict(f"the volumes of service {name} are on no node; choose one with --to NODE")
+    if not to and (why := homes.obstacle(view, old_id, TaskSpec())):
+        old = name_of(move_plan.source_of(view, old_id))
         raise Conflict(
-            f"service {service.spec.name} has no task, which would show where its volumes are; "
-            "start it first"
+            f"the volumes of service {name} are on {old}, which {why}; correct that, or restore "
+            f"them elsewhere: shoal volume restore {name} --to NODE"
         )
-    return node
+    new = find_node(view, to or old_id)
+    check_release(new, LOCAL_VOLUMES)
+    move_plan.check_node(new, is_new=True)
+    if old_id not in ("", new.id):
+        check_managers(view, VOLUME_HOMES, "restores on another node")
+    return move_plan.source_of(view, old_id or new.id), new
+
+
+def _check_nothing_stays(
+    view: View, services: Iterable[Service], restored: Collection[str], old: Node
+) -> None:
+    """Raise Conflict if a service that shares a restored volume needs another one on `old`."""
+    for service in services:
+        for found in homes.locate_all(view, service, local_volumes.slots_of(service)[0]):
+            if found.node_id == old.id and found.volume not in restored:
+                raise Conflict(
+                    f"service {service.spec.name} shares a volume, and also needs {found.volume}, "
+                    f"which would stay on {name_of(old)}; move the volumes first: shoal volume "
+                    f"move {found.volume} NODE"
+                )
 
 
 def _end(view: View, job_id: str) -> Task | None:
@@ -183,6 +225,6 @@ def _failure(task: Task | None, name: str, prepared: Prepared) -> str:
     volumes = " ".join(swap.new_name for swap in prepared.move.swaps)
     return (
         f"the restore command failed ({why}); see: shoal service logs {name}. Incomplete files may "
-        f"be left on {name_of(prepared.source)}; to remove them, run: shoal service rm {name}, and "
-        f"there: shoal volume rm {volumes}"
+        f"be left on {name_of(prepared.destination)}; to remove them, run: shoal service rm "
+        f"{name}, and there: shoal volume rm {volumes}"
     )

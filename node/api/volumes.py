@@ -50,6 +50,9 @@ class VolumeRoutes:
             Route("GET", "/volumes/{name}", self.inspect),
             Route("PUT", "/volumes/{name}", self.update, on_leader=True),
             Route("DELETE", "/volumes/{name}", self.remove),
+            Route("GET", "/shoal/volume-homes", self.homes, on_leader=True, stale=True),
+            Route("PUT", "/shoal/volumes/{name}/home", self.set_home, on_leader=True),
+            Route("DELETE", "/shoal/volumes/{name}/home", self.forget_home, on_leader=True),
             Route("POST", "/shoal/volumes/{name}/move", self.move, on_leader=True, endless=True),
             Route(
                 "POST", "/shoal/services/{id}/restore", self.restore, on_leader=True, endless=True
@@ -136,6 +139,24 @@ class VolumeRoutes:
                     raise
         return await self._remove_from_cluster(request)
 
+    async def homes(self, request: web.Request) -> web.StreamResponse:
+        """List the nodes that have the local volumes of services."""
+        return json_response(leading_manager(self._daemon).api.homes.list())
+
+    async def set_home(self, request: web.Request) -> web.StreamResponse:
+        """Let services use the volume that `node` has. `from` chooses among several homes."""
+        if not (node := request.query.get("node", "")):
+            raise Invalid("parameter node is missing: give the name or id of the volume's node")
+        name, source = request.match_info["name"], request.query.get("from", "")
+        await leading_manager(self._daemon).api.homes.set(name, node, source)
+        return web.Response(status=204)
+
+    async def forget_home(self, request: web.Request) -> web.StreamResponse:
+        """Let services start with a new, empty volume. `from` chooses among several homes."""
+        name, source = request.match_info["name"], request.query.get("from", "")
+        await leading_manager(self._daemon).api.homes.forget(name, source)
+        return web.Response(status=204)
+
     async def move(self, request: web.Request) -> web.StreamResponse:
         """Move a local volume to the node `to`.
 
@@ -152,13 +173,15 @@ class VolumeRoutes:
         return await json_objects(request, _steps(moves.carry_out(prepared)))
 
     async def restore(self, request: web.Request) -> web.StreamResponse:
-        """Restore the volumes of a service from its backup.
+        """Restore the volumes of a service from its backup, at their home or on the node `to`.
 
         Sends the progress as JSON objects.
         """
         restores = leading_manager(self._daemon).restores
         version = request.query.get("version", "") or "latest"
-        prepared = await restores.prepare(request.match_info["id"], version)
+        prepared = await restores.prepare(
+            request.match_info["id"], version, request.query.get("to", "")
+        )
         return await json_objects(request, _steps(restores.carry_out(prepared)))
 
     async def _remove(self, request: web.Request) -> web.StreamResponse:

@@ -89,6 +89,7 @@ def first_cluster(
         data_path_port=asked.data_path_port or config.data_path_port,
         node_pool=config.node_pool,
         release=NEWEST,
+        waits_for_homes=True,
     )
 
 

@@ -47,6 +47,7 @@ RELEASES = Path(__file__).parents[1] / "data/formats"
 LABELS = {
     "shoal.depends_on": "db:healthy",
     "shoal.loss_grace": "30s",
+    "shoal.volumes": "home",
     "shoal.autoscale": "2-10",
     "shoal.autoscale.cpu": "60%",
     "shoal.autoscale.memory": "200m",

@@ -138,12 +138,20 @@ def test_every_field_that_the_first_release_lacks_is_in_new_fields() -> None:
     present = describe({f"{kind.name} in the store": kind.type for kind in KINDS})
     new, listed = set(), set()
     for kind in KINDS:
+        if f"{kind.name} in the store" not in released["formats"]:
+            # A new kind is refused as a whole, by a field that each of its objects has.
+            required = {field.name for field in msgspec.structs.fields(kind.type) if field.required}
+            assert required & {field.path for field in NEW_FIELDS[kind.type]}
+            continue
         types = (
             document["formats"][f"{kind.name} in the store"] for document in (released, present)
         )
         new |= {(kind.name, path) for path in added(released, present, *types)}
         for field in NEW_FIELDS.get(kind.type, ()):
-            listed.add((kind.name, ".".join(map(docker_name, field.path.split(".")))))
+            # The field is new with the first of its parents that is new.
+            parts = [docker_name(part) for part in field.path.split(".")]
+            paths = [".".join(parts[:count]) for count in range(1, len(parts) + 1)]
+            listed.add((kind.name, next((p for p in paths if (kind.name, p) in new), paths[-1])))
     assert new == listed | WRITTEN_AGAIN
 
 

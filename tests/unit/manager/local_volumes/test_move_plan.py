@@ -4,14 +4,21 @@ import pytest
 
 from common.errors import Conflict
 from common.model.mounts import Mount
-from common.model.service import ServiceSpec
+from common.model.service import Service, VolumeMove
 from common.model.task import ContainerSpec
-from manager.local_volumes.move_plan import earlier_spec, moved_spec
+from manager.local_volumes.move_plan import check_constraints, moved_spec
 from manager.specs.task_dirty import constraints
+from manager.store.tables import Tables
+from manager.store.view import View
 from tests.support import build
 
 OLD = build.node("old", id="1", labels={"disk": "ssd"})
 NEW = build.node("new", id="2", labels={"disk": "ssd", "zone": "b"})
+MOVE = VolumeMove(id="m", volume="data", source="1", destination="2", old_name="", state="")
+
+
+def after_move(service: Service) -> tuple[str, ...]:
+    return constraints(moved_spec(View(Tables(), 0), service, MOVE, OLD, NEW).task_template)
 
 
 @pytest.mark.parametrize(
@@ -31,13 +38,14 @@ NEW = build.node("new", id="2", labels={"disk": "ssd", "zone": "b"})
 def test_the_constraints_of_a_moved_service_name_the_new_node(
     before: tuple[str, ...], after: tuple[str, ...]
 ) -> None:
-    spec = build.service("db", constraints=before).spec
-    assert constraints(moved_spec(spec, OLD, NEW).task_template) == after
+    assert after_move(service_with("data", *before)) == after
+    # A volume that has a home needs no further constraint.
+    assert after_move(service_with("data", *before, replicas=1)) == after[: len(before)]
 
 
-def spec_with(volume: str, *texts: str) -> ServiceSpec:
+def service_with(volume: str, *texts: str, replicas: int = 2) -> Service:
     container = ContainerSpec(image="db:1", mounts=(Mount(type="volume", source=volume),))
-    return build.service("db", container_spec=container, constraints=texts).spec
+    return build.service("db", container_spec=container, constraints=texts, replicas=replicas)
 
 
 @pytest.mark.parametrize(
@@ -61,11 +69,10 @@ def spec_with(volume: str, *texts: str) -> ServiceSpec:
 def test_earlier_specs_are_changed_only_if_they_would_use_the_old_copy(
     volume: str, before: tuple[str, ...], after: tuple[str, ...]
 ) -> None:
-    moved = earlier_spec(spec_with(volume, *before), "data", OLD, NEW)
-    assert constraints(moved.task_template) == after
+    assert after_move(service_with(volume, *before)) == after
 
 
 @pytest.mark.parametrize("text", ["node.labels.zone==a", "node.hostname in (old, older)", "x"])
 def test_a_move_is_refused_if_the_new_node_does_not_meet_a_constraint(text: str) -> None:
     with pytest.raises(Conflict, match="db may not run on new: its constraint"):
-        moved_spec(build.service("db", constraints=[text]).spec, OLD, NEW)
+        check_constraints(build.service("db", constraints=[text]), OLD, NEW)

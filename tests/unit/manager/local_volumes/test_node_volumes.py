@@ -90,9 +90,9 @@ async def test_services_that_use_a_volume_of_a_node_are_found() -> None:
     }
     for service in services.values():
         task = build.task(service, node="n1")
-        await store.update(lambda tx, task=task: tx.put(task))  # type: ignore[misc]
-    assert services_with(store.view(), "n1", "data") == ("db",)
-    assert services_with(store.view(), "n2", "data") == ()
+        await store.update(lambda tx, made=(service, task): [tx.put(one) for one in made])
+    assert services_with(store.view(), build.node("n1"), "data") == ("db",)
+    assert services_with(store.view(), build.node("n2"), "data") == ()
 
 
 def test_a_node_with_an_old_release_is_refused_with_the_needed_release() -> None:

@@ -219,7 +219,7 @@ async def test_after_a_move_each_rollback_stays_on_the_new_node(moving: Moving) 
     assert [constraints(spec) for spec in specs] == [
         ("node.hostname==n3",),
         ("node.hostname==n3",),
-        ("node.id==n3",),
+        (),
         ("node.hostname==n3",),
     ]
     for back, image in ({"rollback": "previous"}, "db:2"), ({"rollback_to": 1}, "db:1"):

@@ -1,0 +1,178 @@
+"""Finds the local volumes that the tasks of a spec mount, with their templates filled in."""
+
+import enum
+import re
+from collections.abc import Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from common.errors import Invalid
+from common.model.mounts import Mount
+from common.model.node import Node, NodeDescription
+from common.model.service import Service
+from common.model.task import ContainerSpec, Platform, Task, TaskSpec, TaskState, TaskStatus
+from common.model.task_template import context, expand
+from manager.specs import defaults, extensions
+from manager.specs.task_dirty import constraints
+
+HOME, ANYWHERE = "home", "anywhere"  # values of the label shoal.volumes
+
+
+class Scope(enum.Enum):
+    """Which tasks of a service get the same name for a volume."""
+
+    SERVICE = enum.auto()  # all of them: data
+    SLOT = enum.auto()  # those of one slot: data-{{.Task.Slot}}
+    NODE = enum.auto()  # those on one node: data-{{.Node.Hostname}}
+    TASK = enum.auto()  # no two: data-{{.Task.ID}}
+
+
+class NamedVolume(msgspec.Struct, frozen=True):
+    """A named volume of a task. `is_plain`: the mount gives it neither options nor a driver."""
+
+    name: str
+    scope: Scope
+    is_plain: bool
+
+
+def volume_mounts(spec: TaskSpec) -> Iterator[Mount]:
+    """Yield the mounts of named volumes. Their sources may be templates."""
+    for mount in spec.container_spec.mounts if spec.container_spec is not None else ():
+        if mount.type == "volume" and mount.source:
+            yield mount
+
+
+def has_local_data(spec: TaskSpec) -> bool:
+    """Whether tasks of `spec` may leave files on their node that their successors need."""
+    mounts = spec.container_spec.mounts if spec.container_spec is not None else ()
+    return bool(mounts) and any(
+        (mount.type == "volume" and mount.source) or (mount.type == "bind" and not mount.read_only)
+        for mount in mounts
+    )
+
+
+def volumes_of(
+    service: Service, slot: int, spec: TaskSpec | None = None, node: Node | None = None
+) -> list[NamedVolume]:
+    """Return the named volumes of the task in `slot`, which is 0 in a global service.
+
+    `spec` is that of the task, if it may differ from the service's. Names that depend on the node
+    or the task stay templates, unless the former can be filled in for `node`.
+    """
+    found: dict[str, NamedVolume] = {}
+    for mount in volume_mounts(spec or service.spec.task_template):
+        name, scope = _name(mount.source, service, slot, node)
+        driver = mount.volume_options.driver_config if mount.volume_options else None
+        is_plain = driver is None or (driver.name in ("", "local") and not driver.options)
+        found.setdefault(name, NamedVolume(name, scope, is_plain))
+    return list(found.values())
+
+
+def with_homes(service: Service, slot: int, spec: TaskSpec | None = None) -> list[str]:
+    """Return the volumes of the task in `slot` that have a home, or get one with this task.
+
+    Replicas that mount the same name have a volume on each of their nodes, which can have no home.
+    """
+    wishes = extensions.parse_stored(service.spec)
+    if not slot or wishes.backup_of:
+        return []
+    job = service.spec.mode.replicated_job
+    most = (job.max_concurrent or 1) if job is not None else defaults.replicas(service.spec)
+    most = wishes.autoscale.most if wishes.autoscale is not None else most
+    scopes = (Scope.SLOT, Scope.SERVICE) if most <= 1 or wishes.volumes == HOME else (Scope.SLOT,)
+    return [v.name for v in volumes_of(service, slot, spec) if v.is_plain and v.scope in scopes]
+
+
+def slots_of(service: Service) -> range:
+    """Return the slots that `service` fills first; at least one. A global service has only 0."""
+    if service.spec.mode.global_ is not None or service.spec.mode.global_job is not None:
+        return range(1)
+    return range(1, max(defaults.replicas(service.spec), 1) + 1)
+
+
+def slot_with(service: Service, volume: str, node: Node | None = None) -> int | None:
+    """Return the first slot whose tasks mount `volume` on `node`, or None if there is none.
+
+    The slot may be empty now: `data-7` belongs to slot 7, also while there are three replicas.
+    """
+    sources = [mount.source for mount in volume_mounts(service.spec.task_template)]
+    slots = slots_of(service)
+    if not any("{{" in source for source in sources):
+        return slots[0] if volume in sources else None
+    named = map(int, re.findall(r"[1-9]\d{0,8}", volume)) if slots[0] else ()
+    for slot in (slots[0], *named, *slots[1:_SLOTS_TRIED]):
+        if any(found.name == volume for found in volumes_of(service, slot, node=node)):
+            return slot
+    return None
+
+
+def backup_obstacle(service: Service) -> str:
+    """Return why a backup job could not find the volumes of `service`, or "" if it can."""
+    spec, slots = service.spec.task_template, slots_of(service)
+    for mount in volume_mounts(spec):
+        if "{{" in mount.source and ".Node.Labels" in mount.source:
+            return f"the name of volume {mount.source} depends on labels of its node"
+    keys = (text.partition("==")[0].strip().lower() for text in constraints(spec))
+    is_on_one_node = any(key in ("node.id", "node.hostname") for key in keys)
+    is_one = len(slots) == 1 and extensions.parse_stored(service.spec).autoscale is None
+    for volume in volumes_of(service, slots[0]):
+        if volume.scope is Scope.TASK:
+            return f"each task has a new volume {volume.name}; give it a name that stays"
+        if volume.scope is Scope.SLOT and not (is_one or is_on_one_node):
+            return (
+                f"each replica has its own volume, such as {volume.name}, and a restore needs all "
+                "on one node; use one service for each replica, or a constraint node.hostname==NODE"
+            )
+    return ""
+
+
+def shared_at_update(service: Service) -> list[str]:
+    """Return the volumes to which an old and a new task both write during an update."""
+    spec = service.spec
+    if spec.mode.is_job or not defaults.update_rules(spec.update_config).start_first:
+        return []
+    writable = [m for m in volume_mounts(spec.task_template) if not m.read_only]
+    container = replace(
+        spec.task_template.container_spec or ContainerSpec(), mounts=tuple(writable)
+    )
+    return with_homes(service, 1, TaskSpec(container_spec=container))
+
+
+_SLOTS_TRIED = 16  # for templates that choose a name without the slot's number
+_ONE, _OTHER = (
+    Node(id=id, description=NodeDescription(hostname=id, platform=Platform(architecture=id)))
+    for id in ("one", "other")
+)
+
+
+def _name(source: str, service: Service, slot: int, node: Node | None) -> tuple[str, Scope]:
+    """Fill in a template, and find out what it depends on by filling in other values."""
+    if "{{" not in source:
+        return source, Scope.SERVICE
+
+    def filled(slot: int = slot, node: Node = node or _ONE, id: str = "one") -> str:
+        task = Task(
+            id=id,
+            name=f"{service.spec.name}.{slot}.{id}",
+            spec=TaskSpec(),
+            service_id=service.id,
+            service_annotations=service.spec,
+            slot=slot,
+            node_id=node.id,
+            status=TaskStatus(state=TaskState.NEW),
+            desired_state=TaskState.RUNNING,
+        )
+        return expand(source, context(task, node.description))
+
+    try:
+        name = filled()
+        if name != filled(id="other"):
+            return source, Scope.TASK
+        if name != filled(node=_OTHER) or ".Node.Labels" in source:
+            return (name if node is not None else source), Scope.NODE
+        neighbours = [other for other in (slot - 1, slot + 1) if slot and other]
+        is_own = bool(neighbours) and all(filled(other) != name for other in neighbours)
+    except Invalid:  # the node rejects the task with the same error
+        return source, Scope.TASK
+    return name, Scope.SLOT if is_own else Scope.SERVICE

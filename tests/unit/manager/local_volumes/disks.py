@@ -1,0 +1,205 @@
+"""Plays the disks of nodes, and notes each task that starts without its newest files."""
+
+import asyncio
+import contextlib
+import itertools
+import random
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from common.errors import Conflict, Unavailable
+from common.ids import Ids
+from common.model.mounts import Mount
+from common.model.node import EngineDescription, Node, NodeState, VolumeInventory
+from common.model.service import ReplicatedService, Service, ServiceMode
+from common.model.task import ContainerSpec, Task, TaskState
+from common.model.task_template import context, expand
+from common.protocol import local_volumes as actions
+from common.protocol.local_volumes import LocalVolume, VolumeReply, VolumeRequest
+from common.version import VERSION
+from manager import leader_loops
+from manager.api.volume_homes import VolumeHomes
+from manager.diagnosis.problems import all_problems
+from manager.dry_run.planner import Planner
+from manager.local_volumes.volume_moves import VolumeMoves
+from manager.orchestrator.home_keeper import HomeKeeper
+from manager.store.store import Tx
+from manager.volume_backups.backup_jobs import BackupJobs
+from manager.volume_backups.restores import Restores
+from tests.support import build
+from tests.support.memory_proposer import LoopClock
+from tests.unit.manager.orchestrator.conftest import World
+
+NODES = ("n1", "n2", "n3")
+
+
+class Disks:
+    """Nodes with volumes. The content of a volume is the number of the last start with it."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.on: dict[str, dict[str, int]] = {node: {} for node in NODES}
+        self.newest: dict[str, int] = {}  # volume -> the content that its next task has to find
+        self.stale: list[str] = []  # starts with empty or older files
+        self.report_s = 0.01  # how long the leader has to wait for a node's inventory
+        self.refuses: Callable[[VolumeRequest], bool] = lambda _: False
+        self._copies: dict[str, int] = {}
+        self._started: set[str] = set()
+        self._numbers = itertools.count(1)
+        self._changed = asyncio.Event()
+        ids, store = Ids(random.Random(9)), world.store
+        asks: Any = self
+        planner = Planner(store, LoopClock())
+        self.moves = VolumeMoves(store, asks, lambda _: "192.0.2.1:1", planner, LoopClock(), ids)
+        self.restores = Restores(store, self.moves, LoopClock(), ids)
+        self.homes = VolumeHomes(store)
+        self._loops = [HomeKeeper(), BackupJobs(ids)]
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.moves.run())
+            group.create_task(leader_loops.lead(self.world.store, self._loops, LoopClock()))
+            group.create_task(self._report())
+            async for event in self.world.store.events(frozenset({Task})):
+                task = event.object
+                if task.status.state is TaskState.RUNNING and task.id not in self._started:
+                    self._started.add(task.id)
+                    self._start(task)
+
+    def _start(self, task: Task) -> None:
+        disk, node = self.on[task.node_id], self.world.store.view().get(Node, task.node_id)
+        for mount in task.spec.container_spec.mounts:
+            name = expand(mount.source, context(task, node.description))
+            if mount.type == "volume" and name and not mount.read_only:
+                if disk.get(name) != self.newest.get(name):
+                    self.stale.append(f"{name} on {task.node_id}")
+                disk[name] = self.newest[name] = next(self._numbers)
+        self._changed.set()
+
+    async def _report(self) -> None:
+        def write(tx: Tx, found: dict[str, tuple[str, ...]]) -> None:
+            for node in tx.find(Node):
+                mounted = node.volumes.mounted if node.volumes else ()
+                tx.put(
+                    replace(node, volumes=VolumeInventory(plain=found[node.id], mounted=mounted))
+                )
+
+        while True:
+            self._changed.clear()
+            found = {node: tuple(sorted(disk)) for node, disk in self.on.items()}
+            await asyncio.sleep(self.report_s)
+            await self.world.store.update(lambda tx, found=found: write(tx, found))
+            await self._changed.wait()
+
+    async def ask(self, node_id: str, request: VolumeRequest, progress: Any = None) -> VolumeReply:
+        node = self.world.store.view().get(Node, node_id)
+        if node is None or node.status.state is NodeState.DOWN:
+            raise Unavailable(f"node {node_id} is not connected")
+        if self.refuses(request):
+            raise Conflict("the disk is broken")
+        disk, name = self.on[node_id], request.name
+        match request.action:
+            case actions.FETCH:
+                self._copies[request.move_id] = self.on[request.peer][name]
+                await asyncio.sleep(3)
+            case actions.PLACE:
+                disk[name] = self._copies[request.move_id]
+            case actions.SET_ASIDE:
+                disk[request.new_name] = disk.pop(name)
+            case actions.SWAP if request.new_name in disk:
+                if name in disk:
+                    disk[request.old_name] = disk.pop(name)
+                disk[name] = disk.pop(request.new_name)
+                self.newest[name] = disk[name]
+        self._changed.set()
+        found = (LocalVolume(name=name, size=1),) if name in disk else ()
+        return VolumeReply(request_id="", volumes=found, free_bytes=10**9)
+
+    # What users do. Each step lasts until the cluster is at rest.
+
+    async def rest(self) -> None:
+        await asyncio.sleep(30)
+
+    async def create(self, name: str = "db", *sources: str, **more: Any) -> Service:
+        mounts = [Mount(source=s, target=f"/{n}") for n, s in enumerate(sources or ["data"])]
+        container = ContainerSpec(image="db:1", mounts=tuple(mounts))
+        made = await self.world.create(name, container_spec=container, **more)
+        await self.rest()
+        return made
+
+    async def update(self, service: Service, **changes: Any) -> None:
+        if "replicas" in changes:
+            replicas = ReplicatedService(replicas=changes.pop("replicas"))
+            changes["mode"] = ServiceMode(replicated=replicas)
+        if "constraints" in changes:
+            placement = build.task_spec(constraints=changes.pop("constraints")).placement
+            changes["task"] = {"placement": placement}
+        await self.world.update(service, **(changes or {"image": f"db:{next(self._numbers)}"}))
+        await self.rest()
+
+    async def remove(self, service: Service) -> None:
+        await self.world.services.remove(service.id)
+        await self.rest()
+
+    async def node(self, id: str, **changes: Any) -> None:
+        await self.world.node(id, **changes)
+        await self.rest()
+
+    async def put_files(self, node: str, name: str = "data") -> None:
+        self.on[node][name] = self.newest[name] = next(self._numbers)
+        self._changed.set()
+        await self.rest()
+
+    async def delete(self, node: str, name: str = "data") -> None:
+        if self.on[node].pop(name) == self.newest.get(name):
+            del self.newest[name]
+        self._changed.set()
+        await self.rest()
+
+    async def move(self, volume: str, to: str) -> list[str]:
+        steps = self.moves.carry_out(await self.moves.prepare(volume, to))
+        return await self._said(steps)
+
+    async def restore(self, to: str = "") -> list[str]:
+        return await self._said(self.restores.carry_out(await self.restores.prepare("db", "1", to)))
+
+    async def _said(self, steps: Any) -> list[str]:
+        said = [text async for step in steps if (text := step.error or step.step)]
+        await self.rest()
+        return said
+
+    def where(self, service: Service) -> list[str]:
+        """Return the nodes of the running tasks, in the order of their slots."""
+        tasks = sorted(self.world.tasks(service.id), key=lambda task: task.slot)
+        return [
+            task.node_id
+            for task in tasks
+            if task.status.state is TaskState.RUNNING and task.desired_state.to_run
+        ]
+
+    def why(self, service: Service) -> str:
+        found = all_problems(self.world.store.view(), [], [])
+        return "\n".join(f"{p.text} | {p.remedy}" for p in found if p.id == service.id)
+
+
+def other(*nodes: str) -> str:
+    return next(node for node in NODES if node not in nodes)
+
+
+@pytest.fixture
+async def disks(full_world: World) -> AsyncIterator[Disks]:
+    """Start a new cluster, in which tasks wait for their homes."""
+    engine = EngineDescription(engine_version=VERSION)
+    for node in full_world.store.view().find(Node):
+        await full_world.put(replace(node, description=replace(node.description, engine=engine)))
+    await full_world.put(build.cluster(waits_for_homes=True))
+    disks = Disks(full_world)
+    running = asyncio.get_running_loop().create_task(disks.run())
+    await disks.rest()
+    yield disks
+    running.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await running
