@@ -35,11 +35,13 @@ class Load:
         self.failures: collections.Counter[str] = collections.Counter()
         self.slowest_s = 0.0
 
-    def run(self, workers: int, until: Path, seconds: float) -> None:
+    def run(self, workers: int, until: Path, seconds: float, *, announce: bool = False) -> None:
         """Send requests until the file `until` exists, but for `seconds` at most."""
         threads = [threading.Thread(target=self._work, daemon=True) for _ in range(workers)]
         for thread in threads:
             thread.start()
+        if announce:
+            print(flush=True)
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline and not until.exists():
             self._stop.wait(0.02)
@@ -106,6 +108,7 @@ def main() -> None:
     add("--workers", type=int, default=4, help="number of requests at the same time (default: 4)")
     add("--until", type=Path, required=True, help="stop when this file exists")
     add("--seconds", type=float, default=3600.0, help="stop after this time (default: 3600)")
+    add("--announce", action="store_true", help="print an empty line when the requests begin")
     add("--keep-alive", action="store_true", help="use the same connection for many requests")
     add(
         "--pause",
@@ -126,7 +129,7 @@ def main() -> None:
         pause_s=options.pause,
         timeout_s=options.timeout,
     )
-    load.run(options.workers, options.until, options.seconds)
+    load.run(options.workers, options.until, options.seconds, announce=options.announce)
     print(
         json.dumps(
             {

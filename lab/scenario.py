@@ -153,6 +153,14 @@ class Scenario:
 
     def ask_port(self, machine: Machine, requests: int = 240) -> Answers:
         """Send requests from `machine` to its own published port, and return the answers."""
+        return self._ask(machine, machine, requests)
+
+    def ask_port_from_outside(self, machine: Machine, requests: int = 120) -> Answers:
+        """Send requests from another machine to the port of `machine`, and return the answers."""
+        other = next(item for item in self.cluster.machines if item is not machine)
+        return self._ask(other, machine, requests)
+
+    def _ask(self, sender: Machine, machine: Machine, requests: int) -> Answers:
         script = (
             "import urllib.request as u\n"
             f"for _ in range({requests}):\n"
@@ -162,17 +170,7 @@ class Scenario:
             "    except OSError as error:\n"
             "        print('FAILED', error)\n"
         )
-        return _count(machine.exec(sys.executable, "-I", "-S", "-c", script))
-
-    def ask_port_from_outside(self, machine: Machine, requests: int = 120) -> Answers:
-        """Send about `requests` requests from another machine to the published port of `machine`.
-
-        Return the answers.
-        """
-        other = next(item for item in self.cluster.machines if item is not machine)
-        with self.load(other, f"http://{machine.ip}:{PORT}/", workers=1) as load:
-            time.sleep(requests * 0.008)
-        return load.answers
+        return _count(sender.exec(sys.executable, "-I", "-S", "-c", script))
 
     def update(self, version: int = 2) -> tuple[float, Answers]:
         """Update the service's image while requests are sent.
@@ -354,17 +352,21 @@ class Scenario:
         """Send requests from `machine` (or the switch) to `url` within this context.
 
         `within` is put before the command that sends the requests, for example to enter another
-        network namespace. A request without an answer after `timeout_s` seconds has failed. At its
-        end, the context waits for the last answers.
+        network namespace. A request without an answer after `timeout_s` seconds has failed. The
+        context begins when the requests do. At its end, it waits for the last answers.
         """
         self._folder.mkdir(parents=True, exist_ok=True)
         until = self._folder / f"load-{machine.name}-{time.monotonic_ns()}"
         command = [*within, sys.executable, "-m", "lab.load", url, "--until", str(until)]
-        command += ["--workers", str(workers), "--timeout", f"{timeout_s:g}", *options]
+        command += ["--workers", str(workers), "--timeout", f"{timeout_s:g}", "--announce"]
+        command += options
         argv = machine.enter(command, folder=_PROJECT)
-        process = subprocess.Popen(argv, stdout=subprocess.PIPE, text=True)
+        # No buffer, because `communicate` would miss what `readline` has left in it.
+        process = subprocess.Popen(argv, stdout=subprocess.PIPE, bufsize=0)
+        assert process.stdout is not None
         load = RunningLoad()
         try:
+            process.stdout.readline()
             yield load
         finally:
             until.touch()
