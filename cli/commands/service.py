@@ -38,6 +38,7 @@ from cli.output.pretty import pretty_service
 from cli.output.service_history import show_history
 from cli.output.service_logs import LogQuery, Names, show_logs
 from cli.output.service_progress import wait_converged
+from cli.output.setbacks import TasksFailed
 from cli.output.tasks import show_tasks, task_list_options
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -208,9 +209,12 @@ def scale(client: Client, detach: bool, dry_run: str | None, targets: tuple[str,
         if dry_run:
             continue
         click.echo(f"{ref} scaled to {count}")
-        changed.append(found["ID"])
-    for service_id in changed:
-        _wait(client, service_id, {"detach": detach})
+        changed.append((ref, found["ID"]))
+    for ref, service_id in changed:
+        try:
+            _wait(client, service_id, {"detach": detach})
+        except TasksFailed as error:
+            raise TasksFailed(f"{ref}: {error}") from error
 
 
 @service.command("ls")

@@ -22,6 +22,7 @@ POLL_S = 0.2  # seconds between two requests, as in the docker CLI
 STABLE_S = 5.0
 _DEAD = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
 LOG_LINES = 10  # number of log lines in the error about a failed task
+_HINT_AFTER_S = 2.0  # new tasks are often blocked for a moment
 HINT = "Ctrl-C stops waiting and leaves the {} in place."
 
 
@@ -68,7 +69,7 @@ class Watch:
     @property
     def is_troubled(self) -> bool:
         """Whether a task has failed or is blocked, so that the wait may take long."""
-        return self.setbacks.attempts > 0 or self.setbacks.is_blocked
+        return self.setbacks.attempts > 0 or self.setbacks.blocked_s >= _HINT_AFTER_S
 
     def progress(
         self,
@@ -99,9 +100,10 @@ class Watch:
         status, counts = service.get("UpdateStatus") or {}, service.get("ServiceStatus") or {}
         running, wanted, trouble = count(service, tasks, nodes)
         is_global = "Global" in service["Spec"]["Mode"]
+        gone = ended_for_good(service, tasks)
         if is_global:
             # `tasks` lacks the old tasks that the update still has to replace.
-            wanted = max(wanted, counts.get("DesiredTasks", 0))
+            wanted = max(wanted + len(gone), counts.get("DesiredTasks", 0))
         head = f"{running} of {wanted} tasks running"
         serving = counts.get("RunningTasks", 0)  # includes the tasks with an old spec
         has_old = "PreviousSpec" in service and running < min(serving, wanted)
@@ -110,10 +112,9 @@ class Watch:
         text = self._text(head, fmt.printable(update_waits(service)) or trouble)
         if failure := self._ended_badly(status):
             return Progress(text, over=True, failure=failure)
-        gone = ended_for_good(service, tasks)
-        if is_global and not wanted and not gone:
+        if is_global and not wanted:
             return Progress(text)  # no tasks yet, or no node is allowed to run a task
-        if running >= wanted and (wanted or not is_global) and not is_updating(service):
+        if running >= wanted and not is_updating(service):
             if not self._are_stable(service, tasks):
                 text = f"{running} of {wanted} tasks running; waiting {STABLE_S:g} s"
                 ended = f", as one ended: {trouble}" if trouble else ""

@@ -52,7 +52,7 @@ class Setbacks:
 
     def __init__(self) -> None:
         self.activity = Activity.TRYING
-        self.is_blocked = False
+        self.blocked_s = 0.0  # for how many seconds waiting has seemed useless
         self._template: Json | None = None
         self._seen: set[str] = set()  # ids of ended tasks
         # By slot: the number of failures, and the time of the first one. They are counted here,
@@ -79,7 +79,7 @@ class Setbacks:
         states = [self._state(task, is_job=is_job) for task in tasks if _is_wanted(task)]
         states.append(_service_state(service, is_empty=not tasks))
         self.activity, reason = max(states, key=lambda state: (state[0], bool(state[1])))
-        self.is_blocked = any(activity is Activity.BLOCKED for activity, _ in states)
+        is_blocked = any(activity is Activity.BLOCKED for activity, _ in states)
         activity = max(self.activity, around or Activity.IDLE)
         if activity >= Activity.STARTING:
             self._starting_at = now
@@ -90,14 +90,13 @@ class Setbacks:
                 count = self._failures[place(task)][0]
                 return TasksFailed(f"a task failed {count} times: {_ending(task)}", task)
         # A single service may wait for another one that this command does not follow.
-        is_hopeless = (
-            reason and activity is self.activity and (self.is_blocked or around is not None)
-        )
+        is_hopeless = reason and activity is self.activity and (is_blocked or around is not None)
         if self._moved_at is None or not is_hopeless:
             self._moved_at = now
         container = service["Spec"]["TaskTemplate"].get("ContainerSpec") or {}
         limit_s = BLOCKED_S + container.get("StopGracePeriod", _GRACE_NS) / fmt.SECOND_NS
-        if now - self._moved_at >= limit_s:
+        self.blocked_s = now - self._moved_at
+        if self.blocked_s >= limit_s:
             return TasksFailed(f"a task could not start for {limit_s:g} s: {fmt.printable(reason)}")
         return None
 

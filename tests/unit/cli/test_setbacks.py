@@ -168,3 +168,10 @@ def test_a_single_service_waits_for_a_dependency_without_a_limit():
 def test_an_error_names_only_a_few_of_many_failed_services():
     error = Cluster({f"s{n}": waiting("new", "no free address") for n in range(30)}).deploy()
     assert (error.count("no free address"), error.count("; 27 more failed")) == (3, 1)
+
+
+def test_a_global_service_has_not_converged_if_it_failed_for_good_on_one_node():
+    spec = {"Mode": {"Global": {}}, "TaskTemplate": {"RestartPolicy": {"Condition": "none"}}}
+    failed = task(1, "failed", EXIT, "shutdown") | {"Slot": 0, "NodeID": "other"}
+    now = Watch().progress({"Spec": spec}, [task(0, "running") | {"Slot": 0}, failed], NODES)
+    assert (now.text, bool(now.failure)) == ("1 of 2 tasks running, 1 ended for good", True)
