@@ -19,6 +19,7 @@ from cli.flags.resolve_image import pin_all, resolve_option
 from cli.flags.types import DURATION
 from cli.output import format as fmt
 from cli.output.command import for_each, list_options, pass_client
+from cli.output.homes import show_homes
 from cli.output.logs import log_options
 from cli.output.plan import show_plan
 from cli.output.service_logs import LogQuery, Names, show_logs
@@ -149,6 +150,8 @@ def deploy(
             )
             answer["Services"] = {name: one.text for name, one in found.items()}
             check(found)
+            if not quiet and any(map(_has_mounts, spec["Services"])):
+                show_homes(client, services)
         except CliError as caught:
             error = caught
     if as_json:
@@ -351,6 +354,10 @@ def _logins(services: list[dict[str, Any]]) -> dict[str, dict[str, str]]:
 
     images = {each["Name"]: each["TaskTemplate"]["ContainerSpec"]["Image"] for each in services}
     return {name: login for name, image in images.items() if (login := kept_login(image))}
+
+
+def _has_mounts(service: dict[str, Any]) -> bool:
+    return bool(service["TaskTemplate"]["ContainerSpec"].get("Mounts"))
 
 
 def _stays(part: dict[str, Any]) -> bool:

@@ -1,5 +1,6 @@
 """Implements `shoal why`, which explains problems of the cluster and their solutions."""
 
+import re
 import shutil
 import textwrap
 from typing import Any
@@ -12,6 +13,8 @@ from cli.output.command import Output, pass_client
 
 WIDTH_MAX = 100  # maximum number of columns to use, because longer lines are hard to read
 EVENTS = 10  # maximum number of events to show with a service
+GROUP_MIN = 3  # from this number on, equal problems are shown once
+NAMES_SHOWN = 10
 _COLOURS = {"error": "red", "warning": "yellow"}
 
 
@@ -39,7 +42,7 @@ def why(client: Client, output: str, service: str | None) -> None:
         for problem in problems:
             fmt.show_one(problem, output)
         return
-    for problem in problems:
+    for problem in grouped(problems):
         click.echo("\n".join(lines_of(problem)) + "\n")
     if not problems:
         click.echo(f"{service or 'The cluster'} has no problems.")
@@ -47,6 +50,25 @@ def why(client: Client, output: str, service: str | None) -> None:
         click.echo("In the last hour:")
         for event in events[-EVENTS:]:
             click.echo(f"  {event_line(event)}")
+
+
+def grouped(problems: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return `problems` with one entry for each problem that many services have alike."""
+    groups: dict[object, list[dict[str, Any]]] = {}
+    for problem in problems:
+        own = re.compile(rf"(?<![\w.-]){re.escape(problem['Name'])}(?![\w-])")
+        texts = (problem["Text"], problem["Remedy"], *problem["Reasons"])
+        key = (problem["Kind"], problem["Severity"], *(own.sub("\0", text) for text in texts))
+        groups.setdefault(key, []).append(problem)
+    found = []
+    for first, *others in groups.values():
+        if len(others) < GROUP_MIN - 1:
+            found += [first, *others]
+            continue
+        names = ", ".join(other["Name"] for other in others[:NAMES_SHOWN])
+        more = f" and {len(others) - NAMES_SHOWN} more" if len(others) > NAMES_SHOWN else ""
+        found.append(first | {"Also": names + more})
+    return found
 
 
 def lines_of(problem: dict[str, Any]) -> list[str]:
@@ -57,6 +79,7 @@ def lines_of(problem: dict[str, Any]) -> list[str]:
     lines = [f"{click.style(severity, fg=_COLOURS.get(severity))} {fmt.printable(head)}"]
     parts = [("why", reason) for reason in problem["Reasons"]]
     parts += [("tried", problem["Tried"]), ("do", problem["Remedy"])]
+    parts.append(("also", problem.get("Also", "")))
     for title, text in parts:
         if text:
             lines += _wrapped(title, fmt.printable(text))

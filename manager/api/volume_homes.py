@@ -30,6 +30,7 @@ class ShownHome(Model, frozen=True, kw_only=True):
     node_state: str  # ready, down, unknown or removed
     policy: str  # home or anywhere; "" if the service was removed
     copies: tuple[str, ...]  # other nodes that have a volume of this name
+    left: tuple[str, ...]  # earlier homes that the service had to leave, with its files
 
 
 class VolumeHomes:
@@ -166,4 +167,5 @@ def _shown(view: View, home: VolumeHome, holders: Sequence[Node]) -> ShownHome:
         node_state=node.status.state.value if node is not None else "removed",
         policy=homes.policy(view, service) if service is not None else "",
         copies=tuple(sorted(name_of(other) for other in holders if other.id != home.node_id)),
+        left=tuple(home.left.values()),
     )

@@ -184,3 +184,14 @@ export interface ImageSummary {
   Created: number;
   Containers: number;
 }
+
+export interface VolumeHome {
+  Volume: string;
+  Service: string;
+  ServiceID: string;
+  Node: string;
+  NodeID: string;
+  NodeState: string;
+  Policy: string;
+  Copies: string[];
+}

@@ -9,6 +9,7 @@ import { Empty, ErrorText, Meter, State } from "../parts/basics";
 import { ChangeDialog } from "../parts/change";
 import { UsageChart } from "../parts/chart";
 import { bytes, counted, slotOf } from "../parts/format";
+import { Homes } from "../parts/homes";
 import { useLoaded } from "../parts/load";
 import { Tasks } from "../parts/tasks";
 import { hrefOf } from "../route";
@@ -177,6 +178,7 @@ export function Node({ name }: { name: string }): JSX.Element {
           </div>
         </section>
       )}
+      <Homes only={(home) => home.NodeID === node.ID} when={node} />
       <Volumes node={node} />
       {change !== undefined && (
         <NodeChange node={node} kind={change} onClose={() => setChange(undefined)} />

@@ -1,4 +1,4 @@
-// Lists networks and images with the services that use them. Volumes are in the view of their node.
+// Lists networks, homes of volumes, and images, with the services that use them.
 
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
@@ -8,6 +8,7 @@ import type { ImageSummary, Network, Service } from "../daemon/types";
 import { Ago, Empty, ErrorText, State } from "../parts/basics";
 import { ChangeDialog } from "../parts/change";
 import { bytes, counted, shortImage } from "../parts/format";
+import { Homes } from "../parts/homes";
 import { useLoaded } from "../parts/load";
 import { hrefOf } from "../route";
 
@@ -18,6 +19,7 @@ export function Resources(): JSX.Element {
     <>
       <ErrorText error={error} />
       <Networks services={data ?? []} />
+      <Homes only={() => true} when={data} />
       <ServiceImages services={data ?? []} />
       <NodeImages />
     </>

@@ -18,6 +18,7 @@ import { Ago, Empty, ErrorText, Replicas, State } from "../parts/basics";
 import { ChangeDialog, ValueDialog } from "../parts/change";
 import { UsageChart } from "../parts/chart";
 import { shortImage, slotOf } from "../parts/format";
+import { Homes } from "../parts/homes";
 import { useLoaded } from "../parts/load";
 import { differences } from "../parts/spec_differences";
 import { Events } from "../parts/events";
@@ -74,6 +75,7 @@ export function Service({ name }: { name: string }): JSX.Element {
         <ProblemCard key={problem.Text} problem={problem} />
       ))}
       <ServiceTasks key={`tasks ${row.ID}`} row={row} />
+      <Homes only={(home) => home.ServiceID === row.ID} when={row} />
       <LastHour key={`hour ${row.ID}`} service={row.ID} />
       <Revisions name={row.Name} version={row.UpdatedAt} />
       {change !== undefined && service.data !== undefined && (
