@@ -30,6 +30,7 @@ $(VENV)/.ready: pyproject.toml
 	@$(PYTHON) -m venv $(VENV)
 	@echo "Installing Shoal and what its tests need there; this takes a minute or two"
 	@$(BIN)/pip install -qq --disable-pip-version-check --editable '.[dev]'
+	@$(BIN)/python -m compileall -qq cli common lab manager node worker # or the first daemons all do it at once
 	@echo "Done: $(BIN)/shoal and $(BIN)/shoald are ready"
 	@touch $@
 

@@ -75,6 +75,8 @@ def a_loop_writes_without_end(patch: Patch) -> None:
 
     def wrong(self: Scheduler, tx: Tx, now: dt.datetime) -> None:
         right(self, tx, now)
+        if now < due.get(id(self), now):
+            return  # its own write has woken the loop
         due[id(self)] = now + dt.timedelta(seconds=1)
         node = tx.find(Node)[0]
         tx.put(replace(node, spec=replace(node.spec, labels={"seen": now.isoformat()})))
