@@ -40,6 +40,7 @@ from manager.orchestrator import secret_versions, update
 from manager.orchestrator.conflicts import check_among_others
 from manager.orchestrator.cron_jobs import run_again
 from manager.specs import defaults, extensions, pull_credentials, revisions
+from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.lookup import check_version, find_network, resolve
 from manager.specs.node_release import BACKUPS, check_managers
 from manager.specs.swarm_reading import as_swarm_reads
@@ -207,7 +208,7 @@ class Services:
         """Remove a service. Users no longer see it, and its tasks are stopped afterwards."""
 
         def write(tx: Tx) -> None:
-            tx.put(replace(find_service(tx, ref), pending_delete=True))
+            put_removed(tx, find_service(tx, ref))
 
         await self._store.update(write)
 
@@ -224,6 +225,19 @@ def find_service(view: View, ref: str) -> Service:
     Raises NotFound, Invalid.
     """
     return resolve("service", ref, _live(view), lambda service: (service.spec.name,))
+
+
+def put_removed(tx: Tx, service: Service) -> None:
+    """Mark a service as removed, and the jobs that the cluster created for its backups.
+
+    These jobs would otherwise keep the networks, secrets and configs of a stack in use.
+    """
+    name = service.spec.name
+    tx.put(replace(service, pending_delete=True))
+    for job_name in (backup_name(name), restore_name(name)):
+        for job in tx.find(Service, name=job_name.lower()):
+            if job.spec.labels.get(extension_labels.BACKUP_OF) == name:
+                tx.put(replace(job, pending_delete=True))
 
 
 def put_new(
@@ -286,13 +300,15 @@ def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> S
         )
     if full == service.spec:
         # Clear the status of a paused update, so that the update continues. Also clear the status
-        # of a completed rollback, because the user has now asked for the current spec.
+        # of a rollback, because the user has now asked for the current spec: clients would report
+        # the end of the rollback as a failure of this request.
         state = service.update_status.state if service.update_status is not None else ""
-        over = "paused" in state or state == "rollback_completed"
+        over = "paused" in state or state.startswith("rollback")
         if service.spec.mode.is_job:
             return service
         # Clients compare the spec with the previous one to see whether their change had an effect.
-        previous = update.rollback_target(service, full)
+        is_undone = state == "rollback_started"  # never go back to the spec that was rolled back
+        previous = service.spec if is_undone else update.rollback_target(service, full)
         status = None if over else service.update_status
         return replace(service, update_status=status, previous_spec=previous)
     changed = revisions.with_revision(service, full, "update", now)

@@ -255,7 +255,7 @@ def _remove_others(
             continue
         match part:
             case Service():
-                tx.put(replace(part, pending_delete=True))
+                services.put_removed(tx, part)
             case Network():
                 _check_unused(tx, part)
                 networks.check_no_containers(tx, part)

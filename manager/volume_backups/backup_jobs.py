@@ -20,9 +20,10 @@ from common.model.volume import VolumeHome
 from manager.api.services import put_changed, put_new
 from manager.control.chunked import for_each_in_chunks
 from manager.specs import extensions, homes, local_volumes
+from manager.specs.backup_names import backup_name
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
-from manager.volume_backups.backup_spec import backup_job, backup_name, volumes_of
+from manager.volume_backups.backup_spec import backup_job, volumes_of
 
 log = logging.getLogger(__name__)
 

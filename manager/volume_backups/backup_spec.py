@@ -16,6 +16,7 @@ from common.model.node import Node, NodeDescription
 from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode, ServiceSpec
 from common.model.task import ContainerSpec, Placement, Platform, RestartPolicy
 from manager.specs import local_volumes
+from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.local_volumes import Scope
 
 VOLUMES = "/volumes"  # folder in which each volume is mounted, under its name
@@ -28,16 +29,6 @@ _ANY_NODE = Node(
         platform=Platform(os="linux", architecture="{{.Node.Platform.Architecture}}"),
     ),
 )
-
-
-def backup_name(service: str) -> str:
-    """Return the name of the job that backs up `service`."""
-    return f"{service}-backup"
-
-
-def restore_name(service: str) -> str:
-    """Return the name of the job that restores the volumes of `service`."""
-    return f"{service}-restore"
 
 
 def volumes_of(service: Service, node: Node = _ANY_NODE) -> tuple[str, ...]:

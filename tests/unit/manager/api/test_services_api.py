@@ -335,6 +335,17 @@ async def test_a_service_can_be_updated_and_rolled_back(world: World) -> None:
         await services.update("new", new.version.index, spec("new"), rollback="previous")
 
 
+async def test_a_request_for_the_spec_of_a_running_rollback_is_no_rollback(world: World) -> None:
+    """Otherwise its client would report the end of the rollback as a failure."""
+    services = world.api.services
+    one = await services.create(spec(image="one"))
+    two = await services.update("web", one.version.index, spec(image="two"))
+    back = await services.update("web", two.version.index, spec(), rollback="previous")
+    again = await services.update("web", back.version.index, spec(image="one"))
+    assert again.update_status is None
+    assert again.spec == again.previous_spec == one.spec
+
+
 async def test_a_port_can_be_published_at_several_addresses_of_a_node(world: World) -> None:
     await world.api.services.create(published(on_host("127.0.0.1"), on_host("192.0.2.1")))
 

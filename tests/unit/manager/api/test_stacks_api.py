@@ -195,6 +195,23 @@ async def test_removing_a_stack_removes_services_networks_and_secrets(world: Wor
     assert view.find(Secret) == []
 
 
+@pytest.mark.parametrize("whole_stack", [True, False])
+async def test_the_backup_jobs_of_a_service_are_removed_with_it(
+    world: World, *, whole_stack: bool
+) -> None:
+    """They use the network and the secret of the stack, but do not belong to it."""
+    await deployed(world, shop(web()))
+    [service] = world.store.view().find(Service)
+    for name in ("s_web-backup", "s_web-restore"):
+        spec = replace(service.spec, name=name, labels={extension_labels.BACKUP_OF: "s_web"})
+        await world.put(Service(id=name, spec=spec))
+    if not whole_stack:  # as the docker command does it
+        await world.api.services.remove("s_web")
+        await world.api.networks.remove("s_net")
+    await world.api.stacks.remove("s")
+    assert world.api.services.list({}) == []
+
+
 async def test_a_secret_stays_while_a_task_of_the_removed_stack_runs(world: World) -> None:
     """A node may have to start the old task again before it learns that the task should stop."""
     await deployed(world, shop(web()))
