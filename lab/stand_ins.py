@@ -163,7 +163,12 @@ def _postgres() -> Recipe:
             *sorted(share.glob("extension/plpgsql*")),
         ],
         written=_entrypoint(_POSTGRES_ENTRYPOINT) | _user("postgres", 999),
-        directories=(data[1:], "var/run/postgresql", "docker-entrypoint-initdb.d"),
+        directories=(
+            data[1:],
+            "var/run/postgresql",
+            "docker-entrypoint-initdb.d",
+            "usr/share/zoneinfo",
+        ),
         config={
             "Env": [f"{images.PATH}:{home}/bin", f"PGDATA={data}"],
             "Entrypoint": [_ENTRYPOINT],

@@ -12,7 +12,7 @@ services:
       test: wget -q -O /dev/null http://127.0.0.1/health
       <<: &checks
         interval: 10s
-        timeout: 5s
+        timeout: 15s
         start_period: 2m
         start_interval: 500ms
     deploy:
@@ -45,6 +45,7 @@ services:
       update_config:
         parallelism: 3
         order: start-first
+        monitor: 2s
         failure_action: rollback
       rollback_config:
         parallelism: 3
@@ -66,7 +67,7 @@ services:
     stop_grace_period: 1m
     healthcheck:
       # By TCP: while the image sets up a new database, a temporary server answers at the socket.
-      test: pg_isready -q -h 127.0.0.1 -U shop
+      test: pg_isready -q -t 10 -h 127.0.0.1 -U shop
       <<: *checks
     deploy:
       labels:

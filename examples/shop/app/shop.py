@@ -8,9 +8,11 @@
 It needs nothing but the image `python`, which has PostgreSQL's client library.
 """
 
+import contextlib
 import ctypes
 import json
 import os
+import queue
 import signal
 import socket
 import threading
@@ -26,22 +28,39 @@ os.environ["PGPASSWORD"] = DB_PASSWORD
 libpq = ctypes.CDLL("libpq.so.5")
 libpq.PQconnectdb.restype = libpq.PQexecParams.restype = ctypes.c_void_p
 libpq.PQerrorMessage.restype = libpq.PQgetvalue.restype = ctypes.c_char_p
-PGRES_TUPLES_OK = 2
+CONNECTION_OK, PGRES_TUPLES_OK = 0, 2
+# The limits of TCP end the wait for a server whose machine has disappeared.
+DB_OPTIONS = (
+    f"connect_timeout={TIMEOUT_S} tcp_user_timeout={TIMEOUT_S * 1000}"
+    " keepalives_idle=1 keepalives_interval=1"
+)
+pool: queue.Queue[ctypes.c_void_p] = queue.Queue(5)  # idle connections
 
 
 def sql(query: str, *values: str) -> str:
-    """Run a query in a transaction of its own, and return its one value. Raises OSError."""
-    # The limits of TCP end the wait for a server whose machine has disappeared.
-    options = f"connect_timeout={TIMEOUT_S} keepalives_idle=1 keepalives_interval=1"
-    options += f" tcp_user_timeout={TIMEOUT_S * 1000}"
-    connection = ctypes.c_void_p(libpq.PQconnectdb(options.encode()))
-    texts = (ctypes.c_char_p * len(values))(*(value.encode() for value in values))
-    result = ctypes.c_void_p(
-        libpq.PQexecParams(connection, query.encode(), len(values), None, texts, None, None, 0)
-    )
+    """Run a query that is safe to repeat, and return its one value. Raises OSError."""
+    with contextlib.suppress(queue.Empty):
+        while True:
+            # The server may have been replaced since this connection was used.
+            with contextlib.suppress(OSError):
+                return execute(pool.get_nowait(), query, values)
+    return execute(ctypes.c_void_p(libpq.PQconnectdb(DB_OPTIONS.encode())), query, values)
+
+
+def execute(connection: ctypes.c_void_p, query: str, values: tuple[str, ...]) -> str:
+    """Run a query, and then put the connection into the pool or close it. Raises OSError."""
+    result = ctypes.c_void_p()
+    if libpq.PQstatus(connection) == CONNECTION_OK:
+        texts = (ctypes.c_char_p * len(values))(*(value.encode() for value in values))
+        result.value = libpq.PQexecParams(
+            connection, query.encode(), len(values), None, texts, None, None, 0
+        )
     try:
         if libpq.PQresultStatus(result) != PGRES_TUPLES_OK:
             raise OSError(libpq.PQerrorMessage(connection).decode().strip())
+        with contextlib.suppress(queue.Full):
+            pool.put_nowait(connection)
+            connection = ctypes.c_void_p()
         return str(libpq.PQgetvalue(result, 0, 0).decode())
     finally:
         libpq.PQclear(result)
