@@ -23,6 +23,7 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.support.certificates import Authority
+from tests.support.docker_cli import Docker, newest
 
 PAGE = Path(__file__).parents[2] / "docs/compatibility.md"
 SECURE = "tcp://127.0.0.1:2376"
@@ -249,13 +250,16 @@ volumes: {data: {}}
 """
 
 
+@pytest.mark.parametrize("source", ["PyPI", "newest"])
 def test_docker_compose_can_start_scale_and_stop_a_project(
-    client: docker.DockerClient, machine: Machine, tmp_path: Path
+    source: str, client: docker.DockerClient, machine: Machine, tmp_path: Path
 ) -> None:
     """The project needs no build."""
     (tmp_path / "compose.yaml").write_text(PROJECT)
     # Start the program itself: the script `docker-compose` of this package always exits with 0.
     program = Path(compose_package.__file__).parent / "docker-compose"
+    if source == "newest":
+        program = Path(newest()).with_name("cli-plugins") / "docker-compose"
 
     def compose(*words: str, code: int = 0) -> str:
         done = subprocess.run(
@@ -281,13 +285,27 @@ def test_docker_compose_can_start_scale_and_stop_a_project(
     assert client.volumes.list() == []
 
 
-def test_the_compatibility_page_names_every_docker_command(debian: str, tmp_path: Path) -> None:
+def test_the_newest_docker_can_build_and_run_an_image_that_exposes_a_range_of_ports(
+    client: docker.DockerClient, machine: Machine, tmp_path: Path
+) -> None:
+    cli = Docker(newest(), machine, tmp_path)
+    layers = [images.layer({"empty": images.File(b"")})]
+    config = {"ExposedPorts": {"33060-33061/tcp": {}}}
+    machine.api.load(images.archive(tmp_path / "range.tar", "range:1", layers, config))
+    cli("build", "-t", "range:2", "-", data=b"FROM range:1\nCOPY --from=box:1 /bin /bin\n")
+    cli("run", "-d", "-P", "--name", "range", "range:2", "sleep", "1000")
+    assert cli("exec", "range", "echo", "in") == "in"
+    assert set(re.findall(r"(\S+) ->", cli("port", "range"))) == {"33060/tcp", "33061/tcp"}
+    cli("rm", "-f", "range")
+
+
+def test_the_compatibility_page_names_every_docker_command(program: str, tmp_path: Path) -> None:
     def listed(heading: str, *group: str) -> list[str]:
         """Return the commands that `docker --help` lists under headings that end with `heading`.
 
         Docker marks the commands of plugins with a star, which is left out.
         """
-        line = [debian, *group, "--help"]
+        line = [program, *group, "--help"]
         # otherwise, docker would list the commands of buildx in place of its own `docker builder`
         env = {"HOME": str(tmp_path), "DOCKER_BUILDKIT": "0"}
         text = subprocess.run(line, env=env, capture_output=True, text=True, check=True).stdout

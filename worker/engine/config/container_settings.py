@@ -23,6 +23,7 @@ from common.model.image import ImageConfig
 from common.model.task import HealthConfig, Ulimit
 from worker import signals
 from worker.engine.config import devices, namespaces
+from worker.engine.exposed_ports import single_ports
 from worker.engine.logs import options as log_options
 from worker.network.model import HostPort
 from worker.runtime import capabilities
@@ -357,7 +358,7 @@ def host_ports(config: ContainerConfig, host: HostConfig) -> tuple[HostPort, ...
             )
     if host.publish_all_ports:
         bound = {(p.protocol, p.target) for p in ports}
-        for text in config.exposed_ports or {}:
+        for text in single_ports(config.exposed_ports):
             target, protocol = port(text)
             if (protocol, target) not in bound:
                 ports.append(HostPort(protocol=protocol, published=0, target=target))
