@@ -236,10 +236,11 @@ _which_home = click.option(
 def set_home(client: Client, source: str, name: str, node: str) -> None:
     """Let services use the copy of a volume that a node has.
 
-    Nothing is copied or deleted. Tasks that have the volume on another node are replaced.
+    This also applies to the other volumes of these services. Nothing is copied or deleted. Tasks
+    that have the volume on another node are replaced.
     """
     query: dict[str, object] = {"node": node, "from": source}
-    client.call("PUT", f"/shoal/volumes/{name}/home", body=b"", query=query)
+    client.call("PUT", f"/shoal/volumes/{name}/home", query=query)
     click.echo(name)
 
 

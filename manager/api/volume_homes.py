@@ -62,25 +62,10 @@ class VolumeHomes:
 
         def write(tx: Tx) -> None:
             new = find_node(tx, node)
-            records, services = _concerned(tx, volume, source)
-            if new.volumes is not None and not homes.has_files(new, volume):
-                others = homes.names_of(homes.holders(tx, volume))
-                raise Conflict(
-                    f"node {name_of(new)} has no volume {volume}"
-                    + (f", only {others}" if others else "")
-                    + f"; to copy the files there, run: shoal volume move {volume} {name_of(new)}"
-                )
-            for home in records:
-                tx.put(replace(home, node_id=new.id, hostname=name_of(new), is_new=False, left={}))
-            for service in services:
-                for text in constraints(service.spec.task_template):
-                    if not constraint.fits((text,), new):
-                        raise Conflict(
-                            f"service {service.spec.name} may not run on {name_of(new)}: its "
-                            f"constraint {text} does not hold there; remove the constraint first"
-                        )
-                homes.put_home(tx, service, volume, new, is_new=False, left={})
-                _stop(tx, [t for t in _users(tx, service, volume) if t.node_id != new.id])
+            names = [volume]
+            for name in names:  # a task needs all its volumes on one node
+                others = _set(tx, name, new, source if name == volume else "")
+                names += [other for other in dict.fromkeys(others) if other not in names]
 
         await self._store.update(write)
 
@@ -107,6 +92,32 @@ class VolumeHomes:
                 homes.put_home(tx, service, volume, Node(id=""), is_new=False, left={})
 
         await self._store.update(write)
+
+
+def _set(tx: Tx, volume: str, new: Node, source: str) -> list[str]:
+    """Make `new` the home of `volume`. Return the other volumes of its tasks that have files."""
+    records, services = _concerned(tx, volume, source)
+    if new.volumes is not None and not homes.has_files(new, volume):
+        copies = homes.names_of(homes.holders(tx, volume))
+        raise Conflict(
+            f"node {name_of(new)} has no volume {volume}{f', only {copies}' if copies else ''}; to "
+            f"copy the files there, run: shoal volume move {volume} {name_of(new)}"
+        )
+    for home in records:
+        tx.put(replace(home, node_id=new.id, hostname=name_of(new), is_new=False, left={}))
+    others: list[str] = []
+    for service in services:
+        for text in constraints(service.spec.task_template):
+            if not constraint.fits((text,), new):
+                raise Conflict(
+                    f"service {service.spec.name} may not run on {name_of(new)}: its constraint "
+                    f"{text} does not hold there; remove the constraint first"
+                )
+        homes.put_home(tx, service, volume, new, is_new=False, left={})
+        _stop(tx, [task for task in _users(tx, service, volume) if task.node_id != new.id])
+        found = homes.locate_all(tx, service, local_volumes.slot_with(service, volume) or 0)
+        others += [each.volume for each in found if each.node_id or each.doubt]
+    return others
 
 
 def _concerned(view: View, volume: str, source: str) -> tuple[list[VolumeHome], list[Service]]:

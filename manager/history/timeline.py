@@ -17,11 +17,12 @@ from common.model.node import Node, NodeState
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
 from common.model.task import Task, TaskState
+from common.model.volume import VolumeHome
 from manager.specs.revisions import present
 from manager.store.store import Event
 from manager.store.watch import Kinds
 
-KINDS: Kinds = frozenset({Cluster, Node, Service, Stack, Task})
+KINDS: Kinds = frozenset({Cluster, Node, Service, Stack, Task, VolumeHome})
 AGE_MAX = dt.timedelta(hours=1)
 ENTRIES_MAX = 2000  # maximum number of entries, which need about 2 MB
 TEXT_MAX = 400  # maximum number of characters in the text of an entry
@@ -89,6 +90,12 @@ class Timeline:
                 self._service(new, old if isinstance(old, Service) else None, event.action)
             case Node():
                 self._node(new, old if isinstance(old, Node) else None, event.action)
+            case VolumeHome():
+                for id in new.left.keys() - (old.left if isinstance(old, VolumeHome) else ()):
+                    if event.action != "remove":
+                        where = f"on {new.hostname}; its files stay on {new.left[id]}"
+                        text = f"starts without volume {new.volume} {where}"
+                        self._add(new, "service", new.service, "error", text)
             case Stack():
                 if event.action != "remove":
                     verb = "created" if event.action == "create" else "deployed again"
@@ -152,7 +159,12 @@ class Timeline:
             self._add(new, "node", name, severity, text)
 
     def _add(
-        self, source: Node | Service | Stack | Task, kind: str, name: str, severity: str, text: str
+        self,
+        source: Node | Service | Stack | Task | VolumeHome,
+        kind: str,
+        name: str,
+        severity: str,
+        text: str,
     ) -> None:
         written = self._written or source
         self._put(
@@ -161,7 +173,7 @@ class Timeline:
                 first_at=written.updated_at,
                 index=written.version.index,
                 kind=kind,
-                id=source.service_id if isinstance(source, Task) else source.id,
+                id=source.service_id if isinstance(source, Task | VolumeHome) else source.id,
                 name=name,
                 severity=severity,
                 text=text[:TEXT_MAX],

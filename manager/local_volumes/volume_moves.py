@@ -46,7 +46,7 @@ from manager.local_volumes import move_plan
 from manager.local_volumes.move_plan import COPYING, PLACING, SETTING_ASIDE
 from manager.specs import homes
 from manager.specs.homes import name_of
-from manager.specs.local_volumes import NamedVolume, volume_mounts
+from manager.specs.local_volumes import NamedVolume, slot_with, volume_mounts
 from manager.specs.node_release import LOCAL_VOLUMES, check_managers, check_release
 from manager.store import new_fields
 from manager.store.store import Store, Tx, View, WatchLagged
@@ -292,7 +292,7 @@ class VolumeMoves:
         self._carried_out[move.id] = ""
         try:
             if prepared.users:
-                yield Progress(step=f"stopping {_names(prepared.users)}")
+                yield Progress(step=f"stopping {_names(prepared)}")
             hold = partial(move_plan.hold, services=prepared.services, move=move)
             await self._store.update(hold)
             await self.wait_until(partial(self._has_stopped, prepared))
@@ -303,7 +303,7 @@ class VolumeMoves:
             commit = move_plan.commit_restore if move.swaps else move_plan.commit
             await self._store.update(lambda tx: commit(tx, prepared.services, move, now))
             if prepared.users:
-                yield Progress(step=f"starting {_names(prepared.users)} on {_new(prepared)}")
+                yield Progress(step=f"starting {_names(prepared)} on {_new(prepared)}")
             await self.wait_until(lambda view: not _is_left_to_do(view, prepared))
             left = _stored(self._store.view(), prepared)
             if undone := self._carried_out[move.id]:
@@ -617,9 +617,14 @@ def _new(prepared: Prepared) -> str:
     return name_of(prepared.destination)
 
 
-def _names(services: Iterable[Service]) -> str:
-    names = [service.spec.name for service in services]
-    return f"service{'s' if len(names) > 1 else ''} {', '.join(names)}"
+def _names(prepared: Prepared) -> str:
+    """Return what stops for the move, such as "service db" or "replica db.2"."""
+    names, move = [service.spec.name for service in prepared.users], prepared.move
+    if move.is_of_one_slot:
+        slots = ((user, slot_with(user, name)) for user in prepared.users for name in move.volumes)
+        names = list(dict.fromkeys(f"{user.spec.name}.{slot}" for user, slot in slots if slot))
+    kind = "replica" if move.is_of_one_slot else "service"
+    return f"{kind}{'s' if len(names) > 1 else ''} {', '.join(names)}"
 
 
 def _search_error(view: View, volume: str, found: list[Node], failed: list[str]) -> ShoalError:
@@ -677,7 +682,7 @@ def _after_failure(view: View, prepared: Prepared, reason: str) -> str:
         reason = reason.replace(node.id, name_of(node))
     if _committed(view, prepared):
         return f"{reason}. The files are copied; the cluster finishes the move by itself"
-    names, old = _names(prepared.users), name_of(prepared.source)
+    names, old = _names(prepared), name_of(prepared.source)
     is_up = prepared.source.status.state is NodeState.READY and prepared.users
     start = f". {names[0].upper()}{names[1:]} starts again on {old}" if is_up else ""
     done = "restored" if prepared.move.swaps else "moved"

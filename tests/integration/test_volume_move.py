@@ -102,10 +102,10 @@ def listing(top: Path) -> dict[str, tuple[object, ...]]:
     return found
 
 
-def runs_on(manager):
+def runs_on(manager, service="db"):
     """Return the hostnames of the nodes where the service runs."""
     names = {node["ID"]: node["Description"]["Hostname"] for node in manager.api.get("/nodes")}
-    tasks = manager.api.get("/tasks", filters={"service": ["db"], "desired-state": ["running"]})
+    tasks = manager.api.get("/tasks", filters={"service": [service], "desired-state": ["running"]})
     return [names[t["NodeID"]] for t in tasks if t["Status"]["State"] == "running"]
 
 
@@ -171,14 +171,18 @@ def test_a_volume_moves_with_its_service(cluster):
 def test_volumes_are_backed_up_and_restored(cluster):
     """The volumes of a service can be backed up and restored.
 
-    A command in the service's container runs before the backup. The old volume stays.
+    A command in the service's container runs before the backup. The old volume stays. If the home
+    is lost, the service waits until the user says which files it gets.
     """
     cluster.up(3, managers=1)
-    manager, node, _ = cluster.machines
+    manager, node, spare = cluster.machines
     cluster.load(images.busybox(cluster.folder / "busybox.tar"))
     keep = ("service", "create", "--detach", "--constraint", "node.hostname==m2")
     backup = "rm -rf /repo/last; cp -a /volumes /repo/last"
-    job = ("--mode", "replicated-job", "--replicas", "0", "--mount", "source=repo,target=/repo")
+    job = ("--mode", "replicated-job", "--replicas", "0")
+    repo = cluster.folder / "repo"  # all machines see it, like a directory of a file server
+    repo.mkdir()
+    job += ("--mount", f"type=bind,source={repo},target=/repo")
     restore = "cp -a /repo/$SHOAL_BACKUP_VERSION/. /volumes"
     shoal(
         manager,
@@ -189,7 +193,8 @@ def test_volumes_are_backed_up_and_restored(cluster):
         manager,
         *(*keep, "--name", "shop", "--mount", "source=shop,target=/shop"),
         *("--backup", "@yearly", "--backup-by", "keeper"),
-        *("--backup-before", "echo dumped > /shop/dump", "busybox:latest", "sleep", "1000"),
+        *("--backup-before", "echo dumped > /shop/dump", "--stop-signal", "KILL"),
+        *("busybox:latest", "sleep", "1000"),
     )
     shop = volume(node, "shop")
     wait_until(lambda: states(manager, "shop") == ["running"], "shop runs", 30)
@@ -197,7 +202,7 @@ def test_volumes_are_backed_up_and_restored(cluster):
     wait_until(lambda: "shop-backup" in services(manager), "the job is there", 10)
     shoal(manager, "service", "update", "--detach", "--force", "shop-backup")
     wait_until(lambda: states(manager, "shop-backup") == ["complete"], "a backup is made", 30)
-    saved = volume(node, "repo") / "last/shop"
+    saved = repo / "last/shop"
     assert (saved / "dump").read_text() == "dumped\n"
 
     (shop / "orders").write_text("lost")
@@ -207,6 +212,28 @@ def test_volumes_are_backed_up_and_restored(cluster):
     assert (shop / "orders").read_text() == "three"
     assert (volume(node, "shop.before-restore") / "orders").read_text() == "lost"
     wait_until(lambda: "shop-restore" not in services(manager), "the job goes", 20)
+
+    shoal(manager, "service", "update", "--detach", "--constraint-rm", "node.hostname==m2", "shop")
+    (shop / "orders").write_text("four")
+    node.kill()
+    waits = "waits for m2, which is down and has its volume shop"
+    wait_until(lambda: waits in str(manager.api.get("/shoal/problems")), "shop waits", 30)
+    shoal(manager, "volume", "restore", "--version", "last", "--to", "m3", "shop")
+    assert (volume(spare, "shop") / "orders").read_text() == "three"
+    node.boot()
+    node.start_daemon()
+    cluster.wait_ready(3)
+    wait_until(lambda: runs_on(manager, "shop") == ["m3"], "shop stays on its new home", 30)
+    assert shoal(manager, "volume", "homes").split()[-5:] == ["shop", "shop", "m3", "home", "m2"]
+    shoal(manager, "volume", "set-home", "shop", "m2")
+    wait_until(lambda: runs_on(manager, "shop") == ["m2"], "shop has the newer files", 30)
+    assert (shop / "orders").read_text() == "four"
+    assert "stop it first" in shoal(manager, "volume", "forget", "shop", is_refused=True)
+    shoal(manager, "service", "scale", "--detach", "shop=0")
+    wait_until(lambda: not states(manager, "shop"), "shop stops", 30)
+    shoal(manager, "volume", "forget", "shop")
+    shoal(manager, "service", "scale", "--detach", "shop=1")
+    wait_until(lambda: runs_on(manager, "shop") == ["m1"], "shop starts where it has no files", 30)
 
 
 def services(manager):

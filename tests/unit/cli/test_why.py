@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 
-from cli.commands.why import event_line, lines_of
+from cli.commands.why import event_line, grouped, lines_of
 
 
 @pytest.fixture(autouse=True)
@@ -31,3 +31,16 @@ def test_a_repeated_event_is_shown_with_its_count():
     at = (dt.datetime.now(dt.UTC) - dt.timedelta(seconds=90)).isoformat()
     event = {"At": at, "Text": "a task failed: exit 1", "Count": 7}
     assert event_line(event) == "1 minute ago    a task failed: exit 1 (7 times)"
+
+
+def test_a_problem_of_many_services_is_shown_once():
+    def problem(name, reason):
+        return {
+            "Severity": "error", "Kind": "service", "Name": name, "Text": "0 of 1 task run",
+            "Reasons": [reason], "Tried": "", "Remedy": f"shoal service ps {name}",
+        }  # fmt: skip
+
+    alike = [problem(f"s{number}", "no free address") for number in range(300)]
+    first, second = grouped([*alike, problem("db", "no such image")])
+    assert " ".join(" ".join(lines_of(first)).split()).endswith("s9, s10 and 289 more")
+    assert second["Name"] == "db"

@@ -16,6 +16,7 @@ from common.model.volume import VolumeHome
 from common.protocol.local_volumes import SWAP
 from manager.api.rebalance import Rebalancing
 from manager.dry_run.planner import Planner
+from manager.history.timeline import Timeline
 from manager.local_volumes.node_volumes import services_with
 from manager.specs.task_dirty import constraints
 from tests.support import build
@@ -91,10 +92,16 @@ async def test_an_update_leaves_the_old_task_running_on_a_paused_home(disks: Dis
 async def test_a_task_that_may_leave_its_home_says_where_the_files_are(disks: Disks, how) -> None:
     if how == "upgrade":
         await upgraded(disks)
-    db = await disks.create(labels={"shoal.volumes": "anywhere"} if how == "label" else {})
-    [home] = disks.where(db)
-    await disks.node(home, state=DOWN)
+    labels = {"shoal.volumes": "anywhere"} if how == "label" else {}
+    db = await disks.create("db", "data", "wal", labels=labels)
+    [home], timeline = disks.where(db), Timeline()
+    with disks.world.store.watch() as watcher:
+        await disks.node(home, state=DOWN)
+        for event in watcher.take():
+            timeline.observe(event)
     [now] = disks.where(db)
+    said = [entry.text for entry in timeline if entry.id == db.id]
+    assert f"starts without volume data on {now}; its files stay on {home}" in said
     await disks.node(home, state=READY)
     await disks.update(db)
     assert disks.where(db) == [now]  # it does not change between two sets of files
