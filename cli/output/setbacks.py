@@ -26,6 +26,7 @@ CRASHING_MAX_S = 60.0
 BLOCKED_S = 20.0
 _GRACE_NS = 10 * fmt.SECOND_NS  # the default stop grace period
 _DEPENDENCY = re.compile(r"waits for (the update of )?service ")
+_HOME = re.compile(r"waits for (a choice: |its volumes |\S+, which .* has its volume)")
 _NO_NODE = "no node is available that matches the service's constraints"
 
 
@@ -179,6 +180,8 @@ def _service_state(service: Json, *, is_empty: bool) -> tuple[Activity, str]:
 def _waiting(task: Json, reason: str) -> tuple[Activity, str]:
     if _DEPENDENCY.match(reason):
         return (Activity.BLOCKED if "does not exist" in reason else Activity.IDLE), reason
+    if _HOME.match(reason):
+        return Activity.BLOCKED, reason
     mounts = ((task.get("Spec") or {}).get("ContainerSpec") or {}).get("Mounts") or ()
     # A volume may be being moved, or being created by a storage plugin.
     if reason.startswith("wait") or any(mount.get("Type") == "cluster" for mount in mounts):

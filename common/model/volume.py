@@ -157,6 +157,6 @@ class VolumeHome(Object, frozen=True, kw_only=True):
     service_id: str  # id of the service that last had this name and used the volume
     node_id: str  # "": the user has given up the files, and the next task starts without them
     hostname: str = ""  # for messages after the node's removal
-    is_new: bool = False  # the node has not reported the volume yet
+    is_new: bool = False  # the node has not created the volume yet, or a user has deleted it
     # Id -> hostname of earlier homes that the service had to leave, and that still have its files
     left: dict[str, str] = {}

@@ -85,6 +85,11 @@ def _may_leave(view: View, service: Service, task: Task, found: list[Location]) 
     """Whether `task` may run away from its home, which cannot take it now."""
     if homes.policy(view, service) == HOME:
         return False
+    for location in found:
+        own = homes.home_of(view, service, location.volume) if location.doubt else None
+        if own is not None and homes.gave_away(view.get(Node, own.node_id), location.volume):
+            # The volume may just have moved back there, which the node has not reported yet.
+            return bool(homes.obstacle(view, own.node_id, task.spec))
     ids = {location.node_id for location in found if location.node_id}
     at_home = [node for id in ids if (node := view.get(Node, id)) is not None]
     if any(node.status.state is NodeState.UNKNOWN for node in at_home):

@@ -133,7 +133,13 @@ def locate(view: View, service: Service, slot: int, volume: str, spec: TaskSpec)
     """
     own = home_of(view, service, volume)
     if own is not None and not is_void(view, own):
-        return _at(view, volume, own.node_id, own.hostname)
+        node = view.get(Node, own.node_id)
+        found = _at(view, volume, own.node_id, own.hostname)
+        is_lost = not own.is_new and lacks(node, volume) and policy(view, service) == HOME
+        if found is not None and found.node_id and is_lost:
+            copies = tuple(holders(view, volume))
+            return Location(volume=volume, doubt=f"is gone from {found.hostname}", copies=copies)
+        return found
     if own is None and (last := _last_user(view, service, slot, volume)) is not None:
         return _at(view, volume, last.node_id, last.node_id)
 
@@ -181,9 +187,8 @@ def _at(view: View, volume: str, node_id: str, hostname: str) -> Location | None
 def is_void(view: View, home: VolumeHome) -> bool:
     """Whether there are no files at `home` that its service has to wait for.
 
-    The user may have given them up, or deleted them after `stack rm`. Or the node has rejected the
-    first task before it created the volume. In all other cases a missing volume proves nothing: the
-    node's report may be on its way.
+    The user may have given them up, or deleted them. Or the node has rejected the first task before
+    it created the volume. In other cases, the node's report may be late, or its disk may be lost.
     """
     if not home.node_id:
         return True

@@ -24,6 +24,7 @@ from manager import leader_loops
 from manager.api.volume_homes import VolumeHomes
 from manager.diagnosis.problems import all_problems
 from manager.dry_run.planner import Planner
+from manager.local_volumes.inventories import store_inventory
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.orchestrator.home_keeper import HomeKeeper
 from manager.store.store import Tx
@@ -83,9 +84,8 @@ class Disks:
         def write(tx: Tx, found: dict[str, tuple[str, ...]]) -> None:
             for node in tx.find(Node):
                 mounted = node.volumes.mounted if node.volumes else ()
-                tx.put(
-                    replace(node, volumes=VolumeInventory(plain=found[node.id], mounted=mounted))
-                )
+                inventory = VolumeInventory(plain=found[node.id], mounted=mounted)
+                store_inventory(node.id, inventory, tx)
 
         while True:
             self._changed.clear()

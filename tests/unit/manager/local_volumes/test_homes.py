@@ -7,7 +7,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from cli.output.setbacks import Setbacks
 from common.errors import Conflict, Invalid, NotFound, ShoalError
+from common.model.base import to_builtins
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Availability, Node, NodeState, VolumeInventory
 from common.model.service import Service, UpdateConfig
@@ -32,6 +34,13 @@ BY_SLOT = "d-{{.Task.Slot}}"
 async def upgraded(disks: Disks, release: str = "0.3.0") -> None:
     await disks.world.put(build.cluster(release=release))
     await disks.rest()
+
+
+def ends_a_deployment(disks: Disks, service: Service) -> bool:
+    """Whether a command that waits for `service` gives up after a minute."""
+    setbacks = Setbacks()
+    shown = to_builtins(service), to_builtins(disks.world.tasks(service.id))
+    return [setbacks.look(*shown, now, None) is not None for now in (0, 60)] == [False, True]
 
 
 async def with_backups(disks: Disks, *volumes: str, **more) -> Service:
@@ -73,6 +82,7 @@ async def test_a_task_waits_for_its_home_and_says_why(disks: Disks, away, back, 
     assert disks.where(db) == []
     assert disks.why(db).startswith(f"waits for {home}, which {words} {home}; or ")
     assert "\n" not in disks.why(db)
+    assert ends_a_deployment(disks, db)
     await disks.node(home, **back)
     assert (disks.where(db), disks.why(db), disks.stale) == ([home], "", [])
 
@@ -148,6 +158,7 @@ async def test_the_user_chooses_among_several_copies(disks: Disks) -> None:
     await disks.put_files("n3")
     db = await disks.create()
     assert disks.why(db).startswith("waits for a choice: its volume data is on n2 and n3 | ")
+    assert ends_a_deployment(disks, db)
     with pytest.raises(Conflict, match="node n1 has no volume data, only n2 and n3"):
         await disks.homes.set("data", "n1")
     with pytest.raises(NotFound, match="volume date has no home"):
@@ -269,6 +280,25 @@ async def test_a_node_that_rejected_the_first_task_is_no_home(disks: Disks) -> N
     assert disks.where(db) == ["n2"]
 
 
+async def test_a_deleted_volume_is_created_again_but_a_lost_one_is_not(disks: Disks) -> None:
+    db = await disks.create()
+    [home] = disks.where(db)
+    await disks.update(db, replicas=0)
+    await disks.delete(home)
+    await disks.update(db, replicas=1)
+    [home] = disks.where(db)
+    await disks.node(home, state=DOWN)
+    await disks.update(db)
+    node = disks.world.store.view().get(Node, home)
+    await disks.world.put(replace(node, volumes=VolumeInventory()))  # its hello, with a new disk
+    await disks.node(home, state=READY)
+    assert disks.where(db) == []
+    assert disks.why(db).endswith(f"is gone from {home} | start empty: shoal volume forget data")
+    await disks.homes.forget("data")
+    await disks.rest()
+    assert len(disks.where(db)) == 1
+
+
 async def test_forgotten_files_are_not_used_when_their_node_returns(disks: Disks) -> None:
     db = await disks.create()
     [home] = disks.where(db)
@@ -288,7 +318,8 @@ async def test_forgotten_files_are_not_used_when_their_node_returns(disks: Disks
 
 
 @pytest.mark.parametrize("report_s", [0.01, 8])
-async def test_all_volumes_move_together_and_the_spec_stays(disks: Disks, report_s) -> None:
+@pytest.mark.parametrize("is_upgraded", [False, True])
+async def test_all_volumes_move_together(disks: Disks, report_s, is_upgraded) -> None:
     db = await disks.create("db", "data", "wal")
     archive = await disks.create("archive", "wal", "old")
     [home] = disks.where(db)
@@ -300,6 +331,8 @@ async def test_all_volumes_move_together_and_the_spec_stays(disks: Disks, report
     assert (disks.where(db), disks.where(archive)) == ([to], [to])
     assert not constraints(disks.world.services.get("db").spec.task_template)
     await disks.node(home, availability=Availability.ACTIVE)
+    if is_upgraded:  # a late report must not let the tasks leave either
+        await upgraded(disks)
     await disks.move("old", home)
     assert (disks.where(db), disks.stale) == ([home], [])
 
