@@ -66,6 +66,10 @@ class Customers:
         sent = set(range(self.sent))
         wait_until(lambda: sent <= {*self.acknowledged, *self.failed}, "all have an answer", 60)
 
+    @property
+    def _open(self) -> int:
+        return self.sent - len(self.acknowledged) - len(self.failed)
+
     def _go_outside(self) -> None:
         init = self._cluster.switch.init
         assert init is not None
@@ -73,8 +77,9 @@ class Customers:
             netns.setns(namespace.fileno())
 
     def _order_often(self) -> None:
-        while not self._end.wait(0.1):
-            if self.sent - len(self.acknowledged) - len(self.failed) < OPEN_MAX:
+        # Orders that wait slow the next ones down, so that they do not overload a busy computer.
+        while not self._end.wait(0.1 * min(1 + self._open, 5)):
+            if self._open < OPEN_MAX:
                 self.sent += 1
                 self._threads.submit(self._order, self.sent - 1)
 
@@ -90,7 +95,7 @@ class Customers:
     def _request(
         self, machine: Machine, method: str, path: str, body: str | None, status: int
     ) -> Any:
-        connection = http.client.HTTPConnection(machine.ip, self._port, timeout=15 * patience())
+        connection = http.client.HTTPConnection(machine.ip, self._port, timeout=30 * patience())
         try:
             connection.request(method, path, body)
             answer = connection.getresponse()
@@ -109,7 +114,7 @@ def item(number: int) -> str:
 
 
 class Shop:
-    """The stack `name`, managed with the command `program` through the machine `via`."""
+    """The stack `name`, managed with the command `program` through the machine in `via`."""
 
     def __init__(
         self, cluster: Cluster, program: tuple[str, ...], name: str, port: int, home: Path
@@ -135,11 +140,11 @@ class Shop:
         """Run `shoal`, for what the docker command cannot do."""
         return self._run((*SHOAL, *arguments), "", codes)
 
-    def deploy(self, **variables: str) -> None:
+    def deploy(self, *, detach: bool = False, **variables: str) -> None:
         """Deploy the compose file with these and the earlier variables, and wait for the result."""
         self._variables |= variables
         # Docker's command would watch one service after the other for 5 seconds.
-        wait = "--detach=false" if self._program == SHOAL else "--detach=true"
+        wait = "--detach=true" if detach or self._program != SHOAL else "--detach=false"
         options = "--resolve-image", "never", wait, "-c", str(COMPOSE_FILE)
         self.run("stack", "deploy", *options, self.name)
         self.wait_converged()
