@@ -26,6 +26,7 @@ LONG = (
     "test_cluster_formation.py",
     "test_docker_cli.py",
     "test_documented_order.py",
+    "test_shop.py",
     "test_main_job.py",
     "test_recovery.py",
     "test_shop.py",
