@@ -8,7 +8,8 @@ import ssl
 
 from common.errors import Invalid
 
-CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+# The content ends at the next dash. Otherwise, each BEGIN without an END would search all the rest.
+CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]++-----END CERTIFICATE-----")
 
 _VERSION = 0xA0  # tag of the version, an optional first field of the certificate
 # Number of fields before the subject: serial number, algorithm, issuer, validity

@@ -11,6 +11,7 @@ from common.errors import Invalid
 
 # Both letters µ and μ are used for micro
 _DURATION = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|μs|ms|s|m|h|d|w)")
+_LONGEST_DURATION = 100  # characters; the search begins again at each digit
 _UNITS = {
     "ns": 1,
     "us": 1_000,
@@ -31,14 +32,13 @@ def duration(text: str) -> int:
     """Return a duration such as 10s, 1m30s or 500ms in nanoseconds."""
     if text == "0":
         return 0
+    if len(text) > _LONGEST_DURATION:
+        raise Invalid(f"{text[:80]!r} is too long for a duration")
     parts = _DURATION.findall(text)
     if not parts or "".join(number + unit for number, unit in parts) != text:
         example = f"{text}s" if text.isdecimal() else "10s, 1m30s or 500ms"
         raise Invalid(f"{text!r} is not a duration; write {example}")
-    try:
-        return round(sum(float(number) * _UNITS[unit] for number, unit in parts))
-    except OverflowError:
-        raise Invalid(f"{text[:80]!r} is too long for a duration") from None
+    return round(sum(float(number) * _UNITS[unit] for number, unit in parts))
 
 
 def size(text: str) -> int:

@@ -140,6 +140,12 @@ def _limit_options(command: F) -> F:
         help="Network of RUN commands: none, host, or the name of a network.",
     ),
     click.option(
+        "--allow",
+        multiple=True,
+        type=click.Choice(["network.host"]),
+        help="Let RUN --network=host use the machine's network.",
+    ),
+    click.option(
         "--add-host",
         "hosts",
         multiple=True,
@@ -233,6 +239,7 @@ def _query(given: dict[str, Any], dockerfile: str, quiet: bool) -> dict[str, obj
         "nocache": given["no_cache"],
         "pull": given["pull"],
         "networkmode": given["network"] or None,
+        "allow": list(given["allow"]) or None,
         "extrahosts": list(given["hosts"]) or None,
         "ulimits": json.dumps(ulimits) if ulimits else None,
         "securityopt": [types.security(text) for text in given["security_opt"]] or None,

@@ -211,7 +211,7 @@ class Service:
                 "the client did not call Control.Solve, which receives the result"
             ) from None
         outputs = exporter.asked(asked["exporters"] or _only(asked))
-        wanted = frontend_attrs.asked(attrs)
+        wanted = replace(frontend_attrs.asked(attrs), allowed=frozenset(asked["entitlements"]))
         if outputs.image:
             wanted = replace(wanted, names=frontend_attrs.names_of(outputs.image.get("name", "")))
         place = frontend_attrs.place(attrs, asked["session"])

@@ -34,6 +34,7 @@ _SOLVE: Table = {
     "session": Field(5, TEXT),
     "frontend": Field(6, TEXT),
     "attrs": Field(7, TEXTS_BY_NAME),
+    "entitlements": Field(9, TEXT, repeated=True),
     "exporters": Field(13, _EXPORTER, repeated=True),
 }
 _VERTEX: Table = {

@@ -271,3 +271,12 @@ def test_build_contexts_can_be_named_images_and_folders(
     assert docker("run", "--rm", "named:1", "cat", "/both") == "a\na"
     (tmp_path / "Named").write_text("FROM more\nRUN x")
     assert "it is a folder" in docker.refused(*line, str(tmp_path / "empty"))
+
+
+def test_the_machines_network_needs_an_entitlement(build: Builder, tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text("FROM box:1\nRUN --network=host true\n")
+    grant = ("--allow", "network.host") if len(build.words) > 1 else ("--network", "host")
+    assert build.run(*grant, str(tmp_path)).returncode == 0
+    refused = build.run(str(tmp_path))
+    assert refused.returncode != 0
+    assert "network.host is not allowed" in refused.stderr

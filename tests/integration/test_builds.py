@@ -172,3 +172,20 @@ def test_a_cache_exported_to_a_folder_has_the_steps_of_all_stages(
     assert "shoal-build-cache" not in shoal("image", "ls")
     left_out = shoal("build", "--cache-from", "127.0.0.1:1/none", made)
     assert "--cache-from 127.0.0.1:1/none is left out: " in left_out
+
+
+def test_a_step_gets_the_machines_network_only_if_allowed(shoal: Docker, folder: Folder) -> None:
+    own = shoal.machine.exec("readlink", "/proc/self/ns/net").strip()
+    step = f"RUN --network=host test $(readlink /proc/self/ns/net) = '{own}'"
+    shoal("build", "-t", "trigger:1", folder(f"FROM box:1\nONBUILD {step}"))
+    for text in (f"FROM box:1\n{step}", "FROM trigger:1"):
+        shoal("build", "--allow", "network.host", folder(text))
+        refused = shoal.run("build", folder(text))  # although the step is in the cache
+        assert refused.returncode == 1
+        assert "build with --allow network.host" in refused.stderr
+
+
+def test_a_variable_cannot_double_without_end(shoal: Docker, folder: Folder) -> None:
+    refused = shoal.run("build", folder("FROM box:1\nARG A=ab\n" + "ARG A=$A$A\n" * 40))
+    assert refused.returncode == 1
+    assert "keep large values in files" in refused.stderr

@@ -16,6 +16,7 @@ from common.errors import Invalid, NotFound, NotSupported, ShoalError, Unavailab
 from common.image_reference import parse
 from worker.background_tasks import BackgroundTasks
 from worker.builder import context as contexts
+from worker.builder import entitlements
 from worker.builder.build_state import BuildState
 from worker.builder.built_in_arguments import is_built_in, read_built_in
 from worker.builder.cache import Cache
@@ -96,11 +97,9 @@ class Builder:
             dockerfile = await run_in_thread(lambda: load(text))
             folders = await self._named_contexts(request, workspace, stack)
             plans = {
-                name: plan(dockerfile, request.target, request.labels, _scope(request, name))
+                name: await run_in_thread(partial(_plan, request, dockerfile, name))
                 for name in _platforms(request)
             }
-            for todo in plans.values():
-                _check_names(request, dockerfile, todo)
             for note in request.notes:
                 await report({"stream": f"[Note] {note}\n"})
             for warning in warnings(dockerfile):
@@ -373,6 +372,18 @@ class _Stages:
             return Result(scratch(manifest.platform(wanted)), scope)
         base = await self._shared.image(planned.base, planned.platform, output)
         return Result(with_path(base), scope)
+
+
+def _plan(request: Request, dockerfile: Dockerfile, platform: str) -> Plan:
+    """Return the checked plan for one platform. Raises Invalid, NotSupported."""
+    todo = plan(dockerfile, request.target, request.labels, _scope(request, platform))
+    _check_names(request, dockerfile, todo)
+    for step in (step for planned in todo.stages for step in planned.stage.steps):
+        try:
+            entitlements.check(request, step.do)
+        except Invalid as error:
+            raise Invalid(f"{error} (Dockerfile line {step.line.number})") from None
+    return todo
 
 
 def _check_names(request: Request, dockerfile: Dockerfile, todo: Plan) -> None:

@@ -79,6 +79,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     - `remote`: the address of the files, if the client does not send them.
     - `arguments`: the values of --build-arg; None for a name without a value.
     - `host`: limits and network of RUN commands.
+    - `allowed`: the entitlements that the user has granted with --allow, such as network.host.
     - `take`: a function that receives the files of the built image.
     - `keep`: whether to store the result as an image.
     - `images` and `folders`: the values of --build-context, by name in lower case. A value in
@@ -100,6 +101,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     folders: Mapping[str, Ask | str] = {}
     platform: str = ""
     host: HostConfig = HostConfig()
+    allowed: frozenset[str] = frozenset()
     client: BuildSession = ClientWithLogins()
     take: Take | None = None
     keep: bool = True

@@ -185,7 +185,7 @@ class RunMounts:
             self.told += f" # --network={do.network}"
         for given in do.mounts:
             try:
-                mount = complete(given, fill, directory)
+                mount = await run_in_thread(partial(complete, given, fill, directory))
             except ValueError as error:
                 raise Invalid(str(error)) from error
             source, fd = mount.options.get("source", "/"), -1

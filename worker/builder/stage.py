@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from common.errors import Invalid
-from worker.builder import copy_instruction, image_state, run_instruction
+from worker.builder import copy_instruction, entitlements, image_state, run_instruction
 from worker.builder.build_state import BuildState
 from worker.builder.git_source import check_out, repository
 from worker.builder.http_source import download, is_url
@@ -31,6 +31,7 @@ from worker.dockerfile.stages import Planned, Step, expanded
 from worker.engine.filesystem.changes import open_image
 from worker.engine.filesystem.tar_pipe import run_in_thread
 from worker.images.index import Layer
+from worker.images.manifest import MAX_CONFIG
 
 _SHORT = 12  # number of digits of an id in the output
 _SHOWN = 200  # maximum length of an instruction in an error message
@@ -75,6 +76,7 @@ class StageBuilder:
         self._number = first
         self._own_command = False
         self._step: Step | None = None
+        self._variables: Mapping[str, str] = {}  # as they are before `_step`
 
     async def run(self) -> Result:
         """Run all instructions of the stage, and return its result.
@@ -112,8 +114,8 @@ class StageBuilder:
         config = {**self._state.config, "config": without}
         self._state = msgspec.structs.replace(self._state, raw=image_state.encoded(config))
         for text in found:
-            line = read_one(text)
-            await self._carry_out(Step(line, parse(line, "\\")))
+            line = await run_in_thread(partial(read_one, text))
+            await self._carry_out(Step(line, await run_in_thread(partial(parse, line, "\\"))))
 
     async def _carry_out(self, step: Step) -> None:
         self._step = step
@@ -128,6 +130,8 @@ class StageBuilder:
             raise Invalid(f"{error} ({where})") from error
 
     async def _do(self, step: Step) -> None:
+        entitlements.check(self._shared.request, step.do)  # ONBUILD triggers are not in the plan
+        self._variables = self._scope.variables(self._state.settings.get("Env") or ())
         match step.do:
             case Arg():
                 await self._declare(step.do)
@@ -150,36 +154,34 @@ class StageBuilder:
         """Return the time for new files and for the image's history."""
         return self._shared.built_in.created or self._shared.clock.now()
 
-    @property
-    def _variables(self) -> dict[str, str]:
-        return self._scope.variables(self._state.settings.get("Env") or ())
-
     def _filled(self, text: str, expand: Expand = shell_lexer.expand) -> str:
         assert self._step is not None
         return expanded(self._step.line, text, self._variables, self._shared.escape, expand)
 
     async def _declare(self, do: Arg) -> None:
         given = self._scope.given
-        pairs = [
-            (name, self._filled(default) if default and given.get(name) is None else default)
-            for name, default in do.pairs
-        ]
+        pairs = await run_in_thread(
+            lambda: [
+                (name, self._filled(default) if default and given.get(name) is None else default)
+                for name, default in do.pairs
+            ]
+        )
         self._scope = self._scope.declaring(pairs)
         told = " ".join(name if value is None else f"{name}={value}" for name, value in pairs)
         shown = history_text.of_arguments([name for name, _ in pairs], self._scope.declared)
         await self._commit(f"{_NOTHING} ARG {told}", shown)
 
     async def _set(self, step: Step) -> None:
+        given = self._state.settings, step, self._variables, self._shared.escape, self._own_command
         try:
-            after, told = image_config.applied(
-                self._state.settings, step, self._variables, self._shared.escape, self._own_command
-            )
+            after, told = await run_in_thread(lambda: image_config.applied(*given))
         except ValueError as error:
             raise failure(step.line.number, error) from error
         name, work, depends = step.line.name, None, None
         shown = history_text.of_settings(name, told, after)
         if isinstance(step.do, Env):
-            self._scope = self._scope.replacing(self._filled(key) for key, _ in step.do.pairs)
+            keys = (self._filled(key) for key, _ in step.do.pairs)
+            self._scope = await run_in_thread(partial(self._scope.replacing, keys))
         elif name == "CMD":
             self._own_command = True
             after["ArgsEscaped"] = True
@@ -202,7 +204,7 @@ class StageBuilder:
 
     async def _copy(self, do: Copy) -> None:
         name = "ADD" if do.add else "COPY"
-        do = self._with_variables(do)
+        do = await run_in_thread(partial(self._with_variables, do))
         target = image_config.directory(self._state.settings, do.target)
         if do.target.endswith(("/", "/.")) or do.target == ".":
             target = f"{target.rstrip('/')}/"
@@ -386,7 +388,14 @@ class StageBuilder:
             size = images.layer_size(layer) if layer else 0
             if self._shared.built_in.created is not None:
                 created = image_state.moment(self._moment)
-            return image_state.after(before, chosen, told, created, layer, size, author, shown)
+            state = image_state.after(before, chosen, told, created, layer, size, author, shown)
+            # Each step reads and stores all of it, and no node could pull such an image.
+            if len(state.raw) > MAX_CONFIG:
+                raise Invalid(
+                    f"the image's settings and history would have more than {MAX_CONFIG} bytes: "
+                    "keep large values in files"
+                )
+            return state
 
         found = await self._shared.cache.find(before, told, grow, depends)
         if found is not None:

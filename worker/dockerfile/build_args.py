@@ -7,6 +7,8 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from worker.dockerfile.shell_lexer import Budget, Variables
+
 PROXIES = frozenset(
     name
     for plain in ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")
@@ -24,23 +26,27 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
     - `declared`: names and values of the ARGs so far. In a stage, ARGs before the first FROM do not
       count.
     - `replaced`: names that got their last value from the image's environment, not from an ARG.
+    - `budget`: shared by all scopes that come from this one.
     """
 
     given: Mapping[str, str | None] = {}
     shared: Mapping[str, str] = {}
     declared: Mapping[str, str | None] = {}
     replaced: frozenset[str] = frozenset()
+    budget: Budget = msgspec.field(default_factory=Budget)
 
     def declaring(self, pairs: Iterable[tuple[str, str | None]]) -> "Scope":
         """Return the scope after an ARG with these names and defaults."""
         found = dict(self.declared)
         for name, default in pairs:
-            value = self.given.get(name)
-            if value is None:
-                value = default if default is not None else self.shared.get(name)
-            found[name] = value
+            found[name] = self.value(name, default)
         new = {name for name, _ in pairs if found[name] is not None}
         return msgspec.structs.replace(self, declared=found, replaced=self.replaced - new)
+
+    def value(self, name: str, default: str | None) -> str | None:
+        """Return the value that an ARG with this name and default gets."""
+        values = self.given.get(name), default, self.shared.get(name)
+        return next((value for value in values if value is not None), None)
 
     def replacing(self, names: Iterable[str]) -> "Scope":
         """Return the scope after an ENV that sets `names`, or a FROM whose image sets them."""
@@ -63,12 +69,12 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
             if value is not None and name not in self.replaced
         }
 
-    def variables(self, environment: Iterable[str]) -> dict[str, str]:
+    def variables(self, environment: Iterable[str]) -> Variables:
         """Return the values of all variables that an instruction can use, such as `$name`, by name.
 
         If an ARG and an ENV have the same name, the last one with a value counts.
         """
-        return {**self._proxies, **pairs(environment), **self.arguments}
+        return Variables({**self._proxies, **pairs(environment), **self.arguments}, self.budget)
 
     def for_commands(self) -> dict[str, str]:
         """Return the variables that a RUN gets in addition to the image's environment.

@@ -116,8 +116,11 @@ def _several(
         found = [
             word for text in given for word in shell_lexer.expand_words(text, variables, escape)
         ]
-        known = after.get("ExposedPorts") or {}
-        after["ExposedPorts"] = {**known, **{port: {} for word in found for port in ports(word)}}
+        known = after["ExposedPorts"] = after.get("ExposedPorts") or {}
+        budget = shell_lexer.budget_of(variables)
+        for each in map(ports, found):
+            budget.spend(sum(map(len, each[1:])))
+            known.update({port: {} for port in each})
         return " ".join(found)
     found = [shell_lexer.expand(text, variables, escape) for text in given]
     if "" in found:

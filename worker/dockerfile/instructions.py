@@ -20,6 +20,7 @@ _STAGE_NAME = re.compile(r"[a-z][a-z0-9-_.]*\Z")
 _DURATION = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")
 _UNITS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9,
           "h": 3600 * 10**9}  # fmt: skip
+_LONGEST_DURATION = 100  # characters; the search begins again at each digit
 _LEAST_NS = 1_000_000
 
 
@@ -371,12 +372,14 @@ def _health(line: Line, flags: _Flags, escape: str) -> Health:
 def _duration(flag: str, text: str) -> int:
     if text in ("", "0"):
         return 0
-    parts = _DURATION.findall(text)
+    parts = _DURATION.findall(text[:_LONGEST_DURATION])
     if "".join(number + unit for number, unit in parts) != text:
-        raise ValueError(f'time: invalid duration "{text}" for --{flag}: write 30s or 1m30s')
+        raise ValueError(f'time: invalid duration "{text[:80]}" for --{flag}: write 30s or 1m30s')
     total = round(sum(float(number) * _UNITS[unit] for number, unit in parts))
     if 0 < total < _LEAST_NS:
         raise ValueError(f'Interval "{flag}" cannot be less than 1ms')
+    if total >= 1 << 63:
+        raise ValueError(f'Interval "{flag}" cannot be longer than 292 years')
     return total
 
 

@@ -15,7 +15,7 @@ MAX_SIZE = 4 * 1024 * 1024  # maximum size of a Dockerfile in bytes
 # Maximum number of instructions. Most of them add a line to the image's history, and each build
 # step copies the whole history, so a build with more instructions would take too long.
 MAX_INSTRUCTIONS = 5_000
-_DIRECTIVE = re.compile(r"#\s*([a-zA-Z][a-zA-Z0-9]*)\s*=\s*(.+?)\s*\Z")
+_DIRECTIVE = re.compile(r"#\s*([a-zA-Z][a-zA-Z0-9]*)\s*=\s*(\S.*)\Z")
 _FRONTEND = re.compile(
     r"(?:dockerfile\.v0|(?:docker\.io/)?docker/dockerfile(?:-upstream)?(?:[:@]\S+)?)\Z"
 )

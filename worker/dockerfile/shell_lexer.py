@@ -7,6 +7,7 @@ A variable that is not set has an empty value. In the forms with a colon, an emp
 as not set. The same forms without the colon, such as `${name-word}`, treat it as set.
 """
 
+import dataclasses
 import re
 from collections.abc import Iterator, Mapping
 
@@ -14,6 +15,37 @@ _NAME = re.compile(r"[^\W\d]\w*|\d+|[@*#?\-$!]")
 MAX_DEPTH = 100  # maximum depth of variables within variables, such as ${a:-${b:-…}}
 MAX_MATCHED = 8 * 1024  # maximum length of a value to which a pattern is applied, as in ${a#b}
 _MODIFIERS = (":-", ":+", ":?", "-", "+", "?", "#", "%", "/")
+MAX_ADDED = 4 * 1024 * 1024  # characters that variables and port ranges can add to one build
+_COMPARISONS = 16  # how many steps of a search for a pattern count as one character
+_ORDINARY = re.compile(r"[^$'\"\\`/}]+")
+
+
+@dataclasses.dataclass(slots=True)
+class Budget:
+    """How much a build's texts can still grow. Each `ARG A=$A$A` would double them."""
+
+    left: int = MAX_ADDED
+
+    def spend(self, characters: int) -> None:
+        """Raise ValueError if nothing is left."""
+        self.left -= characters
+        if self.left < 0:
+            raise ValueError(
+                f"variables, patterns and port ranges can add at most {MAX_ADDED} characters to a "
+                "build: keep large values in files, and change them in a RUN"
+            )
+
+
+class Variables(dict[str, str]):
+    """The values of variables by name, with the budget of their build."""
+
+    def __init__(self, values: Mapping[str, str], budget: Budget) -> None:
+        super().__init__(values)
+        self.budget = budget
+
+
+def budget_of(variables: Mapping[str, str]) -> Budget:
+    return variables.budget if isinstance(variables, Variables) else Budget()
 
 
 def split(text: str, escape: str) -> list[str]:
@@ -59,16 +91,18 @@ def expand_words(text: str, variables: Mapping[str, str], escape: str) -> list[s
 
     If a value has spaces, it becomes several words, unless the variable is in quotes.
     """
-    found: list[str] = []
+    found: list[list[str]] = []
     inside = False
     for piece, quoted in _Reader(text, variables, escape).until(""):
         for part in [piece] if quoted else re.split(r"(\s+)", piece):
             if not quoted and part.isspace():
                 inside = False
             elif part:
-                found[-1:] = [found[-1] + part] if inside else [*found[-1:], part]
+                if not inside:
+                    found.append([])
+                found[-1].append(part)
                 inside = True
-    return found
+    return ["".join(parts) for parts in found]
 
 
 def expand_document(text: str, variables: Mapping[str, str], escape: str) -> str:
@@ -89,6 +123,7 @@ class _Reader:
         self._text = text
         self._at = 0
         self._variables = variables
+        self._budget = budget_of(variables)
         self._escape = escape
         self._depth = 0
 
@@ -99,7 +134,7 @@ class _Reader:
         """
         pieces: list[tuple[str, bool]] = []
         while self._at < len(self._text):
-            letter = self._next()
+            letter = self._run()
             if stop and letter == stop:
                 return pieces
             if letter == "$":
@@ -119,7 +154,7 @@ class _Reader:
 
     def document(self) -> str:
         found = ""
-        while letter := self._next():
+        while letter := self._run():
             if letter == "$":
                 letter = self._variable()
             elif letter == self._escape and self._text[self._at : self._at + 1] in ("$", letter):
@@ -132,6 +167,14 @@ class _Reader:
         self._at += 1
         return letter
 
+    def _run(self) -> str:
+        """Return the next character, or all up to the next one that may have a meaning."""
+        found = _ORDINARY.match(self._text, self._at)
+        if found is None:
+            return self._next()
+        self._at = found.end()
+        return found[0]
+
     def _plain(self) -> str:
         end = self._text.find("'", self._at)
         if end < 0:
@@ -142,7 +185,7 @@ class _Reader:
 
     def _quoted(self) -> str:
         found = ""
-        while letter := self._next():
+        while letter := self._run():
             if letter == '"':
                 return found
             if letter == "$":
@@ -158,6 +201,11 @@ class _Reader:
 
     def _variable(self) -> str:
         """Return the value of the variable after a dollar sign. Raises ValueError."""
+        value = self._value()
+        self._budget.spend(len(value))
+        return value
+
+    def _value(self) -> str:
         braces = self._text[self._at : self._at + 1] == "{"
         name = _NAME.match(self._text, self._at + braces)
         if name is None:
@@ -190,6 +238,7 @@ class _Reader:
             return self._replaced(value or "")
         word = self._joined("}", keep_escapes=modifier in "#%")
         if modifier in "#%":
+            self._pay_for_search(value or "", len(word))
             return _trimmed(value or "", word, modifier)
         there = bool(value) if modifier[0] == ":" else value is not None
         if modifier[-1] == "+":
@@ -205,10 +254,22 @@ class _Reader:
     def _replaced(self, value: str) -> str:
         every = self._text[self._at : self._at + 1] == "/"
         self._at += every
-        pattern = _expression(_parts(self._joined("/", keep_escapes=True)), longest=True)
+        pattern = self._joined("/", keep_escapes=True)
         text = self._joined("}", keep_escapes=False)
+        # The search begins again at each character, and a star may pass over the whole value.
+        self._pay_for_search(value, len(pattern) * (len(value) if "*" in pattern else 1))
+
+        def replacement(_: re.Match[str]) -> str:
+            self._budget.spend(len(text))
+            return text
+
+        expression = _expression(_parts(pattern), longest=True)
+        return re.sub(expression, replacement, value, count=0 if every else 1)
+
+    def _pay_for_search(self, value: str, steps_per_character: int) -> None:
+        """Limit the work before it begins: no other thread runs during a search."""
         _check_length(value)
-        return re.sub(pattern, lambda _: text, value, count=0 if every else 1)
+        self._budget.spend(len(value) * steps_per_character // _COMPARISONS)
 
 
 def _trimmed(value: str, pattern: str, side: str) -> str:
@@ -218,7 +279,6 @@ def _trimmed(value: str, pattern: str, side: str) -> str:
     begins with `side` again, as in `##`, the longest match is removed.
     """
     longest = pattern.startswith(side)
-    _check_length(value)
     parts = _parts(pattern.removeprefix(side))
     if side == "%":  # reverse the pattern and the value, to search from the end
         parts, value = parts[::-1], value[::-1]
@@ -241,6 +301,8 @@ def _check_length(value: str) -> None:
 
 def _parts(text: str) -> list[str]:
     """Split a shell pattern into parts: "*", or a regular expression for a single character."""
+    if len(text) > MAX_MATCHED:
+        raise ValueError(f"a pattern can have at most {MAX_MATCHED} characters")
     found, position = [], 0
     while position < len(text):
         letter = text[position]

@@ -111,14 +111,7 @@ def plan(
     last = find(dockerfile, target, every) if target else dockerfile.stages[-1]
     if last is None:
         raise Invalid(f'target stage "{target}" could not be found')
-    for step in dockerfile.arguments:
-        assert isinstance(step.do, Arg)
-        for name, default in step.do.pairs:
-            if default and scope.given.get(name) is None:
-                variables = {**scope.shared, **scope.arguments}
-                default = expanded(step.line, default, variables, dockerfile.escape)
-            scope = scope.declaring([(name, default)])
-    scope = scope.sharing()
+    scope = _with_arguments(dockerfile, scope).sharing()
     found: dict[int, Planned] = {}
     waiting = [last.number]
     while waiting:
@@ -130,6 +123,23 @@ def plan(
         labelled = _labelled(found[last.number].stage, labels)
         found[last.number] = msgspec.structs.replace(found[last.number], stage=labelled)
     return Plan(stages=tuple(found[number] for number in sorted(found)), scope=scope)
+
+
+def _with_arguments(dockerfile: Dockerfile, scope: Scope) -> Scope:
+    """Return the scope after the ARGs before the first FROM. Each can use the earlier ones."""
+    variables = shell_lexer.Variables({**scope.shared, **scope.arguments}, scope.budget)
+    pairs = []
+    for step in dockerfile.arguments:
+        assert isinstance(step.do, Arg)
+        for name, default in step.do.pairs:
+            if default and scope.given.get(name) is None:
+                default = expanded(step.line, default, variables, dockerfile.escape)
+            pairs.append((name, default))
+            if (value := scope.value(name, default)) is not None:
+                variables[name] = value
+            else:
+                variables.pop(name, None)
+    return scope.declaring(pairs)
 
 
 def expanded(
@@ -146,7 +156,7 @@ def expanded(
     try:
         return expand(text, variables, escape)
     except ValueError as error:
-        raise failure(line.number, f'failed to process "{text}": {error}') from error
+        raise failure(line.number, f'failed to process "{text[:500]}": {error}') from error
 
 
 def plan_stage(dockerfile: Dockerfile, stage: Stage, scope: Scope) -> Planned:
@@ -156,7 +166,8 @@ def plan_stage(dockerfile: Dockerfile, stage: Stage, scope: Scope) -> Planned:
     """
 
     def filled(text: str) -> str:
-        return expanded(stage.line, text, scope.shared, dockerfile.escape)
+        variables = shell_lexer.Variables(scope.shared if "$" in text else {}, scope.budget)
+        return expanded(stage.line, text, variables, dockerfile.escape)
 
     base = filled(stage.start.base)
     if not base:

@@ -22,6 +22,7 @@ from node.api.server.backend import Backend
 from node.api.server.route import Route
 from node.api.server.streaming import start
 from node.listeners.http_connection import is_disconnected
+from worker.builder.entitlements import HOST_NETWORK
 from worker.builder.request import ClientWithLogins, Request
 
 CHUNK = 1024 * 1024  # size of the pieces of the build context, in bytes
@@ -78,6 +79,7 @@ def asked(request: web.Request) -> Request:
         cache_from=tuple(params.json_query(request, "cachefrom", list[str]) or ()),
         platform=query.get("platform", ""),
         host=_host(request),
+        allowed=_allowed(query.getall("allow", [])),
         client=ClientWithLogins(_credentials(request)),
     )
 
@@ -105,6 +107,14 @@ def _host(request: web.Request) -> HostConfig:
         ulimits=tuple(params.json_query(request, "ulimits", list[Ulimit]) or ()) or None,
         security_opt=tuple(_options(query.getall("securityopt", []))) or None,
     )
+
+
+def _allowed(given: list[str]) -> frozenset[str]:
+    """Return the entitlements in the parameter `allow`, which Docker's API does not have."""
+    for name in given:
+        if name != HOST_NETWORK:
+            raise Invalid(f"allow = {name[:80]!r} is not known; the only value is {HOST_NETWORK}")
+    return frozenset(given)
 
 
 def _options(given: list[str]) -> list[str]:
