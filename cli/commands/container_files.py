@@ -18,6 +18,7 @@ from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.output.command import CONTAINER, pass_client
 from cli.output.new_file import new_file
+from cli.output.unpack import unpack
 
 CHUNK = 1024 * 1024  # maximum number of bytes of an archive to copy at once
 _STAT_HEADER = "X-Docker-Container-Path-Stat"
@@ -110,66 +111,6 @@ def _copy_out(client: Client, ref: str, path: str, target: str, how: How) -> Non
         raise CliError(f"cannot copy the folder {path} over the file {target}; name a folder")
     with tarfile.open(fileobj=response, mode="r|") as archive:
         unpack(archive, parent, name, owners=how.owners)
-
-
-def unpack(archive: tarfile.TarFile, folder: Path, name: str, *, owners: bool = False) -> None:
-    """Unpack an archive of one file or folder into `folder`, under the name `name`.
-
-    If `name` is "", only the contents of the archived folder are written. The new files belong to
-    the current user. If `owners` is set and the user is root, they keep the archive's owners.
-
-    The container controls the archive, so nothing is written through links or outside `folder`.
-    Raises CliError.
-    """
-    root = Path(os.path.realpath(folder))
-    # `_made_safe` replaces Python's own filters, which Python 3.11.2 in Debian 12 does not have.
-    archive.extraction_filter = lambda member, _: member
-    for member in archive:
-        inner = PurePosixPath(name, _below_top(member.name))
-        if ".." in inner.parts or inner.is_absolute():
-            raise CliError(f"the archive names {member.name}, which is outside the copied folder")
-        if str(inner) == ".":
-            continue
-        there = root / inner
-        if Path(os.path.realpath(there.parent)) != there.parent:
-            raise CliError(f"cannot write {there}: a link leads elsewhere; copy to an empty folder")
-        if member.islnk():
-            member.linkname = str(PurePosixPath(name, _below_top(member.linkname)))
-            if not Path(os.path.realpath(root / member.linkname)).is_relative_to(root):
-                raise CliError(f"cannot write {there}: it is a link to a file outside")
-        if there.is_symlink():
-            there.unlink()
-        member.name = str(inner)
-        try:
-            archive.extract(_made_safe(member, owners), root)
-        except (tarfile.TarError, OSError, KeyError) as error:  # KeyError: a link to a missing file
-            raise CliError(f"cannot write {there}: {error}") from error
-
-
-def _made_safe(member: tarfile.TarInfo, owners: bool) -> tarfile.TarInfo:
-    """Change the mode and owner of an archive's member for this machine, and return the member.
-
-    Removes setuid and setgid bits, and lets only the owner write. Without `owners`, the current
-    user becomes the owner. Raises CliError unless the member is a file, folder or link.
-    """
-    if not (member.isfile() or member.isdir() or member.issym() or member.islnk()):
-        raise CliError(
-            f"cannot write {member.name}: it is a device or a pipe; write - as the target to get a "
-            "tar archive"
-        )
-    member.mode = member.mode & 0o755 | (0o700 if member.isdir() else 0o600)
-    member.uname = member.gname = ""  # user names of the container mean nothing on this machine
-    if not owners:
-        member.uid, member.gid = os.geteuid(), os.getegid()
-    return member
-
-
-def _below_top(name: str) -> str:
-    """Return the path of a file in an archive, without the archive's top folder.
-
-    The top folder is `.` if the user wrote `PATH/.` on the command line.
-    """
-    return name.partition("/")[2].lstrip("/")
 
 
 def _copy_in(client: Client, source: str, ref: str, path: str, how: How) -> None:

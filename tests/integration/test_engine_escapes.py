@@ -166,6 +166,22 @@ async def test_a_link_in_a_volume_does_not_lead_a_mount_outside(
     assert os.listdir(outside) == []
 
 
+async def test_a_link_does_not_lead_a_mount_to_what_a_container_needs(
+    node: EngineNode, tmp_path: Path
+) -> None:
+    places = {"proc": "/proc", "sys": "/proc/sys/kernel", "dev": "/dev", "top": "/", "ok": "/tmp"}
+    links = "; ".join(f"ln -s {place} /data/{name}" for name, place in places.items())
+    await inside(node, f"{links}; ln -s /dev/null /data/null", HostConfig(binds=("v:/data",)))
+    for name in ("proc", "sys", "dev", "top"):
+        with pytest.raises(ShoalError, match=f"/data/{name}: a link leads to /"):
+            await inside(node, "true", HostConfig(binds=("v:/data", f"w:/data/{name}")))
+    assert await inside(node, "echo ok", HostConfig(binds=("v:/data", "w:/data/ok"))) == "ok\n"
+    (tmp_path / "file").touch()
+    host = HostConfig(binds=("v:/data", f"{tmp_path}/file:/data/null"), masked_paths=("/bin/ls",))
+    with pytest.raises(ShoalError, match="not the null device"):
+        await inside(node, "true", host)
+
+
 @pytest.fixture
 def shared(tmp_path: Path) -> Iterator[Path]:
     """Create a shared mount on the machine."""

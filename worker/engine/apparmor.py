@@ -16,6 +16,9 @@ _log = logging.getLogger(__name__)
 DEFAULT = "shoal-default"
 UNCONFINED = "unconfined"
 _LOAD_S = 300  # maximum time in seconds for loading the profile; a booting machine may be slow
+# The ABI fixes what the rules mean. In newer ones, `network,` does not include Unix sockets.
+# Parsers before AppArmor 3 have no such file, and need none.
+_ABI = "abi/3.0"
 
 # The profile forbids containers to mount file systems, to signal or trace processes outside of
 # containers, and to change the kernel or read its internal data through files in /proc and /sys.
@@ -55,7 +58,8 @@ profile {DEFAULT} flags=(attach_disconnected,mediate_deleted) {{
 class AppArmor:
     """The AppArmor profiles of this machine. `sys` is the mount point of sysfs."""
 
-    def __init__(self, sys: Path = Path("/sys")) -> None:
+    def __init__(self, sys: Path = Path("/sys"), policies: Path = Path("/etc/apparmor.d")) -> None:
+        self._abi = policies / _ABI
         self._profiles = sys / "kernel/security/apparmor/profiles"
         # Until `load` has loaded the profile, containers run without it.
         self._default = UNCONFINED
@@ -76,9 +80,10 @@ class AppArmor:
         if not self.enabled:
             return
         command = ["apparmor_parser", "--replace", "--skip-cache"]
+        text = f"abi <{_ABI}>,\n{_TEXT}" if self._abi.exists() else _TEXT
         try:
             done = subprocess.run(
-                command, input=_TEXT, text=True, capture_output=True, timeout=_LOAD_S, check=False
+                command, input=text, text=True, capture_output=True, timeout=_LOAD_S, check=False
             )
             problem = done.stderr.strip() if done.returncode else ""
         except (OSError, subprocess.TimeoutExpired) as error:

@@ -91,6 +91,29 @@ def test_a_hard_link_to_a_missing_file_is_refused(tmp_path: Path) -> None:
         container_files.unpack(archive, tmp_path, "a")
 
 
+@pytest.mark.parametrize("target", ["a/../mine", "a/old"])
+def test_cp_makes_hard_links_only_to_files_that_it_copied(target: str, tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    for name in ("mine", "a/old"):
+        (tmp_path / name).write_text("mine")
+    link = tarfile.TarInfo("a/link")
+    link.type, link.linkname = tarfile.LNKTYPE, target
+    archive = tarfile.open(fileobj=io.BytesIO(link.tobuf() + bytes(1024)), mode="r|")  # noqa: SIM115
+    with archive, pytest.raises(CliError, match="outside the copy"):
+        container_files.unpack(archive, tmp_path, "a")
+    assert [path.name for path in (tmp_path / "a").iterdir()] == ["old"]
+
+
+def test_cp_replaces_a_file_and_leaves_its_other_names_alone(tmp_path: Path) -> None:
+    (tmp_path / "mine").write_text("mine")
+    (tmp_path / "f").hardlink_to(tmp_path / "mine")
+    container_files.unpack(packed(("f", None)), tmp_path, "f")
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {
+        "mine": "mine",
+        "f": "x",
+    }
+
+
 def test_limit_options_set_the_fields_of_the_api() -> None:
     flags = {"memory": 1 << 20, "cpus": 500_000_000, "restart": "on-failure:3"}
     assert limits.limits(flags) == {

@@ -1,5 +1,6 @@
 """Creates the OCI runtime configuration of a container. Does no I/O."""
 
+import glob
 import json
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -36,6 +37,8 @@ MASKED = (
     "/proc/timer_stats",
     "/sys/devices/virtual/powercap",
     "/sys/firmware",
+    # These counters are a side channel between containers. Only some processors have them.
+    *sorted(glob.glob("/sys/devices/system/cpu/cpu[0-9]*/thermal_throttle")),
 )
 READ_ONLY = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 _SAFE = ["nosuid", "noexec", "nodev"]

@@ -13,7 +13,7 @@ from typing import IO, NamedTuple
 
 from common.errors import Invalid, Unavailable
 from worker.engine.config.userns_remap import NO_MAPPING
-from worker.engine.filesystem.rootfs import open_inside
+from worker.engine.filesystem.rootfs import open_inside, reopen
 from worker.engine.filesystem.tar_writer import FileMissing
 from worker.images.tar_reader import members, tar_of
 from worker.images.unpack import Tree
@@ -157,10 +157,16 @@ def owner_of(root: int, user: str) -> Owner:
 
 def _etc(root: int, name: str) -> str:
     try:
-        fd = open_inside(root, f"/etc/{name}", os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+        # Only with O_PATH: the file may be a device, and opening one can start a watchdog.
+        fd = open_inside(root, f"/etc/{name}", os.O_PATH)
     except OSError:
         return ""
-    with open(fd, "rb") as file:
+    try:
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             return ""
-        return file.read(_ETC_LIMIT).decode(errors="replace")
+        with open(reopen(fd, os.O_RDONLY), "rb") as file:
+            return file.read(_ETC_LIMIT).decode(errors="replace")
+    except OSError:
+        return ""
+    finally:
+        os.close(fd)

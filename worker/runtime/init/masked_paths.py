@@ -1,6 +1,7 @@
 """Hides paths of /proc and /sys in a container, or makes them read-only."""
 
 import contextlib
+import errno
 import os
 import stat
 
@@ -29,11 +30,21 @@ def hide(masked: tuple[str, ...], read_only: tuple[str, ...]) -> None:
                 continue
             cover = mounts.clone("", sc.MOUNT_ATTR_RDONLY, at=empty)
         else:
-            cover = mounts.clone("/dev/null")
+            cover = _null()
         sc.move_mount(cover, sc.AT_FDCWD, path)
         os.close(cover)
     if empty >= 0:
         os.close(empty)
+
+
+def _null() -> int:
+    """Return a detached mount of /dev/null. Raises OSError if it has become another file."""
+    cover = mounts.clone("/dev/null")
+    found = os.fstat(cover)
+    if not stat.S_ISCHR(found.st_mode) or found.st_rdev != os.makedev(1, 3):
+        os.close(cover)
+        raise OSError(errno.EPERM, "/dev/null is not the null device; remove the mount over it")
+    return cover
 
 
 def _empty_folder() -> int:

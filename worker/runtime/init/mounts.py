@@ -375,13 +375,29 @@ def place(mount: int, root: int, target: str) -> None:
             raise
         raise OSError(error.errno, "the source is a folder, but the target is a file") from error
     try:
+        _check_links(root, target, fd)
         sc.move_mount(mount, fd)
     except OSError as error:
-        if is_folder or not stat.S_ISDIR(os.fstat(fd).st_mode):
+        if is_folder or error.errno == errno.EPERM or not stat.S_ISDIR(os.fstat(fd).st_mode):
             raise
         raise OSError(error.errno, "the source is a file, but the target is a folder") from error
     finally:
         os.close(fd)
+
+
+def _check_links(root: int, target: str, resolved: int) -> None:
+    """Raise OSError if a link has led `target` to a place that may not be named directly."""
+    with contextlib.suppress(OSError):
+        os.close(sc.openat2(root, target, os.O_PATH, secure_join.INSIDE | sc.RESOLVE_NO_SYMLINKS))
+        return
+    here, top = os.fstat(resolved), os.fstat(root)
+    for name in (".", "dev", "proc"):
+        with contextlib.suppress(FileNotFoundError):
+            other = os.stat(name, dir_fd=root, follow_symlinks=False)
+            in_proc = name == "proc" and here.st_dev == other.st_dev != top.st_dev
+            if in_proc or os.path.samestat(here, other):
+                text = f"a link leads to /{name.strip('.')}, which the container needs"
+                raise OSError(errno.EPERM, text)
 
 
 def _mount_cgroups(mount: Mount, root: int, cgroups: list[tuple[int, str]], covered: int) -> None:

@@ -82,6 +82,12 @@ def _read_inside(path: str, top: str) -> str:
     """
     root = os.open(top, os.O_PATH | os.O_CLOEXEC)
     try:
+        # Look first: opening a device can have effects, and the device cgroup may not apply yet.
+        fd = sc.openat2(root, path, os.O_PATH, secure_join.INSIDE)
+        mode = os.fstat(fd).st_mode
+        os.close(fd)
+        if not stat.S_ISREG(mode):
+            return ""
         fd = sc.openat2(root, path, os.O_RDONLY | os.O_NONBLOCK, secure_join.INSIDE)
     except OSError:
         return ""

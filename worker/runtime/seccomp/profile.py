@@ -6,6 +6,7 @@ Does no I/O, except to read the numbers of the system calls from a file of this 
 import contextlib
 import errno
 import functools
+import itertools
 import json
 import os
 from collections.abc import Iterator
@@ -36,7 +37,24 @@ _ACTIONS = {
     "SCMP_ACT_ALLOW": bpf.ALLOW,
 }
 _WITH_VALUE = ("SCMP_ACT_ERRNO", "SCMP_ACT_TRACE")
+_LETS_RUN = (bpf.result(bpf.ALLOW), bpf.result(_ACTIONS["SCMP_ACT_LOG"]))
+# 32-bit x86 programs can also make these calls through socketcall(2) or ipc(2), whose first
+# argument is the position in this list (linux/net.h, linux/ipc.h).
+_MULTIPLEXED = {
+    "socketcall": "- socket bind connect listen accept getsockname getpeername socketpair send "
+    "recv sendto recvfrom shutdown setsockopt getsockopt sendmsg recvmsg accept4 recvmmsg sendmmsg",
+    "ipc": "- semop semget semctl semtimedop - - - - - - msgsnd msgrcv msgget msgctl - - - - - - "
+    "shmat shmdt shmget shmctl",
+}
+_THROUGH = {
+    name: (door, number)
+    for door, names in _MULTIPLEXED.items()
+    for number, name in enumerate(names.split())
+    if name != "-"
+}
 _RULE = ("names", "action", "errnoRet", "args")  # the fields of a rule that OCI also has
+_LOAD_CONSTANT = 0x00  # BPF_LD | BPF_IMM
+_MOST_RULES = 10_000
 _LARGEST = 1 << 20  # maximum size of a profile in bytes
 
 
@@ -51,7 +69,7 @@ def _refusing_wrong_values() -> Iterator[None]:
         yield
     except ProfileError:
         raise
-    except (ValueError, LookupError, TypeError, AttributeError) as error:
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
         raise ProfileError(f"a value has a wrong type or form: {error}") from error
 
 
@@ -156,8 +174,8 @@ def _architectures(profile: dict[str, Any], machine: str) -> list[str]:
 def compile_oci(profile: dict[str, Any], machine: str = "") -> bytes:
     """Convert OCI's `linux.seccomp` to a BPF program for the kernel. Raises ProfileError.
 
-    Unknown names of system calls are ignored, as in libseccomp. If there are several rules for a
-    call, those with conditions are checked first, in their order.
+    Unknown names of system calls are ignored, as in libseccomp. The filter lets no call run that
+    runc's filter would refuse; `_blocks` says where it is stricter.
     """
     machine = machine or os.uname().machine
     if machine not in _GO:
@@ -169,7 +187,7 @@ def compile_oci(profile: dict[str, Any], machine: str = "") -> bytes:
     default = bpf.result(_action(profile, "defaultAction", "defaultErrnoRet"))
     tables = []
     for name in machines:
-        blocks = _blocks(profile.get("syscalls") or [], numbers(name), default)
+        blocks = _blocks(profile.get("syscalls") or [], name, default)
         newest = max(numbers(name).values())
         ranges = bpf.ranges(blocks, newest, default, default)
         if name == "x86_64":
@@ -181,23 +199,59 @@ def compile_oci(profile: dict[str, Any], machine: str = "") -> bytes:
         raise ProfileError(str(error)) from error
 
 
-def _blocks(
-    rules: list[dict[str, Any]], table: dict[str, int], default: bpf.Block
-) -> dict[int, bpf.Block]:
-    conditional: dict[int, bpf.Block] = {}
-    plain: dict[int, bpf.Block] = {}
+def _blocks(rules: list[dict[str, Any]], machine: str, default: bpf.Block) -> dict[int, bpf.Block]:
+    """Return the instructions for each system call that has rules.
+
+    If rules contradict each other, the one that refuses the call wins. In libseccomp, a rule
+    without conditions wins even if it allows, and the order of the others is not defined.
+    """
+    table = numbers(machine)
+    found: dict[str, list[tuple[bpf.Block, bpf.Block]]] = {}  # conditions with action, and action
+    derived: dict[str, list[tuple[bpf.Block, bpf.Block]]] = {}
+    plain: dict[str, bpf.Block] = {}
+    for name, tests, action in _single_rules(rules, default):
+        if name in table and tests:
+            found.setdefault(name, []).append((_conditions(tests, action, machine), action))
+        elif name in table and plain.setdefault(name, action) in _LETS_RUN and action != default:
+            plain[name] = plain[name] if action in _LETS_RUN else action
+        if machine == "i386" and name in _THROUGH and action != default:
+            door, number = _THROUGH[name]
+            # The kernel ignores the upper bits of ipc's first argument.
+            which = {"op": "SCMP_CMP_MASKED_EQ", "value": 0xFFFF, "valueTwo": number}
+            through = [which, *(test for test in tests if test.get("index", 0))]
+            derived.setdefault(door, []).append((_conditions(through, action, machine), action))
+    for door in derived.keys() - plain.keys():
+        found.setdefault(door, []).extend(derived[door])
+    blocks = {}
+    for name in {**plain, **found}:
+        last, tested = plain.get(name, default), found.get(name, [])
+        if last not in (default, *_LETS_RUN):
+            tested = [item for item in tested if item[1] not in _LETS_RUN]
+        tested.sort(key=lambda item: item[1] in (default, *_LETS_RUN))
+        blocks[table[name]] = (*(one for block, _ in tested for one in block), *last)
+    return blocks
+
+
+def _single_rules(
+    rules: list[dict[str, Any]], default: bpf.Block
+) -> Iterator[tuple[str, list[dict[str, Any]], bpf.Block]]:
+    """Yield a call's name, the tests that must all succeed, and the action, as runc reads rules."""
+    count = 0
     for rule in rules:
         action = bpf.result(_action(rule, "action", "errnoRet"))
-        tests = rule.get("args") or []
-        for name in rule.get("names") or ():
-            number = table.get(name)
-            if number is None:
-                continue
-            if tests:
-                conditional[number] = conditional.get(number, ()) + _conditions(tests, action)
-            else:
-                plain.setdefault(number, action)
-    return plain | {n: block + plain.get(n, default) for n, block in conditional.items()}
+        tests, names = rule.get("args") or [], rule.get("names") or ()
+        if isinstance(names, str):
+            raise ProfileError(f"names: {names[:80]!r} is not a list")
+        if action == default and action in _LETS_RUN:
+            continue
+        # If an argument is tested twice, each test is a rule of its own.
+        twice = len({test.get("index", 0) for test in tests}) < len(tests)
+        for name, some in itertools.product(names, [[one] for one in tests] if twice else [tests]):
+            if (count := count + 1) > _MOST_RULES:
+                raise ProfileError(
+                    f"the profile has more than {_MOST_RULES} rules for single calls"
+                )
+            yield name, some, action
 
 
 def _action(holder: dict[str, Any], field: str, value_field: str) -> int:
@@ -210,7 +264,7 @@ def _action(holder: dict[str, Any], field: str, value_field: str) -> int:
     return _ACTIONS[name]
 
 
-def _conditions(tests: list[dict[str, Any]], action: bpf.Block) -> bpf.Block:
+def _conditions(tests: list[dict[str, Any]], action: bpf.Block, machine: str) -> bpf.Block:
     """Return instructions that do `action` if all tests succeed.
 
     If a test fails, the program jumps to the instruction after this block. The code is created from
@@ -218,22 +272,29 @@ def _conditions(tests: list[dict[str, Any]], action: bpf.Block) -> bpf.Block:
     """
     block = action
     for test in reversed(tests):
-        block = _condition(test, len(block)) + block
+        block = _condition(test, len(block), 64 if machine in _GO else 32) + block
     return block
 
 
-def _condition(test: dict[str, Any], rest: int) -> bpf.Block:
-    """Return the instructions for one test.
+def _condition(test: dict[str, Any], rest: int, bits: int) -> bpf.Block:
+    """Return the instructions for one test of an argument with this number of bits.
 
     If the test fails, they skip the `rest` instructions that follow them.
     """
-    index, value = test.get("index", 0), int(test.get("value", 0)) & (1 << 64) - 1
-    if not 0 <= index <= 5:
+    block = _comparison(test, rest, (1 << bits) - 1)
+    # A 64-bit process can make a 32-bit call with any upper half, which the kernel then ignores.
+    return block if bits == 64 else ((_LOAD_CONSTANT, 0, 0, 0), *block[1:])
+
+
+def _comparison(test: dict[str, Any], rest: int, ones: int) -> bpf.Block:
+    """Return the instructions for one test. The first of them loads the argument's upper half."""
+    index, value = test.get("index", 0), int(test.get("value", 0)) & ones
+    if not isinstance(index, int) or not 0 <= index <= 5:
         raise ProfileError(f"args: index {index} is not in 0 … 5")
     low, high = bpf.FIRST_ARGUMENT + 8 * index, bpf.FIRST_ARGUMENT + 8 * index + 4
     operator = test.get("op", "")
     if operator == "SCMP_CMP_MASKED_EQ":
-        wanted = int(test.get("valueTwo", 0)) & (1 << 64) - 1
+        wanted = int(test.get("valueTwo", 0)) & value
         return _equal(low, high, wanted, rest, value)
     build = {
         "SCMP_CMP_EQ": lambda: _equal(low, high, value, rest),

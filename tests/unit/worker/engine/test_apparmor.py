@@ -33,7 +33,7 @@ def with_profile(name: str) -> HostConfig:
 
 
 def test_containers_get_the_profile_shoal_default_unless_privileged(kernel: Path) -> None:
-    apparmor = AppArmor(kernel)
+    apparmor = AppArmor(kernel, kernel)
     apparmor.load()
     text = (kernel / "loaded").read_text()
     assert text.startswith("profile shoal-default ")
@@ -43,6 +43,13 @@ def test_containers_get_the_profile_shoal_default_unless_privileged(kernel: Path
     assert apparmor.profile(HostConfig(privileged=True)) == "unconfined"
     assert apparmor.profile(with_profile("mine"), privileged=True) == "mine"
     assert apparmor.profile(with_profile("unconfined")) == "unconfined"
+
+
+def test_the_profile_names_its_abi_if_the_machine_has_it(kernel: Path) -> None:
+    (kernel / "abi").mkdir()
+    (kernel / "abi/3.0").touch()
+    AppArmor(kernel, kernel).load()
+    assert (kernel / "loaded").read_text().startswith("abi <abi/3.0>,\nprofile shoal-default ")
 
 
 def test_containers_are_unconfined_if_apparmor_parser_fails(

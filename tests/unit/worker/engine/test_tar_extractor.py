@@ -41,3 +41,23 @@ def test_a_full_disk_is_not_reported_as_an_invalid_request(tmp_path, monkeypatch
     root = os.open(tmp_path, os.O_PATH | os.O_DIRECTORY)
     with pytest.raises(kind, match=os.strerror(number)):
         tar_extractor.unpack(root, "/", archive, keep_kinds=False, owner=None)
+
+
+def test_only_regular_files_are_opened_to_find_a_user(tmp_path, monkeypatch):
+    """A pipe stands for a device, which can do something as soon as it is opened."""
+    (tmp_path / "etc").mkdir()
+    os.mkfifo(tmp_path / "etc/passwd")
+    (tmp_path / "etc/group").write_text("staff:x:50:\n")
+    opened, open_inside = [], tar_extractor.open_inside
+
+    def watched(root, path, flags):
+        opened.append(flags)
+        return open_inside(root, path, flags)
+
+    monkeypatch.setattr(tar_extractor, "open_inside", watched)
+    root = os.open(tmp_path, os.O_PATH)
+    try:
+        owner = tar_extractor.owner_of(root, "7:staff")
+    finally:
+        os.close(root)
+    assert (owner.uid, owner.gid, opened) == (7, 50, [os.O_PATH] * 2)

@@ -24,13 +24,14 @@ def execute(program: bytes, number: int, audit: int = X86_64, *arguments: int) -
     """Return the filter's decision about a system call."""
     given = [*arguments, 0, 0, 0, 0, 0, 0][:6]
     data = struct.pack("<IIQ6Q", number, audit, 0, *given)
-    code = [struct.unpack_from("HBBI", program, at) for at in range(0, len(program), 8)]
     at = accumulator = 0
     while True:
-        operation, yes, no, k = code[at]
+        operation, yes, no, k = struct.unpack_from("HBBI", program, 8 * at)
         at += 1
         if operation == 0x20:
             accumulator = int(struct.unpack_from("<I", data, k)[0])
+        elif operation == 0x00:
+            accumulator = k
         elif operation == 0x06:
             return int(k)
         elif operation == 0x05:
@@ -229,12 +230,13 @@ _OPERATORS = {
     "LE": lambda a, v, w: a <= v,
     "GT": lambda a, v, w: a > v,
     "GE": lambda a, v, w: a >= v,
-    "MASKED_EQ": lambda a, v, w: a & v == w,
+    "MASKED_EQ": lambda a, v, w: a & v == w & v,
 }
 _TESTS = st.lists(
     st.tuples(st.integers(0, 2), st.sampled_from(sorted(_OPERATORS)), _VALUES, _VALUES),
     min_size=1,
     max_size=3,
+    unique_by=lambda test: test[0],
 )
 
 
