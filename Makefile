@@ -125,6 +125,10 @@ package-lock: setup ## write the newest versions of all dependencies to package/
 		--python-platform x86_64-manylinux_2_28 --custom-compile-command "make package-lock" \
 		--output-file package/requirements.txt pyproject.toml
 
+.PHONY: fuzz
+fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7
+	INPUTS=$${INPUTS:-5000} $(BIN)/pytest -q --timeout 0 tests/unit/test_parsers.py -k withstands
+
 .PHONY: sim
 sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, or one: make sim SEED=7 TEST=stores
 	SEEDS=$${SEEDS:-2000} $(BIN)/pytest -q tests/sim -k "$${TEST:-test}"

@@ -13,6 +13,7 @@ import msgspec
 from common import generic_resources
 from common.errors import Invalid
 from common.log import LEVELS
+from common.numbers import is_number
 
 # Curly quotes, which word processors insert
 _CURLY = set("\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u201b")
@@ -179,7 +180,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             if not 0 < getattr(self, name) < 65536:
                 raise ValueError(f"{name} is {getattr(self, name)}; use a port from 1 to 65535")
         port = self.listen_addr.partition(":")[2]
-        if ":" in self.listen_addr and not (port.isdecimal() and 0 < int(port) < 65536):
+        if ":" in self.listen_addr and not (is_number(port) and 0 < int(port) < 65536):
             raise ValueError(f"listen_addr is {self.listen_addr!r}; write it as in 0.0.0.0:2378")
         for name in ("node_pool", "overlay_pool"):
             try:

@@ -327,7 +327,7 @@ def _error_text(status: int, said: bytes) -> str:
     """Return the error text in a plugin's answer, or "" if the answer is no error."""
     try:
         words = go_json_reader.decode(said, _Failure).err or ""
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         words = said.decode(errors="replace").strip() if status != 200 else ""
     if not words and status != 200:
         words = f"status {status}"  # not the answer itself: JSON without `Err` can have a secret

@@ -15,6 +15,8 @@ _BOM = "\ufeff"
 # can multiply the time for a match by the length of the path.
 _INSIDE_MAX = 2
 _END = re.compile(r"\*\*[^/*?[\]\\][^*?[\]\\]*")
+# An escaped character, or one that `re` may take for an operation on sets.
+_IN_CLASS = re.compile(r"(\\.)|[\[&|~]|(?<=-)-|-(?=-)")
 _CLASS = re.compile(r"\^?(?:\\.|[^\]\\])+\]")
 
 
@@ -137,7 +139,8 @@ def _names(pattern: str) -> Iterator[list[str]]:
             match = _CLASS.match(pattern, position)
             if match is None:
                 raise ValueError(f"syntax error in pattern {pattern!r}")
-            found[-1] += f"(?!/)[{match[0].replace('[', chr(92) + '[')}"
+            inner = _IN_CLASS.sub(lambda sign: sign[1] or re.escape(sign[0]), match[0])
+            found[-1] += f"(?!/)[{inner}"
             position = match.end()
         elif letter == "\\":
             if position == len(pattern):

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 
 from common.errors import Invalid
+from common.numbers import is_number
 
 # A resource as in Docker's API: {"NamedResourceSpec" or "DiscreteResourceSpec": {Kind, Value}}
 GenericResource = dict[str, object]
@@ -26,7 +27,7 @@ def parse(lines: Iterable[str]) -> tuple[GenericResource, ...]:
         kind, _, value = line.partition("=")
         if not _WORD.fullmatch(kind) or not _WORD.fullmatch(value):
             raise Invalid(f"generic resource {line[:80]!r} is not like ssd=3 or gpu=GPU-1")
-        if value.isdecimal() and int(value) > _HAS_MAX:
+        if is_number(value) and int(value) > _HAS_MAX:
             raise Invalid(
                 f"generic resource {line[:80]!r}: the number is too large; if it is a name, put a "
                 "letter before it"
@@ -39,7 +40,7 @@ def parse(lines: Iterable[str]) -> tuple[GenericResource, ...]:
             )
         known.append(value)
     return tuple(
-        counted(kind, int(value)) if value.isdecimal() else named(kind, value)
+        counted(kind, int(value)) if is_number(value) else named(kind, value)
         for kind, given in values.items()
         for value in given
     )

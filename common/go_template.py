@@ -18,7 +18,7 @@ _TOKEN = re.compile(
 )
 _SPACES = re.compile(r"\s*")
 _BLOCKS = ("if", "range", "with")
-_WIDE = re.compile(r"%[-+ #0]*(\d*\.)?(\*|\d{4})")
+_WIDE = re.compile(r"%[-+ #0]*+(\d*+\.)?(\*|\d{4})")
 
 # Errors that template functions raise for unsuitable arguments
 _WRONG_VALUES = (
@@ -297,6 +297,8 @@ class _Expression:
             # The result's size is checked only after the call, so limit the arguments before it
             if limited and len(arguments) > ARGUMENTS_MAX:
                 raise BadTemplate(f"{first.text} has more than {ARGUMENTS_MAX} arguments")
+            if (growth := _GROWTH.get(first.text)) and function is FUNCTIONS[first.text]:
+                _check_size(growth(*arguments), min(self._scope.size_max, _GROWTH_MAX))
             result = function(*arguments)
             if isinstance(result, str):
                 _check_size(len(result), self._scope.size_max)
@@ -415,9 +417,15 @@ def _printf(text: str, *values: Any) -> str:
     return re.sub(r"%(-?\d*)[vq]", r"%\1s", text) % tuple(words[: len(values)])
 
 
-_VERB = re.compile(r"%[-+ #0]*\d*(?:\.\d+)?([a-zA-Z%])")
+_VERB = re.compile(r"%[-+ #0]*+\d*+(?:\.\d+)?([a-zA-Z%])")
 
 
+# How many characters these functions would add. It is checked before they take the memory.
+_GROWTH: dict[str, Callable[..., int]] = {
+    "pad": lambda _, before, after: max(before, 0) + max(after, 0),
+    "join": lambda values, by: len(by) * (len(values or ()) - 1),
+}
+_GROWTH_MAX = 16 << 20
 _WORDS = (*_BLOCKS, "else", "end")
 _CONSTANTS = {"true": True, "false": False, "nil": None}
 FUNCTIONS: dict[str, Callable[..., Any]] = {

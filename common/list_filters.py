@@ -3,6 +3,7 @@
 import re
 from collections.abc import Collection, Mapping
 
+from common import regex_search
 from common.errors import Invalid
 
 _TRUTHS = {"1": True, "true": True, "0": False, "false": False}
@@ -24,11 +25,12 @@ def has_label(labels: Mapping[str, str], wanted: str) -> bool:
 def name_matches(pattern: str, name: str) -> bool:
     """Whether the regular expression `pattern` matches any part of `name`.
 
-    If `pattern` is not a valid expression, search for it as plain text.
+    If `pattern` is not a valid expression, search for it as plain text. Raises Invalid if the
+    search takes too many steps.
     """
     try:
-        return re.search(pattern, name) is not None
-    except (re.error, OverflowError):
+        return regex_search.search(pattern, name)
+    except re.error:
         return pattern in name
 
 

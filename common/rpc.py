@@ -168,7 +168,7 @@ class Client:
         content = await self.call(address, "POST", path, body)
         try:
             return msgspec.json.decode(content, type=kind)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise Unavailable(f"{address} gave an invalid answer to {path}: {error}") from error
 
     async def stream(
@@ -339,7 +339,7 @@ def _mistrust(error: ssl.SSLCertVerificationError) -> str:
 
 def error_of(status: int, content: bytes, message: str = "") -> ShoalError:
     """Return the error for an answer with `status` and the body `content`."""
-    with contextlib.suppress(msgspec.DecodeError, KeyError, TypeError, UnicodeDecodeError):
+    with contextlib.suppress(ValueError, msgspec.DecodeError, KeyError, TypeError, RecursionError):
         message = str(msgspec.json.decode(content)["message"])
     kinds: dict[int, type[ShoalError]] = {
         400: errors.Invalid,

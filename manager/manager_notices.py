@@ -111,5 +111,5 @@ async def send(client: rpc.Client, node: Node, notice: ManagerNotice) -> str:
     )
     try:
         return msgspec.json.decode(answer, type=NoticeAnswer).connected_to
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return ""

@@ -3,6 +3,7 @@
 import signal
 
 from common.errors import Invalid
+from common.numbers import is_number
 
 _FIRST, _LAST = signal.SIGRTMIN, signal.SIGRTMAX
 _NUMBERS = {
@@ -17,7 +18,7 @@ def number(text: str) -> int:
 
     Raises Invalid.
     """
-    if text.isdecimal():
+    if is_number(text):
         found = int(text)
     else:
         found = _NUMBERS.get(f"SIG{text.upper().removeprefix('SIG')}", 0)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from cli.daemon.errors import CliError
+from cli.flags import small_files
 from common.dockerignore import FILE, DockerIgnore, names
 
 CHUNK = 1024 * 1024
@@ -38,7 +39,7 @@ def from_folder(folder: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
         )
     extra, name, listing = b"", "Dockerfile", None
     if dockerfile == "-":
-        extra, name = stdin.read(), _ELSEWHERE
+        extra, name = _dockerfile_from(stdin), _ELSEWHERE
         if not extra:
             raise CliError("standard input is empty: send a Dockerfile")
     elif dockerfile:
@@ -72,7 +73,7 @@ def from_stream(source: IO[bytes], dockerfile: str) -> Context:
         return Context(_chain(begin, rest), dockerfile or "Dockerfile")
     if not begin.strip():
         raise CliError("standard input is empty: send a Dockerfile, or a tar with one in it")
-    text = begin + source.read()
+    text = begin + _dockerfile_from(source)
     return Context(_chain(_text("Dockerfile", text), iter([_END])), "Dockerfile")
 
 
@@ -84,9 +85,16 @@ def _chain(begin: bytes, rest: Iterator[bytes]) -> Iterator[bytes]:
     yield from rest
 
 
+def _dockerfile_from(stdin: IO[bytes]) -> bytes:
+    try:
+        return small_files.read_all(stdin)
+    except OSError as error:
+        raise CliError(f"cannot read a Dockerfile from standard input: {error.strerror}") from error
+
+
 def _read(path: Path) -> bytes:
     try:
-        return path.read_bytes()
+        return small_files.read_bytes(path)
     except OSError as error:
         raise CliError(f"cannot read {path}: {error.strerror}") from error
 

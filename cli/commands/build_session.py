@@ -11,11 +11,11 @@ import stat
 import threading
 import uuid
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cli.daemon.client import TIMEOUT_S, Client
 from cli.daemon.errors import CliError
+from cli.flags import small_files
 from common.build_session import (
     AGENT,
     AGENT_ID,
@@ -57,7 +57,7 @@ def secrets(given: tuple[str, ...]) -> dict[str, bytes]:
 
 def _read(path: str, option: str) -> bytes:
     try:
-        return Path(path).read_bytes()
+        return small_files.read_bytes(path)
     except OSError as error:
         raise CliError(f"--secret {option}: cannot read {path}: {error.strerror}") from error
 

@@ -14,6 +14,7 @@ from cli.daemon.terminal import follow_size, raw_terminal, relay_terminal
 from cli.flags import types
 from cli.flags.exec_options import exec_options
 from cli.output.command import pass_client
+from common.numbers import is_number
 
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
@@ -72,7 +73,7 @@ def target(ref: str) -> tuple[str, dict[str, object]]:
     service, _, place = ref.partition(".")
     if not place:
         return service, {}
-    return service, {"slot": int(place)} if place.isdecimal() else {"node": place}
+    return service, {"slot": int(place)} if is_number(place) else {"node": place}
 
 
 def _attach(client: Client, id: str, *, interactive: bool, tty: bool) -> None:

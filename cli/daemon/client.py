@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import IO, TYPE_CHECKING, Any
 
 from cli.daemon.errors import ApiError, CliError
+from common.numbers import is_number
 
 if TYPE_CHECKING:
     import ssl
@@ -273,7 +274,7 @@ class Client:
 
             return SshConnection(self.ssh, timeout_s)
         host, _, port = self._rest.rpartition(":")
-        if not port.isdecimal() or not 0 < int(port) < 65536:
+        if not is_number(port) or not 0 < int(port) < 65536:
             raise CliError(f"host {self.host!r} has no port from 1 to 65535: write tcp://HOST:PORT")
         if self.tls is not None:
             from cli.daemon.tls import TlsConnection

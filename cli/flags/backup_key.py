@@ -3,12 +3,12 @@
 import os
 import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from cli.daemon.errors import CliError
+from cli.flags import small_files
 from common.errors import Invalid
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def read_key(file: str | None) -> tuple[str, "DataKey"]:
 def _text(file: str | None) -> str:
     if file is not None:
         try:
-            return Path(file).read_text(errors="replace")
+            return small_files.read_text(file, errors="replace")
         except OSError as error:
             raise CliError(f"cannot read --key-file {file}: {error.strerror}") from error
     if text := os.environ.get(VARIABLE, ""):

@@ -8,16 +8,17 @@ import json
 import os
 import re
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
+from cli.flags import small_files
 from common import docker_values, generic_resources
 from common.errors import Invalid
+from common.numbers import is_number
 
 T = TypeVar("T")
-_LIMIT = re.compile(r"-1|[0-9]+")
+_LIMIT = re.compile(r"-1|[0-9]{1,20}")
 
 _FILE_MAX = 4 << 20  # maximum length of a file with variables or labels
 
@@ -355,7 +356,7 @@ def gpus(text: str) -> dict[str, Any]:
     found: dict[str, Any] = {"Capabilities": [["gpu"]]}
     if text.startswith("device="):
         return found | {"DeviceIDs": text.removeprefix("device=").split(",")}
-    if text != "all" and not text.isdecimal():
+    if text != "all" and not is_number(text):
         raise click.BadParameter(f"{text!r}: write all, 2 or device=NAME", param_hint="--gpus")
     return found | {"Count": -1 if text == "all" else int(text)}
 
@@ -393,7 +394,7 @@ def security(text: str) -> str:
     if name != "seccomp" or file in ("", "unconfined", "builtin"):
         return text
     try:
-        return f"seccomp={Path(file).read_text(encoding='utf-8')}"
+        return f"seccomp={small_files.read_text(file)}"
     except (OSError, UnicodeDecodeError) as error:
         why = getattr(error, "strerror", None) or "is not text"
         raise click.BadParameter(f"{file}: {why}", param_hint="--security-opt") from error
@@ -418,7 +419,7 @@ def restart_policy(text: str) -> dict[str, Any]:
 def read_pem(file: str, flag: str) -> str:
     """Return the text of a PEM file. Raises click.BadParameter."""
     try:
-        return Path(file).read_text(encoding="ascii")
+        return small_files.read_text(file, "ascii")
     except (OSError, UnicodeDecodeError) as error:
         why = getattr(error, "strerror", None) or "is not a PEM file"
         raise click.BadParameter(f"{file}: {why}", param_hint=flag) from error

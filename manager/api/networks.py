@@ -22,6 +22,7 @@ from common.model.network import (
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
+from common.numbers import is_number
 from manager.allocator import ipam
 from manager.allocator.allocations import is_allocated
 from manager.allocator.host_networks import host_networks
@@ -234,7 +235,7 @@ def _check_options(spec: NetworkSpec) -> None:
     numbers = {MTU_OPTION: (lowest_mtu, 65535), VNI_OPTION: (VNI_LOWEST, VNI_LAST)}
     for name, (first, last) in numbers.items():
         text = options.pop(name, str(first))
-        if not text.isdecimal() or not first <= int(text) <= last:
+        if not is_number(text) or not first <= int(text) <= last:
             raise Invalid(
                 f"network option {name} = {text!r} is not a number from {first} to {last}"
             )

@@ -35,7 +35,13 @@ async def usage_in_last_hour(
                     node.listener, "GET", PATH + query, host=node.id, timeout_s=ANSWER_S
                 )
                 return node.id, msgspec.msgpack.decode(answer, type=UsageSeries)
-            except (ShoalError, TimeoutError, msgspec.MsgspecError) as error:
+            except (
+                ShoalError,
+                TimeoutError,
+                msgspec.MsgspecError,
+                UnicodeError,
+                RecursionError,
+            ) as error:
                 log.debug("cannot get the CPU and memory use of node %s: %s", node.id, error)
                 return None
 

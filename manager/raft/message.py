@@ -222,7 +222,7 @@ def decode(data: bytes) -> Envelope:
     """
     try:
         envelope = _envelopes.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolError(f"not a Raft message: {error}") from error
     _check(envelope.message)
     return envelope
@@ -236,7 +236,7 @@ def decode_configuration(data: bytes) -> Configuration:
     """Decode a configuration. Raises ProtocolError."""
     try:
         configuration = _configurations.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolError(f"not a configuration: {error}") from error
     _check_configuration(configuration)
     return configuration

@@ -12,6 +12,7 @@ import msgspec
 
 from common import port_holder
 from common.errors import Invalid
+from common.numbers import is_number
 
 
 class Interface(msgspec.Struct, frozen=True):
@@ -40,7 +41,7 @@ def split_port(text: str, default_port: int, field: str) -> tuple[str, int]:
     host, colon, port = text.rpartition(":")
     if not colon:
         return text, default_port
-    if not port.isdecimal() or not 0 < int(port) < 65536:
+    if not is_number(port) or not 0 < int(port) < 65536:
         raise Invalid(f"{field} = {text!r}: the port must be between 1 and 65535")
     return host, int(port)
 

@@ -150,7 +150,7 @@ class Repository:
                 following = links["next"]["url"] if "next" in links else None
             try:
                 found |= dict.fromkeys(msgspec.json.decode(data, type=_Tags).tags or ())
-            except msgspec.DecodeError as error:
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 raise Invalid(f"registry {source.host} lists no {what}: {error}") from error
             target = following.raw_path_qs if isinstance(following, URL) else ""
         return list(found)

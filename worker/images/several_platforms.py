@@ -47,7 +47,7 @@ def members(store: Store, record: Record) -> tuple[bytes, list[tuple[Record, str
     several images, or if some of these are missing here. Call this function in a thread: it blocks.
     """
     for digest in reversed(record.manifests):
-        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError, RecursionError):
             data = store.read_blob(digest)
             entries = msgspec.json.decode(data, type=Index).manifests
             found = [_member(store, entry) for entry in entries]

@@ -70,6 +70,9 @@ class SafeTarInfo(tarfile.TarInfo):
         except RecursionError:
             # tarfile calls itself once for each header, so too many headers cause this error.
             raise Invalid("a member of the archive has hundreds of headers") from None
+        except (IndexError, ValueError, OverflowError) as error:
+            # tarfile does not check the maps of sparse files, and numbers in pax headers.
+            raise Invalid(f"a header in the archive is damaged: {error!s:.80}") from None
         except _BAD_HEADER as error:
             if tarfile.offset == 0:
                 raise

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from common.errors import Invalid
+from common.numbers import is_number
 from worker.logdrivers.driver import TLS, Driver, Endpoint, choice, endpoint
 from worker.logdrivers.message import Message, Source
 
@@ -68,7 +69,7 @@ def _endpoint(options: Mapping[str, str]) -> Endpoint:
 def _facility(text: str) -> int:
     if text and text in _FACILITIES:
         return _FACILITIES.index(text)
-    if text.isdecimal() and int(text) < len(_FACILITIES):
+    if is_number(text) and int(text) < len(_FACILITIES):
         return int(text)
     raise Invalid(f"log option syslog-facility = {text!r}: use a name such as local0, or 0 to 23")
 

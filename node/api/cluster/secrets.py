@@ -11,7 +11,7 @@ from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route, json_response
+from node.api.server.route import Route, json_list, json_response
 
 if TYPE_CHECKING:
     from manager.api.api import Api
@@ -56,7 +56,7 @@ class FileRoutes(Generic[K, S]):
 
     async def index(self, request: web.Request) -> web.StreamResponse:
         found = self._files.list(params.filters(request))
-        return json_response([self._shown(item) for item in found])
+        return await json_list(found, lambda some: [self._shown(item) for item in some])
 
     async def create(self, request: web.Request) -> web.StreamResponse:
         made = await self._files.create(await params.read(request, self._spec))

@@ -1,5 +1,6 @@
 """Routes of /services: the services of the cluster."""
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
@@ -12,7 +13,7 @@ from node.api.cluster import log_options
 from node.api.containers.logs import cluster_logs
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route, json_response
+from node.api.server.route import Route, json_list, json_response
 
 if TYPE_CHECKING:
     from manager.manager import Manager
@@ -37,12 +38,16 @@ class ServiceRoutes:
     async def index(self, request: web.Request) -> web.StreamResponse:
         api = leading_manager(self._daemon).api.services
         services = api.list(params.filters(request))
-        rows = [_shown(api.shown(service)) for service in services]
-        if params.strict_flag(request, "status"):
-            statuses = api.statuses()
-            for row in rows:
-                row["ServiceStatus"] = to_builtins(statuses[row["ID"]])
-        return json_response(rows)
+        statuses = api.statuses() if params.strict_flag(request, "status") else None
+
+        def rows(some: Sequence[Service]) -> list[dict[str, Any]]:
+            found = [_shown(api.shown(service)) for service in some]
+            if statuses is not None:
+                for row in found:
+                    row["ServiceStatus"] = to_builtins(statuses[row["ID"]])
+            return found
+
+        return await json_list(services, rows)
 
     async def create(self, request: web.Request) -> web.StreamResponse:
         auth = params.registry_auth(request)

@@ -3,6 +3,7 @@
 Docker's API has no stacks: Docker's clients mark the objects of a stack with a label.
 """
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -58,9 +59,12 @@ class StackRoutes:
         if not params.strict_flag(request, "dryRun"):
             done = await api.stacks.deploy(spec, prune=prune)
             ids = [part.id for part in done if part.kind == "service" and part.action != "remove"]
-            warnings = [text for id in ids for text in api.services.warnings(id)]
+            warnings: list[str] = []
+            for id in ids:
+                await asyncio.sleep(0)  # a stack can have thousands of services
+                warnings += api.services.warnings(id)
             return json_response({"Parts": done, "Warnings": warnings or None})
-        change = api.stacks.deployment(spec, prune=prune)
+        change = await asyncio.to_thread(api.stacks.deployment, spec, prune=prune)
         parts: list[StackPart] = []
 
         def rehearse(tx: "Tx") -> None:

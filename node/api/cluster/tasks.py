@@ -14,7 +14,7 @@ from node.api.cluster.services import leading_manager
 from node.api.containers.logs import cluster_logs
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route, json_response
+from node.api.server.route import Route, json_list, json_response
 
 USAGE_MAX = 5000  # maximum number of tasks in a response of /shoal/usage
 
@@ -44,7 +44,7 @@ class TaskRoutes:
             self._note_proxy(request, filters.get("service", ()))
         else:
             tasks = api.page(filters, limit, request.query.get("after", ""))
-        return json_response(self._shown(tasks))
+        return await json_list(tasks, self._shown)
 
     def _note_proxy(self, request: web.Request, service_ids: Iterable[str]) -> None:
         """If Traefik asks, tell the dispatcher, which stops no task that Traefik may still use."""

@@ -1,9 +1,14 @@
 """Defines `Route`, with which the modules of the API list their paths."""
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
 import msgspec
 from aiohttp import web
+
+T = TypeVar("T")
+_ITEMS_A_TURN = 100  # a few milliseconds of work
 
 API_VERSION_ASKED: web.RequestKey[tuple[int, int]] = web.RequestKey("api_version", tuple)
 
@@ -30,6 +35,18 @@ class Route(msgspec.Struct, frozen=True):
 def json_response(value: object, status: int = 200) -> web.Response:
     """Return `value`, a model or plain data, as a response in Docker's JSON."""
     return as_json(_encoder.encode(value), status)
+
+
+async def json_list(
+    items: Sequence[T], shown: Callable[[Sequence[T]], Sequence[object]]
+) -> web.Response:
+    """Return a list as a response. `shown` converts some items; in between, other work runs."""
+    parts = []
+    for begin in range(0, len(items), _ITEMS_A_TURN):
+        if begin:
+            await asyncio.sleep(0)
+        parts.append(_encoder.encode(shown(items[begin : begin + _ITEMS_A_TURN]))[1:-1])
+    return as_json(b"[" + b",".join(parts) + b"]")
 
 
 def as_json(text: bytes, status: int = 200) -> web.Response:

@@ -21,6 +21,7 @@ from common.model.container import (
 )
 from common.model.image import ImageConfig
 from common.model.task import HealthConfig, Ulimit
+from common.numbers import is_number
 from worker import signals
 from worker.engine.config import devices, namespaces
 from worker.engine.exposed_ports import single_ports
@@ -371,7 +372,7 @@ def _range(what: str, text: str) -> tuple[int, int]:
     (0, 0) stands for any free port, and (PORT, 0) for this port alone. Raises Invalid.
     """
     first, dash, last = text.partition("-")
-    numbers = [int(part) if part.isdecimal() else -1 for part in (first or "0", last or "0")]
+    numbers = [int(part) if is_number(part) else -1 for part in (first or "0", last or "0")]
     if not all(0 <= number <= 65535 for number in numbers) or (
         dash and not 0 < numbers[0] <= numbers[1]
     ):

@@ -15,6 +15,7 @@ from common.config import DaemonConfig
 from common.errors import Invalid, NotSupported, ShoalError
 from common.go_template import BadTemplate, Fields, Template
 from common.model.container import LOG_DRIVERS, REMOTE_LOG_DRIVERS, HostConfig, LogConfig
+from common.numbers import is_number
 from worker.engine.model.container import ContainerRecord
 from worker.logdrivers.flags import flag
 
@@ -72,7 +73,7 @@ def rotation(host: HostConfig) -> LogRotation | None:
         return None
     prefix = _CACHE if driver in REMOTE_LOG_DRIVERS else ""
     files = options.get(f"{prefix}max-file", "5")
-    if not files.isdecimal() or not 1 <= int(files) <= 1000:
+    if not is_number(files) or not 1 <= int(files) <= 1000:
         raise Invalid(f"log option {prefix}max-file = {files!r} is not a number from 1 to 1000")
     size_text = options.get(f"{prefix}max-size", "20m")
     size = -1 if size_text == "-1" else _bytes(f"log option {prefix}max-size", size_text)

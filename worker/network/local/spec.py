@@ -14,6 +14,7 @@ import msgspec
 from common import reserved_subnets
 from common.errors import Forbidden, Invalid, NotSupported
 from common.model.network import IPAM, IPAMConfig, NetworkSpec
+from common.numbers import is_number
 from worker.network.ipam import Address, Range
 from worker.network.local.config_only import source
 
@@ -184,7 +185,7 @@ def _check_options(driver: str, options: Mapping[str, str], internal: bool, ipv6
     for name in (ICC, MASQUERADE):
         truth(options, name, default=True)
     mtu, lowest = options.get(MTU, "0"), 1280 if ipv6 else 68
-    if not mtu.isdecimal() or not (mtu == "0" or lowest <= int(mtu) <= 65535):
+    if not is_number(mtu) or not (mtu == "0" or lowest <= int(mtu) <= 65535):
         raise Invalid(f"{MTU} = {mtu!r} is not an MTU: use {lowest} to 65535")
     link = options.get(LINK_NAME, "br")
     # iptables reads a "+" at the end of a name as a wildcard, and the kernel replaces "%d" by a

@@ -1,0 +1,93 @@
+"""Searches for a user's regular expression in a bounded number of steps. Does no I/O.
+
+`re` tries one way after the other, so `(a+)+b` takes hours for a name of forty letters, and no
+other thread runs meanwhile. Here, all ways advance together, as a set of positions. `re` only
+parses the expression and tests single characters. As in Go, there are no backreferences and no
+look-arounds.
+"""
+
+import functools
+import re
+from collections.abc import Callable
+from re import _compiler, _parser  # type: ignore[attr-defined]
+from typing import Any
+
+from common.errors import Invalid
+
+LONGEST = 1000  # characters of an expression
+_STEPS = 50_000
+_SPECIAL = frozenset(".^$*+?{}[]\\|()")
+_SINGLE = ("LITERAL", "NOT_LITERAL", "IN", "ANY", "AT")
+
+
+class _Search:
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self.steps = 0
+
+
+# Takes the positions at which a part of the expression can begin, and returns where it can end.
+_Part = Callable[[_Search, set[int]], set[int]]
+
+
+def search(pattern: str, text: str) -> bool:
+    """Whether `pattern` matches any part of `text`. Raises re.error, and Invalid at a limit."""
+    if _SPECIAL.isdisjoint(pattern):
+        return pattern in text
+    if len(pattern) > LONGEST:
+        raise Invalid(f"{pattern[:80]!r} is too long: an expression can have {LONGEST} characters")
+    try:
+        return bool(_compiled(pattern)(_Search(text), set(range(len(text) + 1))))
+    except (RecursionError, OverflowError):
+        raise Invalid(f"the expression {pattern[:80]!r} is too complex; simplify it") from None
+
+
+@functools.lru_cache(maxsize=64)
+def _compiled(pattern: str) -> _Part:
+    try:
+        parsed = _parser.parse(pattern)
+    except (OverflowError, ValueError) as error:  # a huge count, or flags that exclude each other
+        raise re.error(str(error)) from None
+    return _sequence(parsed, parsed.state.flags)
+
+
+def _sequence(parsed: Any, flags: int) -> _Part:
+    parts = [_part(operator, value, flags) for operator, value in parsed]
+
+    def run(state: _Search, at: set[int]) -> set[int]:
+        for part in parts:
+            state.steps += 1 + len(at)
+            if state.steps > _STEPS:
+                raise OverflowError
+            if not (at := part(state, at)):
+                break
+        return at
+
+    return run
+
+
+def _part(operator: Any, value: Any, flags: int) -> _Part:
+    if operator.name in _SINGLE:
+        one = _compiler.compile(_parser.SubPattern(_parser.State(), [(operator, value)]), flags)
+        return lambda state, at: {found.end() for n in at if (found := one.match(state.text, n))}
+    if operator.name == "SUBPATTERN":
+        _, added, removed, inner = value
+        return _sequence(inner, (flags | added) & ~removed)
+    if operator.name == "BRANCH":
+        ways = [_sequence(way, flags) for way in value[1]]
+        return lambda state, at: {end for way in ways for end in way(state, at)}
+    if operator.name in ("MAX_REPEAT", "MIN_REPEAT"):
+        return functools.partial(_repeat, value[0], value[1], _sequence(value[2], flags))
+    raise re.error(f"{operator.name} is not supported")
+
+
+def _repeat(least: int, most: int, body: _Part, state: _Search, at: set[int]) -> set[int]:
+    # After one round for each character, further rounds change nothing.
+    for _ in range(min(least, len(state.text) + 1)):
+        at = body(state, at)
+    found = set(at)
+    for _ in range(most - least):
+        if not (at := body(state, at) - found):
+            break
+        found |= at
+    return found

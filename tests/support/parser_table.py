@@ -1,0 +1,315 @@
+"""Lists Shoal's own parsers of what users, images, registries and other nodes send."""
+
+import datetime as dt
+import functools
+import gzip
+import io
+import random
+import ssl
+import tarfile
+import tempfile
+from pathlib import Path
+
+import click
+import msgspec
+
+from cli.daemon import ssh
+from cli.daemon.errors import CliError
+from cli.flags import container_create, swarm_settings, types
+from cli.output import logs
+from common import (
+    config,
+    der,
+    detach_keys,
+    docker_values,
+    dockerignore,
+    generic_resources,
+    go_template,
+    image_reference,
+    list_filters,
+    protobuf,
+    rpc,
+)
+from common.backup import backup_file, backup_key
+from common.compose import project, stack
+from common.compose.problems import Problems
+from common.encryption import DataKey
+from common.errors import ShoalError
+from common.model import task_template
+from common.model.container import ContainerCreate, HostConfig
+from common.model.node import NodeDescription
+from common.model.service import ServiceSpec
+from common.protocol import dispatcher
+from manager.ca import join_tokens
+from manager.raft import keyring, wal
+from manager.raft import message as raft
+from manager.specs import constraint, cron, extensions
+from node.api.server import params
+from node.buildkit import frontend_attrs
+from node.buildkit import messages as buildkit
+from node.host import address
+from tests.support.fuzz import Parser
+from tests.unit.worker.dockerfile.test_growth import carry_out
+from worker import signals
+from worker.builder import file_modes, git_source
+from worker.dockerfile import shell_lexer
+from worker.engine.config import container_settings, devices, mount_points
+from worker.images import auth, manifest, registry_client, tar_reader
+from worker.network.dns import message as dns
+from worker.network.dns.upstream import parse_resolv_conf
+from worker.runtime import user_lookup
+from worker.runtime.seccomp import profile
+from worker.volumes import options as volume_options
+from worker.volumes.transfer import items
+
+VALUE = (ShoalError, ValueError)  # these parsers document ValueError, which their callers convert
+FLAG = (ShoalError, click.ClickException, CliError)
+TAR = (ShoalError, tarfile.TarError)
+NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
+DIGEST = "sha256:" + "1f" * 32
+
+DOCKERFILE = """\
+# escape=\\
+ARG BASE=box:1 V=${BASE#*:}
+FROM --platform=$BUILDPLATFORM ${BASE:-a} AS one
+RUN --mount=type=cache,target=/c --network=none a \\
+  b
+COPY --chmod=644 <<-EOF /f
+\ttext
+EOF
+FROM one
+ENV A="x $B" C='y'
+HEALTHCHECK --interval=1m30s --retries=3 CMD ["a", "b"]
+EXPOSE 80 8000-8002/udp
+ONBUILD ADD --link a b
+STOPSIGNAL 15
+"""
+COMPOSE = """\
+x-a: &a {image: "web:${TAG:-1}", ports: ["80:80/tcp"]}
+services:
+  web:
+    <<: *a
+    command: run "a b"
+    volumes: [data:/d:ro]
+    healthcheck: {test: a, interval: 1m30s}
+    deploy: {replicas: 2, resources: {limits: {memory: 64m, cpus: 0.5}}}
+volumes: {data: }
+"""
+SECCOMP = """{"defaultAction":"SCMP_ACT_ERRNO","defaultErrnoRet":1,"architectures":
+["SCMP_ARCH_X86"],"syscalls":[{"names":["socket","read"],"action":"SCMP_ACT_ALLOW","args":[{"index"
+:0,"value":2,"op":"SCMP_CMP_EQ"}],"includes":{"minKernel":"4.8"}}]}"""
+MANIFEST = f"""{{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","config":
+{{"mediaType":"application/vnd.oci.image.config.v1+json","digest":"{DIGEST}","size":7}},"layers":
+[{{"mediaType":"application/vnd.oci.image.layer.v1.tar+gzip","digest":"{DIGEST}","size":9}}]}}"""
+IMAGE = f"""{{"architecture":"amd64","os":"linux","config":{{"Env":["A=b"],"Cmd":["sh"]}},
+"rootfs":{{"type":"layers","diff_ids":["{DIGEST}"]}}}}"""
+# only the outline of a certificate: version, four fields, subject, key
+CERTIFICATE = bytes.fromhex("3015 3013 a003020102 020101 3000 3000 3000 300105 3000")
+KEY_TEXT = backup_key.new_backup_key(random.Random(1))
+KEY: DataKey = backup_key.parse_backup_key(KEY_TEXT)
+WAL = wal.Writer().encode([wal.Record(wal.RecordKind.ENTRY, 1, n, b"\0data") for n in (1, 2)])
+ENTRY = raft.Entry(1, 2, raft.EntryKind(0), b"x")
+RAFT = raft.encode("a", "a:1", raft.Append("a", "b", 2, 0, 0, 0, (ENTRY,)))
+HELLO = dispatcher.Hello(description=NodeDescription(hostname="a"), address="a")
+FROM_AGENT, TO_AGENT = map(dispatcher.encode, (HELLO, dispatcher.StatusStored(number=1)))
+
+
+def _compose(data: bytes) -> object:
+    def read(path: Path) -> bytes:
+        if path.name != "c.yaml":
+            raise FileNotFoundError(2, "No such file or directory")
+        return data
+
+    request = project.Request(folder=Path("/nowhere"), files=(Path("c.yaml"),))
+    return stack.stack(project.load(request, {}, read), "s")
+
+
+def _tar(kind: int) -> bytes:
+    data = io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w", format=kind) as tar:
+        member = tarfile.TarInfo("a" * 101)
+        member.size = 1
+        member.pax_headers = {"GNU.sparse.map": "0,1", "GNU.sparse.size": "1", "mtime": "1.5"}
+        tar.addfile(member, io.BytesIO(b"x"))
+    return data.getvalue()[:2048]
+
+
+def _read_tar(data: bytes) -> None:
+    for member in tar_reader.members(tar_reader.tar_of(io.BytesIO(data))):
+        assert member.size >= 0
+
+
+def _tar_header(fields: bytes) -> None:
+    """Read a header with a right checksum. `fields`: size, type and the old sparse fields."""
+    block = bytearray(tarfile.TarInfo("a").tobuf(tarfile.GNU_FORMAT))
+    fields = fields.ljust(39, b"\0")
+    block[124:136], block[156], block[386:410] = fields[:12], fields[12], fields[13:37]
+    block[482], block[148:156] = fields[37] & 1, b" " * 8
+    block[148:155] = b"%06o\0" % sum(block)
+    _read_tar(bytes(block) + fields[39:] + bytes(0 if fields[38] else 1024))
+
+
+def _labels(text: str) -> object:
+    pairs = (line.partition("=") for line in text.split("\n"))
+    labels = {f"shoal.{name}": value for name, _, value in pairs}
+    return extensions.read(ServiceSpec(name="a", labels=labels))
+
+
+def _settings(data: bytes) -> object:
+    with tempfile.NamedTemporaryFile() as file:
+        file.write(data)
+        file.flush()
+        return config.load(Path(file.name))
+
+
+def _expand(text: str) -> None:
+    for expand in (shell_lexer.expand, shell_lexer.expand_words, shell_lexer.expand_document):
+        expand(text, {"A": "a/b c.d"}, "\\")
+
+
+def _mounts(text: str) -> object:
+    return mount_points.mount_requests(ContainerCreate(), HostConfig(binds=(text,)))
+
+
+def _options(text: str) -> dict[str, str]:
+    return {name: value for name, _, value in (line.partition("=") for line in text.split("\n"))}
+
+
+def _backup() -> bytes:
+    said = dict.fromkeys(("cluster_id", "made_at", "release", "node_id", "hostname"), "a")
+    summary = backup_file.Summary(**said, index=1, term=1, is_current=True, objects={})
+    return b"".join(backup_file.write(KEY, summary, [b"state"]))
+
+
+def _user(text: str) -> object:
+    user, _, files = text.partition("\n")
+    return user_lookup.resolve(user, (), files, files)
+
+
+PARSERS = {
+    # files
+    "dockerfile": Parser(carry_out, [DOCKERFILE], VALUE, memory=40 << 20, steps_per_byte=200),
+    "dockerfile_words": Parser(
+        _expand, ["""a"$A"'b'\\$ ${A:-${B:+c}} ${A##*/} ${A%.?} ${A//b*/e}"""], VALUE, 400
+    ),
+    "dockerignore": Parser(
+        lambda text: "a/b/c.log" in dockerignore.DockerIgnore(text),
+        ["# a\n**/*.log\n!a/[b-d]?/\\*\n/a/**/b"], VALUE, steps_per_byte=1000, steps=500_000,
+    ),
+    "compose": Parser(_compose, [COMPOSE.encode()], steps_per_byte=600, memory=40 << 20),
+    "env_file": Parser(
+        lambda text: project.read_env(text, "f", {}, Problems()),
+        ["export A=a # b\nB=\"x\\n${A:-c}$A\"\nC='y'\nD\n"], steps_per_byte=200, memory=20 << 20,
+    ),
+    "settings": Parser(_settings, [b'dns = ["10.0.0.53"]\n[labels]\na = "b"\n']),
+    "seccomp": Parser(
+        lambda text: profile.resolve(text, frozenset(), (6, 1), "x86_64"),
+        [SECCOMP], (profile.ProfileError,),
+    ),
+    "passwd": Parser(_user, ["a:a\na:x:1:1:A:/home/a:/bin/sh\n", "1:2\nb:x:2:a,c"],
+                     (user_lookup.UserError,)),
+    "resolv_conf": Parser(parse_resolv_conf, ["nameserver fe80::1%lo\nsearch a b\n"], ()),
+    "certificate": Parser(der.subject_and_key, [ssl.DER_cert_to_PEM_cert(CERTIFICATE).encode()]),
+    "backup": Parser(
+        lambda data: backup_file.BackupReader(io.BytesIO(data), "f", KEY).check(), [_backup()],
+        memory=20 << 20,
+    ),
+    "raft_log": Parser(wal.scan, [WAL], ()),
+    # archives and registries
+    "tar": Parser(
+        _read_tar, [_tar(tarfile.PAX_FORMAT), _tar(tarfile.GNU_FORMAT),
+                    gzip.compress(_tar(tarfile.PAX_FORMAT), mtime=0)], TAR,
+    ),
+    "tar_header": Parser(
+        _tar_header, [b"%011o\0S%011o\0%011o\0\0" % (0, 0, 0), b"%011o\0" % 0 + b"0"], TAR
+    ),
+    "manifest": Parser(lambda data: manifest.parse(data, "it"), [MANIFEST.encode()]),
+    "image_config": Parser(lambda data: manifest.parse_config(data, 1, "it"), [IMAGE.encode()]),
+    "challenge": Parser(auth.challenges, ['Bearer realm="https://a/t",scope="a\\"b", Basic'], ()),
+    "retry_after": Parser(
+        lambda text: registry_client.retry_after(text, 0.0),
+        ["120", "Fri, 31 Dec 2027 23:59:59 GMT"], (),
+    ),
+    # messages
+    "dns": Parser(dns.parse, [dns.make_query(7, "tasks.web.net", dns.A)], (dns.Malformed,)),
+    "protobuf": Parser(
+        functools.partial(protobuf.decode, buildkit.SOLVE.request),
+        [protobuf.encode(buildkit.SOLVE.request,
+                         {"ref": "a", "attrs": {"a": "b"}, "exporters": [{"type": "moby"}]})],
+        (protobuf.BadMessage,),
+    ),
+    "agent_message": Parser(dispatcher.decode_from_agent, [FROM_AGENT], (msgspec.DecodeError,)),
+    "manager_message": Parser(dispatcher.decode_to_agent, [TO_AGENT], (msgspec.DecodeError,)),
+    "raft_message": Parser(raft.decode, [RAFT], (raft.ProtocolError,)),
+    "rpc_error": Parser(functools.partial(rpc.error_of, 400), [b'{"message":"a"}'], ()),
+    "volume_stream": Parser(
+        lambda data: list(items.Parser().feed(data)),
+        [items.encode(items.Data(1, b"abc")) + items.encode(items.Failed("why"))],
+    ),
+    "api_body": Parser(
+        lambda data: params.parse(data, ContainerCreate),
+        [b'{"image":"a","Cmd":"b","ExposedPorts":{"80/tcp":{}},"HostConfig":{"Memory":1}}'],
+    ),
+    # values in requests
+    "template": Parser(
+        lambda text: go_template.Template(text).render({"A": [1.5]}, 10_000, 100_000),
+        ['{{if eq .B "1"}}{{printf "%5s" .A | upper}}{{else}}{{pad "a" 1 2}}{{end}}',
+         '{{- range $i, $v := split "a,b" ","}}{{join (split $v "a") `b`}}{{/* c */}}{{end}}'],
+        (go_template.BadTemplate,), steps_per_byte=400,
+    ),
+    "task_template": Parser(
+        task_template.check, ['{{.Service.Name}}-{{index .Service.Labels "a"}}'], steps_per_byte=400
+    ),
+    "labels": Parser(_labels, [
+        "depends_on=a:healthy,b\nloss_grace=1m30s\nnear=a\ndevices=/dev/a:/dev/b:rw",
+        "autoscale=1-5\nautoscale.cpu=70%\npublish.at=10.0.0.0/8",
+    ]),
+    "cron": Parser(cron.parse, ["*/5 1-3,7 * jan mon-fri", "@daily"], steps_per_byte=200),
+    "constraint": Parser(constraint.parse, ["node.labels.a == b", "node.ip != 10.0.0.0/8"]),
+    "name_filter": Parser(
+        lambda text: list_filters.name_matches(text, "a" * 40 + "_web.1"),
+        ["^(a|bc)+_[a-z]{2,3}\\.\\d$"], steps_per_byte=1000, steps=1_000_000,
+    ),
+    "reference": Parser(image_reference.parse, [f"a.example:5000/b/c-d_e:1.0@{DIGEST}", "web"]),
+    "platform": Parser(manifest.platform, ["linux/arm64/v8"]),
+    "api_moment": Parser(lambda text: params.moment(text, NOW),
+                         ["1700000000.5", "2026-01-02T03:04:05Z", "1h30m"]),
+    "build_options": Parser(
+        lambda text: frontend_attrs.asked(_options(text)),
+        ['ulimit=nofile=1:2\nmemory=9\nadd-hosts=a=1.2.3.4\ncache-imports=[{"Type":"registry"}]'],
+    ),
+    "git_address": Parser(git_source.repository,
+                          ["https://a.example/b.git#main:c", "git://a.example/b.git?tag=v1"]),
+    "file_mode": Parser(file_modes.read_mode, ["u=rwX,go-w+s", "0755"], VALUE),
+    "bind": Parser(_mounts, ["/a:/b:ro,rslave", "data:/d:nocopy"]),
+    "volume_options": Parser(lambda text: volume_options.source(_options(text)),
+                             ["type=nfs\ndevice=:/a\no=addr=10.0.0.1,ro"]),
+    "device_rule": Parser(devices.rule, ["c 1:* rwm"]),
+    "exposed_port": Parser(container_settings.port, ["80/udp"]),
+    "signal": Parser(signals.number, ["SIGRTMIN+3", "15"]),
+    "resources": Parser(lambda text: generic_resources.parse(text.split(",")), ["gpu=a,ssd=2"]),
+    "listen_address": Parser(lambda text: address.split_port(text, 1, "f"), ["[::1]:2377", "a:1"]),
+    "join_token": Parser(join_tokens.parse, [f"SWMTKN-1-{'0' * 50}-{'0' * 25}"]),
+    "backup_key": Parser(backup_key.parse_backup_key, [KEY_TEXT]),
+    "unlock_key": Parser(keyring.parse_unlock_key, [f"SWMKEY-1-{'A' * 43}"]),
+    # values of flags and compose files
+    "duration": Parser(docker_values.duration, ["1h30m0.5s"]),
+    "size": Parser(docker_values.size, ["1.5GiB"]),
+    "words": Parser(docker_values.words, ["""a "b\\"c" 'd' \\e # f"""]),
+    "published": Parser(docker_values.published, ["80-81:90-91/udp", "0.0.0.0:80:80"],
+                        memory=40 << 20),
+    "restart": Parser(docker_values.restart_policy, ["on-failure:3"]),
+    "detach_keys": Parser(detach_keys.keys, ["ctrl-p,a,ctrl-@"]),
+    "flag_publish": Parser(types.published, ["published=80,target=81,mode=host"], FLAG,
+                           memory=40 << 20),
+    "flag_mount": Parser(types.mount, ['type=tmpfs,dst=/a,tmpfs-size=1m,tmpfs-mode=700',
+                                       'src=v,"target=/b",ro,volume-opt=a=b'], FLAG),
+    "flag_network": Parser(types.network, ["name=a,alias=b"], FLAG),
+    "flag_gpus": Parser(types.gpus, ["device=a", "2"], FLAG),
+    "flag_ulimit": Parser(types.ulimit, ["nofile=1024:2048"], FLAG),
+    "flag_device": Parser(container_create.device, ["/dev/a:/dev/b:rw"], FLAG),
+    "flag_external_ca": Parser(swarm_settings.external, ["protocol=cfssl,url=https://a"], FLAG),
+    "flag_since": Parser(lambda text: logs.moment(text, "--since"),
+                         ["10m", "2026-01-02T03:04:05", "1700000000"], FLAG),
+    "ssh_address": Parser(ssh.parse, ["ssh://me@a.example:22/run/a.sock"], FLAG),
+}  # fmt: skip

@@ -1,0 +1,73 @@
+"""Runs each parser on seeded mutations of valid inputs. `make fuzz` tries many more."""
+
+import os
+import re
+
+import pytest
+
+from tests.support import fuzz
+from tests.support.parser_table import PARSERS
+from tests.support.steps import TooManySteps
+
+FAILURES = (Exception, fuzz.Hang, TooManySteps)
+
+
+def seeds() -> range:
+    if os.environ.get("PARSER") and (seed := os.environ.get("SEED")):
+        return range(int(seed), int(seed) + 1)
+    return range(int(os.environ.get("INPUTS", 3 * fuzz.ROUND)))
+
+
+@pytest.mark.parametrize("name", [os.environ["PARSER"]] if os.environ.get("PARSER") else PARSERS)
+def test_a_parser_withstands_mutations(name: str) -> None:
+    parser = PARSERS[name]
+    for valid in parser.valid:
+        parser.read(valid)
+    with fuzz.guarded():
+        for seed in seeds():
+            data = fuzz.mutated(parser, seed)
+            try:
+                fuzz.check(parser, data)
+            except FAILURES as error:
+                raise AssertionError(
+                    f"{error!r:.200} for {len(data)} bytes: {data!r:.300}\n"
+                    f"repeat it with: make fuzz PARSER={name} SEED={seed}"
+                ) from error
+
+
+DEEP = 50_000
+FOUND = {
+    "certificate": [b"-----BEGIN CERTIFICATE-----" * 8000],
+    "duration": [b"9" * 60_000],
+    "template": [b'{{pad "a" 9999999999 1}}',
+                 b'{{join (split (pad "" 9999 0) " ") (pad "" 99999 0)}}'],
+    "agent_message": [b"\x81\xa1a" * DEEP + b"\0", b"\x82\xa4type\xa1\xff\xa1a\0"],
+    "manager_message": [b"\x81\xa1a" * DEEP + b"\0"],
+    "raft_message": [b"\x94\xa1a\xa1b\x81\xa1a" + b"\x91" * DEEP + b"\0"],
+    "tar_header": [b"%011o\0S%011o\0%011o\0\1\1" % (0, 0, 0)],
+    "rpc_error": [b"[" * DEEP],
+    "name_filter": [b"(a+)+$b", b".*" * 30 + b"!", b"(" * DEEP],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", FOUND)
+def test_inputs_that_once_broke_a_parser(name: str) -> None:
+    with fuzz.guarded():
+        for data in FOUND[name]:
+            fuzz.check(PARSERS[name], data)
+
+
+@pytest.mark.parametrize(
+    ("read", "error"),
+    [
+        (lambda text: text[99], IndexError),
+        (lambda text: [None for _ in text for _ in text], TooManySteps),
+        (lambda text: text * 10**6, AssertionError),
+        (lambda text: re.match("(a+)+b", text), fuzz.Hang),
+    ],
+)
+def test_each_kind_of_fault_is_noticed(read, error, monkeypatch: pytest.MonkeyPatch) -> None:
+    if error is fuzz.Hang:
+        monkeypatch.setattr(fuzz, "_HANG_S", 0.05)
+    with fuzz.guarded(), pytest.raises(error):
+        fuzz.check(fuzz.Parser(read, ["a"]), b"a" * (999 if error is TooManySteps else 60))
