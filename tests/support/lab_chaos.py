@@ -1,26 +1,34 @@
 """Causes failures in a lab cluster, and checks the whole cluster after each of them.
 
-`python -m tests.support.lab_chaos --seed 7 --steps 40` runs for longer than a test can.
+`make chaos` runs for longer than a test can. Every second step is a storm: random faults while
+users work. A seed repeats all choices, but not the timing of the daemons.
 """
 
 import argparse
 import contextlib
+import itertools
 import random
 import re
-import signal
+import shlex
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from lab import images
-from lab.api import ApiError, wait_until
+from lab.api import ApiError, patience, wait_until
 from lab.cluster import Cluster
-from lab.machine import Machine
+from lab.machine import DaemonEnded, Machine
 from lab.namespaces import LabError
 from lab.scenario import CLIENT, PORT, SERVICE, Answers, Scenario
+from tests.support import lab_faults
+from tests.support.lab_users import Clerk, Operator, Owner, User
 
+STORM = "storm"
 SETTLE_S = 40.0
 # seconds until the load balancers and containers of all machines must match the running tasks
 AGREE_S = 10.0
@@ -57,12 +65,14 @@ class Chaos:
         self._rng = rng
         self._say = say
         self._manager_count = 0
+        self._storms = 0
         self._clean: dict[str, set[str]] = {}
         self._read: dict[str, int] = {}
 
     @property
     def steps(self) -> dict[str, Callable[[], None]]:
         return {
+            STORM: self.storm,
             "daemon killed": self.daemon_killed,
             "keeper killed": self.keeper_killed,
             "power off": self.power_off,
@@ -131,6 +141,50 @@ class Chaos:
 
     # Steps
 
+    def storm(self) -> None:
+        """Cause each kind of fault once, while users work. Then let the users check their data."""
+        self._storms += 1
+        managers = self._managers(self.cluster.machines)
+
+        def given() -> tuple[object, ...]:
+            return self.story, managers, random.Random(self._rng.random()), self._note
+
+        operator = Operator(*given(), replicas=self.replicas, version=self.version)
+        owner = Owner(*given(), stack=f"data{self._storms}")
+        users = [Clerk(*given()), operator, owner]
+        owner.deploy()
+        self._check([owner])
+        over = threading.Event()
+        with ThreadPoolExecutor(len(users)) as pool:
+            working = [pool.submit(user.work, over.is_set) for user in users]
+            try:
+                faults = sorted(lab_faults.FAULTS)
+                lab_faults.cause(faults, self.cluster.machines, self._rng, self._note)
+            finally:
+                over.set()
+        for each in working:
+            each.result()
+        self.replicas, self.version = operator.replicas, operator.version
+        self._converge(self.cluster.machines)
+        self._check(users)
+        for user in users:
+            user.clean_up()
+
+    def _check(self, users: Sequence[User]) -> None:
+        def agree() -> bool:
+            if wrong := [text for user in users for text in user.wrong()]:
+                raise LabError("\n".join(wrong))
+            return True
+
+        try:
+            wait_until(agree, "users find what they have written", SETTLE_S, 0.1)
+        except LabError as error:
+            raise Broken(f"{error}\n{self.describe()}") from error
+
+    def _note(self, text: str) -> None:
+        """Print a line with the time, as the daemons' logs have it."""
+        self._say(f"    {time.strftime('%H:%M:%S', time.gmtime())} {text}")
+
     def daemon_killed(self) -> None:
         machine = self._any()
         self._say(f"    {machine.name}")
@@ -150,11 +204,10 @@ class Chaos:
     def keeper_killed(self) -> None:
         machine = self._any()
         self._say(f"    {machine.name}")
-        keepers = [one for one in machine.processes.values() if _is_keeper(one.pid)]
+        keepers = lab_faults.keepers(machine)
         if not keepers:
             raise Broken(f"{machine.name} has no keeper")
-        for keeper in keepers:
-            keeper.signal(signal.SIGKILL)
+        lab_faults.send(machine, "KILL", keepers)
         time.sleep(0.3)
 
     def power_off(self) -> None:
@@ -290,13 +343,7 @@ class Chaos:
         return {_container(task) for tasks in running.values() for task in tasks}
 
     def daemon_and_keeper_killed(self) -> None:
-        machine = self._any()
-        self._say(f"    {machine.name}")
-        keepers = [one for one in machine.processes.values() if _is_keeper(one.pid)]
-        machine.kill_daemon()
-        for keeper in keepers:
-            keeper.signal(signal.SIGKILL)
-        machine.start_daemon()
+        lab_faults.cause(["daemon and keeper killed"], self.cluster.machines, self._rng, self._note)
 
     def two_off(self) -> None:
         """Switch off two machines. Without a quorum, the containers of the third one continue."""
@@ -358,9 +405,7 @@ class Chaos:
             time.sleep(self._rng.uniform(0, 0.15))
             machine.kill_daemon()
             if self._rng.random() < 0.3:
-                for keeper in machine.processes.values():
-                    if _is_keeper(keeper.pid):
-                        keeper.signal(signal.SIGKILL)
+                lab_faults.send(machine, "KILL", lab_faults.keepers(machine))
         self.cluster.each(lambda machine: machine.start_daemon())
 
     def removed_and_killed(self) -> None:
@@ -429,7 +474,7 @@ class Chaos:
     def _agree(self, machines: Sequence[Machine]) -> None:
         began, last = time.monotonic(), [""]
         while wrong := self._wrong(machines):
-            if time.monotonic() - began > AGREE_S:
+            if time.monotonic() - began > AGREE_S * patience():
                 raise Broken("\n".join([*wrong, self.describe()]))
             if wrong != last:
                 self._say(f"    {time.monotonic() - began:.1f}: {wrong[:3]}")
@@ -455,7 +500,8 @@ class Chaos:
         if wrong:
             return wrong
         answers = self._ask_virtual_ip(where, _container(client), requests)
-        return _wrong_answers(f"virtual IP on {where.name}", answers, alive)
+        wrong = _wrong_answers(f"virtual IP on {where.name}", answers, alive)
+        return wrong + _wrong_names(where, client, tasks[SERVICE])
 
     def _ask_virtual_ip(self, machine: Machine, container: str, requests: int) -> Answers:
         script = (
@@ -567,6 +613,25 @@ def _wrong_answers(what: str, answers: Answers, alive: set[str]) -> list[str]:
     return wrong
 
 
+def _wrong_names(
+    machine: Machine, client: dict[str, Any], tasks: Sequence[dict[str, Any]]
+) -> list[str]:
+    """Return a text if the client's DNS server does not name exactly `tasks` for the service."""
+    pid = machine.api.get(f"/containers/{_container(client)}/json")["State"]["Pid"]
+    ask = f"busybox nslookup -type=a tasks.{SERVICE}. 127.0.0.11 || true"
+    out = machine.exec("nsenter", f"--net=/proc/{pid}/ns/net", "sh", "-c", ask)
+    named = set(re.findall(r"^Address: ([\d.]+)$", out, re.MULTILINE))
+    due = {
+        attachment["Addresses"][0].partition("/")[0]
+        for task in tasks
+        for attachment in task["NetworksAttachments"]
+        if attachment["Network"]["Spec"]["Name"] == "app"
+    }
+    if named == due:
+        return []
+    return [f"DNS on {machine.name}: dead {sorted(named - due)}, missing {sorted(due - named)}"]
+
+
 def _node_line(machine: Machine, node: dict[str, Any]) -> str:
     name, status = node["Description"]["Hostname"], node["Status"]
     return f"{machine.name} sees {name} {node['ID'][:8]} {status} {node['Spec']['Availability']}"
@@ -575,9 +640,9 @@ def _node_line(machine: Machine, node: dict[str, Any]) -> str:
 def _task_line(task: dict[str, Any]) -> str:
     status = task["Status"]
     return (
-        f"  {task['ID'][:8]} slot {task.get('Slot')} on {task.get('NodeID', '')[:8]} "
-        f"{status['State']} wanted {task['DesiredState']} container {_container(task)[:12]} "
-        f"{status.get('Message', '')} {status.get('Err', '')}"
+        f"  {task['ID'][:8]} of {task['ServiceID'][:8]} slot {task.get('Slot')} "
+        f"on {task.get('NodeID', '')[:8]} {status['State']} wanted {task['DesiredState']} "
+        f"container {_container(task)[:12]} {status.get('Message', '')} {status.get('Err', '')}"
     )
 
 
@@ -613,14 +678,6 @@ def _traces(machine: Machine) -> set[str]:
     return lines - namespaces if is_next else lines
 
 
-def _is_keeper(pid: int) -> bool:
-    try:
-        words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    except OSError:
-        return False
-    return any(word.endswith(b"/worker/runtime/shim/run.py") for word in words)
-
-
 def _resident(machine: Machine) -> int:
     daemon = machine.daemon
     if daemon is None:
@@ -634,30 +691,39 @@ def _resident(machine: Machine) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--prefix", default="chaos")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--steps", type=int, default=30)
+    parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
+    parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--machines", type=int, default=3)
     parser.add_argument("--managers", type=int, default=3)
     parser.add_argument("--keep", action="store_true", help="leave a broken cluster as it is")
     parser.add_argument("names", nargs="*", help="these steps instead of random ones")
     given = parser.parse_args()
+    say = partial(print, flush=True)
+    size = ["--machines", str(given.machines), "--managers", str(given.managers)]
+    more = shlex.join([*size, "--steps", str(given.steps), *given.names])
+    again = f"make chaos SEED={given.seed} ARGS={shlex.quote(more)}"
+    say(again)
     rng = random.Random(given.seed)
     cluster = Cluster(given.prefix)
     cluster.down()
-    chaos = Chaos(cluster, rng, lambda line: print(line, flush=True))  # noqa: T201
-    names = list(given.names)
-    while not given.names and len(names) < given.steps:
-        names += rng.sample(sorted(chaos.steps), len(chaos.steps))
+    chaos = Chaos(cluster, rng, say)
+    others = itertools.cycle(rng.sample(sorted(set(chaos.steps) - {STORM}), len(chaos.steps) - 1))
+    names = given.names or [next(others) if n % 2 else STORM for n in range(given.steps)]
+    if unknown := set(names) - set(chaos.steps):
+        parser.error(f"no step {min(unknown)!r}; there are: {', '.join(chaos.steps)}")
+    keep = given.keep
     try:
         chaos.begin(given.machines, given.managers)
-        chaos.run(names[: given.steps] if not given.names else names)
+        chaos.run(names)
         chaos.end()
-    except (Broken, LabError) as error:
-        print(f"BROKEN: {error}", flush=True)  # noqa: T201
-        if not given.keep:
-            cluster.down()
+        keep = False
+    except (Broken, LabError, DaemonEnded) as error:
+        say(f"BROKEN: {error}\nTo repeat it (add --keep to ARGS to keep the machines): {again}")
         sys.exit(1)
-    cluster.down()
+    finally:
+        if not keep:
+            cluster.down()
+    say(f"seed {given.seed}: {len(names)} steps, and nothing is broken")
 
 
 if __name__ == "__main__":
