@@ -40,6 +40,7 @@ class Machine:
         self.networks: Any = FakeNetworks(world.rng)
         self.description = NodeDescription(hostname=self.id)
         self.storage: Any = CSIPlugins(world.folder / "csi")
+        self.local_volumes: Any = None
         self.boot_id = "first"
         self.wires: list[Wire] = []
         self.unreachable = False
@@ -66,6 +67,7 @@ class Machine:
             self.roles.append,
             address=lambda: f"192.0.2.{self.number}",
             listener=lambda: self.listener,
+            local_volumes=self.local_volumes,
             boot_id=self.boot_id,
         )
         self._running = asyncio.get_running_loop().create_task(self._run())
@@ -151,6 +153,9 @@ class AgentsWorld:
         self._handlers: set[asyncio.Task[None]] = set()
         self._tasks = 0
 
+    def cluster(self) -> Cluster:
+        return build.cluster()
+
     def _dispatcher(self) -> Dispatcher:
         return Dispatcher(
             self.store,
@@ -171,7 +176,7 @@ class AgentsWorld:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator["AgentsWorld"]:
         def found(tx) -> None:  # type: ignore[no-untyped-def]
-            tx.put(build.cluster())
+            tx.put(self.cluster())
             for machine in self.machines:
                 tx.put(build.node(machine.id, index=machine.number))
             tx.put(replace(build.network("net"), id="net-1", vni=4097))

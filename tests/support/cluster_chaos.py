@@ -44,6 +44,7 @@ class ClusterWorld(AgentsWorld):
 
     def __init__(self, folder: Path, seed: int, nodes: int) -> None:
         super().__init__(folder, seed, nodes)
+        self.broken: list[str] = []  # violations of rules that must be true at every moment
         self.ids = Ids(self.rng)
         self.services = Services(self.store, self.ids, LoopClock())
 
@@ -200,7 +201,7 @@ class Checks:
 
     def __init__(self, world: ClusterWorld) -> None:
         self.world = world
-        self.broken: list[str] = []
+        self.broken = world.broken
         # service id -> version of its spec, and the slots that an update is changing
         self._engaged: dict[str, tuple[object, set[int]]] = {}
         # task id -> its addresses, also for tasks that were removed
@@ -374,16 +375,22 @@ def _restarting(spec: Spec) -> Spec:
 
 async def run(folder: Path, seed: int, steps: int) -> list[str]:
     """Run one simulation, and return the rules that the cluster broke during it or in the end."""
-    world = ClusterWorld(folder, seed, nodes=5)
+    return await play(Workload(ClusterWorld(folder, seed, nodes=5)), steps)
+
+
+async def play(work: Workload, steps: int) -> list[str]:
+    """Do the same as `run`, with any workload and its world."""
+    world = work.world
     async with world.running():
-        work, checks = Workload(world), Checks(world)
+        checks = Checks(world)
         watching = asyncio.get_running_loop().create_task(checks.watch())
         try:
             for _ in range(steps):
                 await work.step()
                 await asyncio.sleep(work.rng.expovariate(2))
             await work.end_failures()
-            return checks.broken + await _end(world, work)
+            at_the_end = await _end(world, work)
+            return checks.broken + at_the_end
         finally:
             watching.cancel()
 

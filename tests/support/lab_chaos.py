@@ -62,6 +62,7 @@ class Chaos:
         self.story = Scenario(cluster, lambda _: None)
         self.replicas = replicas
         self.version = 1
+        self.faults = sorted(lab_faults.FAULTS)  # those of a storm
         self._rng = rng
         self._say = say
         self._manager_count = 0
@@ -142,7 +143,7 @@ class Chaos:
     # Steps
 
     def storm(self) -> None:
-        """Cause each kind of fault once, while users work. Then let the users check their data."""
+        """Cause each of `faults` once, while users work. Then let the users check their data."""
         self._storms += 1
         managers = self._managers(self.cluster.machines)
 
@@ -158,8 +159,7 @@ class Chaos:
         with ThreadPoolExecutor(len(users)) as pool:
             working = [pool.submit(user.work, over.is_set) for user in users]
             try:
-                faults = sorted(lab_faults.FAULTS)
-                lab_faults.cause(faults, self.cluster.machines, self._rng, self._note)
+                lab_faults.cause(self.faults, self.cluster.machines, self._rng, self._note)
             finally:
                 over.set()
         for each in working:
