@@ -43,6 +43,8 @@ class FrameSender(asyncio.Protocol):
 
     def __init__(self, path: str) -> None:
         self.opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        # An attempt can be given up before anybody waits for `opened`. asyncio would log its error.
+        self.opened.add_done_callback(lambda done: done.cancelled() or done.exception())
         self._path = path
         self._head = b""
         self._lost = asyncio.Event()
