@@ -133,6 +133,10 @@ fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=500
 sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, or one: make sim SEED=7 TEST=stores
 	SEEDS=$${SEEDS:-2000} $(BIN)/pytest -q tests/sim -k "$${TEST:-test}"
 
+.PHONY: chaos
+chaos: packages setup ## cause random faults on real daemons while users work: make chaos SEED=7 ARGS='--steps 40' (root)
+	@$(BIN)/python -m tests.support.lab_chaos $(if $(SEED),--seed $(SEED)) $(ARGS)
+
 .PHONY: demo
 demo: ## show a cluster of three machines on this computer: an update, lost machines (root)
 	@./tests/support/packages.sh base

@@ -241,8 +241,8 @@ async def test_start_first_and_running_containers_share_a_volume(world: World) -
 
 
 async def test_a_lost_task_is_replaced_in_its_own_slot(world: World) -> None:
-    """With a lower number that is free, it would get another volume."""
-    service = await world.deploy(mount=replace(DATA, source="d-{{.Task.Slot}}"), replicas=2)
+    """In a free slot with a lower number, its successor would not wait for it."""
+    service = await world.deploy(replicas=2)
     await world.until(lambda: len(world.containers()) == 2)
     first = next(task for task in world.active(service) if task.slot == 1)
     await world.until_state(first.id, S.RUNNING)

@@ -472,7 +472,7 @@ class Chaos:
         return found
 
     def _agree(self, machines: Sequence[Machine]) -> None:
-        began, last = time.monotonic(), [""]
+        began, last = time.monotonic(), list[str]()
         while wrong := self._wrong(machines):
             if time.monotonic() - began > AGREE_S * patience():
                 raise Broken("\n".join([*wrong, self.describe()]))
@@ -480,7 +480,7 @@ class Chaos:
                 self._say(f"    {time.monotonic() - began:.1f}: {wrong[:3]}")
             last = wrong
         took = time.monotonic() - began
-        if took > 2:
+        if last and took > 2:
             self._say(f"    agreed only after {took:.1f} s: {last[:3]}")
 
     def _wrong(self, machines: Sequence[Machine]) -> list[str]:
@@ -492,9 +492,10 @@ class Chaos:
             return wrong or ["the tasks have changed"]
         alive = {_container(task)[:12] for task in tasks[SERVICE]}
         requests = 10 * len(alive)  # enough for each task to get at least one request
-        for machine in machines:
-            answers = self.story.ask_port(machine, requests)
-            wrong += _wrong_answers(f"port of {machine.name}", answers, alive)
+        with ThreadPoolExecutor(len(machines)) as pool:
+            asked = pool.map(lambda one: self.story.ask_port(one, requests), machines)
+            for machine, answers in zip(machines, asked, strict=True):
+                wrong += _wrong_answers(f"port of {machine.name}", answers, alive)
         client = tasks[CLIENT][0]
         where = self.cluster.machine(self._names(machines[0])[client["NodeID"]])
         if wrong:
@@ -700,7 +701,7 @@ def main() -> None:
     given = parser.parse_args()
     say = partial(print, flush=True)
     size = ["--machines", str(given.machines), "--managers", str(given.managers)]
-    more = shlex.join([*size, "--steps", str(given.steps), *given.names])
+    more = shlex.join([*size, *(given.names or ["--steps", str(given.steps)])])
     again = f"make chaos SEED={given.seed} ARGS={shlex.quote(more)}"
     say(again)
     rng = random.Random(given.seed)
