@@ -78,7 +78,9 @@ def lines_of(problem: dict[str, Any]) -> list[str]:
     severity = problem["Severity"]
     lines = [f"{click.style(severity, fg=_COLOURS.get(severity))} {fmt.printable(head)}"]
     parts = [("why", reason) for reason in problem["Reasons"]]
-    parts += [("tried", problem["Tried"]), ("do", problem["Remedy"])]
+    # Each alternative begins a line, so that fewer commands are wrapped.
+    first, *others = problem["Remedy"].split("; or ")
+    parts += [("tried", problem["Tried"]), ("do", first), *(("or", other) for other in others)]
     parts.append(("also", problem.get("Also", "")))
     for title, text in parts:
         if text:

@@ -44,3 +44,14 @@ def test_a_problem_of_many_services_is_shown_once():
     first, second = grouped([*alike, problem("db", "no such image")])
     assert " ".join(" ".join(lines_of(first)).split()).endswith("s9, s10 and 289 more")
     assert second["Name"] == "db"
+
+
+def test_each_alternative_of_a_remedy_has_its_own_line():
+    problem = {
+        "Severity": "error", "Name": "db", "Text": "waits for m2", "Reasons": [], "Tried": "",
+        "Remedy": "start m2; or start empty: shoal volume forget shop_data",
+    }  # fmt: skip
+    assert lines_of(problem)[1:] == [
+        "  do:    start m2",
+        "  or:    start empty: shoal volume forget shop_data",
+    ]
