@@ -279,7 +279,7 @@ def load(path: Path | None, overrides: dict[str, object] | None = None) -> Daemo
             values = _parse(path.read_bytes())
         except OSError as error:
             raise Invalid(f"cannot read the configuration file {path}: {error.strerror}") from error
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             raise Invalid(f"{path} is not valid TOML: {error}") from error
     values |= overrides or {}
     try:

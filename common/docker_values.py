@@ -8,6 +8,7 @@ import re
 from typing import Any
 
 from common.errors import Invalid
+from common.numbers import is_number
 
 # Both letters µ and μ are used for micro
 _DURATION = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|μs|ms|s|m|h|d|w)")
@@ -199,7 +200,7 @@ def restart_policy(text: str) -> dict[str, Any]:
     """
     name, colon, most = text.partition(":")
     if name not in ("no", "always", "unless-stopped", "on-failure") or (
-        colon and not (name == "on-failure" and most.isdecimal())
+        colon and not (name == "on-failure" and is_number(most))
     ):
         raise Invalid(f"{text!r}: write no, always, unless-stopped or on-failure[:MAX]")
     return {"Name": name, "MaximumRetryCount": int(most or 0)}

@@ -127,6 +127,6 @@ async def sign(addresses: Iterable[str], request: str, identity: Identity, post:
             if answer.success and answer.result is not None:
                 return answer.result.certificate
             trouble = f"{address} refused: {(answer.errors or (_Error(),))[0].message[:200]}"
-        except (ShoalError, msgspec.DecodeError, UnicodeDecodeError) as error:
+        except (ShoalError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             trouble = f"{address}: {error}"
     raise Unavailable(f"no external authority signed the certificate: {trouble}")

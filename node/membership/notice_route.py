@@ -43,7 +43,7 @@ class NoticeRoute:
             )
         try:
             notice = msgspec.json.decode(await request.read(), type=ManagerNotice)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise Invalid(f"the notice cannot be read: {error}") from error
         answer = NoticeAnswer(connected_to=self._take(notice))
         return web.Response(body=msgspec.json.encode(answer), content_type="application/json")

@@ -98,9 +98,10 @@ volumes: {data: }
 SECCOMP = """{"defaultAction":"SCMP_ACT_ERRNO","defaultErrnoRet":1,"architectures":
 ["SCMP_ARCH_X86"],"syscalls":[{"names":["socket","read"],"action":"SCMP_ACT_ALLOW","args":[{"index"
 :0,"value":2,"op":"SCMP_CMP_EQ"}],"includes":{"minKernel":"4.8"}}]}"""
-MANIFEST = f"""{{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","config":
-{{"mediaType":"application/vnd.oci.image.config.v1+json","digest":"{DIGEST}","size":7}},"layers":
-[{{"mediaType":"application/vnd.oci.image.layer.v1.tar+gzip","digest":"{DIGEST}","size":9}}]}}"""
+MANIFEST = f"""{{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json",
+"config":{{"mediaType":"application/vnd.oci.image.config.v1+json","digest":"{DIGEST}","size":7}},
+"layers":[{{"mediaType":"application/vnd.oci.image.layer.v1.tar+gzip","digest":"{DIGEST}",
+"size":9}}]}}"""
 IMAGE = f"""{{"architecture":"amd64","os":"linux","config":{{"Env":["A=b"],"Cmd":["sh"]}},
 "rootfs":{{"type":"layers","diff_ids":["{DIGEST}"]}}}}"""
 # only the outline of a certificate: version, four fields, subject, key
@@ -297,11 +298,11 @@ PARSERS = {
     "size": Parser(docker_values.size, ["1.5GiB"]),
     "words": Parser(docker_values.words, ["""a "b\\"c" 'd' \\e # f"""]),
     "published": Parser(docker_values.published, ["80-81:90-91/udp", "0.0.0.0:80:80"],
-                        memory=40 << 20),
+                        steps=1_000_000, memory=40 << 20),
     "restart": Parser(docker_values.restart_policy, ["on-failure:3"]),
     "detach_keys": Parser(detach_keys.keys, ["ctrl-p,a,ctrl-@"]),
     "flag_publish": Parser(types.published, ["published=80,target=81,mode=host"], FLAG,
-                           memory=40 << 20),
+                           steps=1_000_000, memory=40 << 20),
     "flag_mount": Parser(types.mount, ['type=tmpfs,dst=/a,tmpfs-size=1m,tmpfs-mode=700',
                                        'src=v,"target=/b",ro,volume-opt=a=b'], FLAG),
     "flag_network": Parser(types.network, ["name=a,alias=b"], FLAG),

@@ -38,6 +38,12 @@ def test_a_parser_withstands_mutations(name: str) -> None:
 DEEP = 50_000
 FOUND = {
     "certificate": [b"-----BEGIN CERTIFICATE-----" * 8000],
+    "labels": [b"loss_grace=" + b"9" * 60_000],
+    "api_moment": [b"9" * 60_000],
+    "passwd": [b"9" * 5000, b"a\na:x:1:1\nb:x:" + b"9" * 5000 + b":a"],
+    "device_rule": [b"c " + b"9" * 5000 + b":1 r"],
+    "restart": [b"on-failure:" + b"9" * 5000],
+    "settings": [b"dns = " + b"[" * DEEP],
     "duration": [b"9" * 60_000],
     "template": [b'{{pad "a" 9999999999 1}}',
                  b'{{join (split (pad "" 9999 0) " ") (pad "" 99999 0)}}'],

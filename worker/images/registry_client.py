@@ -387,7 +387,10 @@ async def complaint(response: aiohttp.ClientResponse) -> tuple[str, str]:
         body = msgspec.json.decode(await bounded(response, 64 * 1024, "a complaint"))
         first = body["errors"][0]
         return str(first.get("code", "")), str(first.get("message", ""))[:200]
-    except (msgspec.DecodeError, ShoalError, LookupError, TypeError, AttributeError):
+    except (
+        msgspec.DecodeError, UnicodeDecodeError, RecursionError, ShoalError, LookupError, TypeError,
+        AttributeError,
+    ):  # fmt: skip
         return "", ""
 
 

@@ -32,7 +32,7 @@ def resolve(user: str, extra: tuple[str, ...], passwd: str, group: str) -> Accou
         gid = _group(group_name, group)
     elif login:
         groups = [
-            int(row[2])
+            _number(row[2])
             for row in _rows(group, 4)
             if login in row[3].split(",") and not row[0].startswith("#")
         ]
@@ -61,10 +61,9 @@ def _group(name: str, group: str) -> int:
 
 
 def _number(text: str) -> int:
-    number = int(text)
-    if number > _HIGHEST:
-        raise UserError(f"user or group id {text} is above {_HIGHEST}")
-    return number
+    if len(text) > 100 or int(text) > _HIGHEST:  # `int` fails for thousands of digits
+        raise UserError(f"user or group id {text[:80]} is above {_HIGHEST}")
+    return int(text)
 
 
 def _rows(text: str, columns: int) -> list[list[str]]:

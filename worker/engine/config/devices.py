@@ -13,7 +13,7 @@ from common.model.container import DeviceMapping, HostConfig, Limits
 from worker.runtime.cgroups.base import Hierarchy, Unsupported
 
 _ACCESS = re.compile(r"^[rwm]{1,3}\Z")
-_RULE = re.compile(r"^([acb]) (\*|\d+):(\*|\d+) ([rwm]{1,3})\Z")
+_RULE = re.compile(r"^([acb]) (\*|\d{1,20}):(\*|\d{1,20}) ([rwm]{1,3})\Z")
 _THROTTLED = tuple(
     f"throttle{way}{what}Device" for way in ("Read", "Write") for what in ("Bps", "IOPS")
 )
