@@ -251,6 +251,12 @@ def test_lost_tasks_are_replaced_when_the_machine_of_the_leader_fails(story: Sce
 
 def test_a_disconnected_machine_is_used_again_when_it_returns(story: Scenario) -> None:
     """The node keeps its id, and stops the tasks that were replaced in the meantime."""
+    # The failures before may have moved all tasks to the leader. This gives one to another machine,
+    # because a service grows on its emptiest node and shrinks on its fullest.
+    story.cluster.wait_ready(3)
+    for replicas in (REPLICAS + 1, REPLICAS):
+        story.shoal(story.manager, "service", "scale", "--detach", f"{SERVICE}={replicas}")
+        story.wait_running(replicas)
     leader = story.cluster.leader()
     places = story.spread()
     machine = next(
