@@ -113,6 +113,37 @@ def _shorten(record: logging.LogRecord, message: str, error: BaseException) -> N
     record.exc_info = record.exc_text = None
 
 
+class LineLimit(logging.Filter):
+    """Passes `lines` records of each level in `period_s` seconds, and drops further ones.
+
+    The next record that passes has the number of dropped records in its field `dropped`.
+    """
+
+    def __init__(self, lines: int = 10, period_s: float = 60.0) -> None:
+        super().__init__()
+        self._lines = lines
+        self._period_s = period_s
+        self._periods: dict[int, tuple[float, int]] = {}  # level -> start of period, its records
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        start, count = self._periods.get(record.levelno, (record.created, 0))
+        if not 0 <= record.created - start < self._period_s:
+            if count > self._lines:
+                record.dropped = count - self._lines
+            start, count = record.created, 0
+        self._periods[record.levelno] = start, count + 1
+        return count < self._lines
+
+
+def limited_logger(name: str) -> logging.Logger:
+    """Return a logger for lines that anybody on the network can cause. Call it once for a name."""
+    logger = logging.getLogger(name)
+    logger.addFilter(shorten_http_error)
+    logger.addFilter(shorten_disconnect)
+    logger.addFilter(LineLimit())
+    return logger
+
+
 def setup(level: str, stream: TextIO = sys.stderr) -> None:
     """Write log lines to `stream`, from `level` ("debug", "info", "warning", "error") upwards.
 

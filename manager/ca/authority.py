@@ -78,6 +78,14 @@ class Authority:
                 f"node {node.id} is not a manager any more; its certificate is outdated"
             )
 
+    def is_join_token(self, token: str) -> bool:
+        """Whether `token` is valid as far as this manager knows. Only the leader knows for sure."""
+        try:
+            _role(_cluster(self._store.view()), token)
+        except (Forbidden, Unavailable):
+            return False
+        return True
+
     async def issue(self, asked: IssueRequest) -> Issued:
         """Return a certificate for a new node, and add the node to the cluster.
 

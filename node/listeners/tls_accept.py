@@ -11,10 +11,9 @@ kernel. So the handshakes that have begun can finish, and Raft and heartbeats ar
 import asyncio
 import logging
 import socket
-import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
-from common.errors import describe
 from common.fd_ready import ready
 
 log = logging.getLogger(__name__)
@@ -28,57 +27,53 @@ _ESTABLISHED = 1
 
 
 async def accept(
-    listening: socket.socket, context: ssl.SSLContext, make: Callable[[], asyncio.Protocol]
+    listening: socket.socket, serve: Callable[[socket.socket, str], Coroutine[Any, Any, None]]
 ) -> None:
-    """Accept connections on `listening`, and serve each with a new protocol from `make`.
+    """Accept connections on `listening`, and run `serve` with each and its client's address.
 
-    Runs until cancelled. Cancelling ends the handshakes in progress; established connections and
-    `listening` stay open. `listening` must be non-blocking.
+    Runs until cancelled, which also cancels each `serve`. `listening` stays open, and must be
+    non-blocking.
     """
     async with asyncio.TaskGroup() as group:
         while True:
             try:
-                connection = await _next(listening)
+                connection, host = await _next(listening)
             except OSError as error:
                 log.warning("cannot accept connections of other daemons: %s", error)
                 await asyncio.sleep(PAUSE_S)
                 continue
-            group.create_task(_do_handshake(connection, context, make), name="handshake")
+            group.create_task(serve(connection, host), name="new connection")
             await asyncio.sleep(0)
 
 
-async def _next(listening: socket.socket) -> socket.socket:
-    """Return the first waiting connection whose client has not closed it."""
+def is_open(connection: socket.socket) -> bool:
+    """Whether the client has not closed `connection`."""
+    return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == _ESTABLISHED
+
+
+async def _next(listening: socket.socket) -> tuple[socket.socket, str]:
+    """Return the first waiting connection that is still open, and its client's address."""
     while True:
         for _ in range(WAITING_MAX):
-            connection = await _accept_one(listening)
-            state = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
-            if state == _ESTABLISHED:
-                return connection
+            connection, host = await _accept_one(listening)
+            if is_open(connection):
+                return connection, host
             connection.close()
         # While more connections wait, `_accept_one` never pauses, so let other asyncio tasks run
         # here.
         await asyncio.sleep(0)
 
 
-async def _accept_one(listening: socket.socket) -> socket.socket:
-    """Accept one connection.
+async def _accept_one(listening: socket.socket) -> tuple[socket.socket, str]:
+    """Accept one connection, and return it with its client's address.
 
     The event loop has a method for this, `sock_accept`. But if that is cancelled just after a
     client was accepted, the connection stays open.
     """
     while True:
         try:
-            return listening.accept()[0]
+            connection, address = listening.accept()
         except BlockingIOError:
             await ready(listening.fileno())
-
-
-async def _do_handshake(
-    connection: socket.socket, context: ssl.SSLContext, make: Callable[[], asyncio.Protocol]
-) -> None:
-    loop = asyncio.get_running_loop()
-    try:
-        await loop.connect_accepted_socket(make, connection, ssl=context)
-    except Exception as error:  # noqa: BLE001 - a bad handshake must not end the server
-        log.debug("a handshake failed: %s", describe(error))
+        else:
+            return connection, address[0]

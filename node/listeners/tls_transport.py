@@ -5,16 +5,16 @@ So a client can close its sending side and still read the answer.
 """
 
 import asyncio
-import logging
 import ssl
 from collections.abc import Callable
 from typing import Any, cast
 
 from common.config import DaemonConfig
 from common.errors import Invalid
+from common.log import limited_logger
 from common.tls_stream import TlsStream
 
-log = logging.getLogger(__name__)
+log = limited_logger(__name__)
 
 HANDSHAKE_S = 10.0
 _NO_TLS = (

@@ -9,19 +9,18 @@ import asyncio
 import contextlib
 import functools
 import hashlib
-import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TypeVar, cast
+from typing import TypeVar
 
 import msgspec
 from aiohttp import web
 
 from common import rpc
-from common.asyncio_tasks import cancel_and_wait
 from common.errors import Forbidden, Invalid, NotFound, NotLeader, ShoalError, Unavailable
 from common.frames import accept_frames
+from common.log import limited_logger
 from common.protocol import manager_notice, usage_history
 from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, RenewRequest
 from common.tls import (
@@ -35,8 +34,8 @@ from common.tls import (
 )
 from common.transports import abort
 from manager.manager import Manager
-from node.host.limits import API_BODY_LIMIT, HEAD_LIMIT
-from node.listeners import tls_accept
+from node.host.limits import API_BODY_LIMIT
+from node.listeners.cluster_server import ClusterServer, keep_connection
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
 from node.membership import volume_route
 from node.membership.layer_route import PATH, LayerRoute
@@ -44,15 +43,17 @@ from node.membership.notice_route import NoticeRoute
 from node.membership.usage_route import UsageRoute
 from node.membership.volume_route import VolumeRoute
 
-log = logging.getLogger(__name__)
+log = limited_logger(__name__)
 
 T = TypeVar("T")
 R = TypeVar("R")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-# Highest size of a request's body, in bytes. It is low, because even callers without a certificate
-# can send a body. Only requests that managers forward may be larger.
+# Highest size of a request's body, in bytes. Only requests that managers forward may be larger.
 BODY_LIMIT = 64 * 1024
+# Only the leader knows for sure that a join token is wrong. This many requests with such a token
+# can wait for its answer at the same time.
+DOUBTFUL_JOINS_MAX = 16
 CLOSE_S = 1.0  # when the listener closes, how long it waits for open requests
 SESSION_LIMIT = 16 * 1024 * 1024  # the longest message of an agent, in bytes
 # Header of a forwarded request, with the node id and role of the original caller. If the caller's
@@ -90,9 +91,8 @@ class Listener:
         self._volumes = volumes
         self._notices = notices
         self._usage = usage
-        self._runner: web.AppRunner | None = None
-        self._listening: socket.socket | None = None
-        self._accepting: asyncio.Task[None] | None = None
+        self._server: ClusterServer | None = None
+        self._doubtful_joins = 0  # number of open requests with a token that seems to be wrong
         self._closing: asyncio.Task[None] | None = None
         self._streams: dict[asyncio.Transport, asyncio.Event] = {}
         # None until this manager is a member of the Raft group; the listener starts earlier.
@@ -123,51 +123,27 @@ class Listener:
         if self._usage is not None:
             app.add_routes([web.get(usage_history.PATH, self._usage.get)])
         app.add_subapp("/forward", self._api())
-        self._runner = web.AppRunner(
-            app,
-            access_log=None,
-            shutdown_timeout=CLOSE_S,
-            handle_signals=False,
-            max_line_size=HEAD_LIMIT,
-            max_field_size=HEAD_LIMIT,
-        )
-        await self._runner.setup()
-        listening.setblocking(False)
-        listening.listen(tls_accept.WAITING_MAX)
-        self._listening = listening
-        self._accepting = asyncio.get_running_loop().create_task(
-            tls_accept.accept(listening, context, lambda: _HttpHandoff(self._enter)),
-            name="listener",
-        )
-
-    def _enter(self) -> asyncio.Protocol | None:
-        """Return the protocol that serves a new connection, or None if the listener is closing."""
-        if self._runner is None or self._closing is not None:
-            return None
-        server = self._runner.server
-        return None if server is None else server()
+        self._server = ClusterServer(app, self._role_of, CLOSE_S)
+        await self._server.start(listening, context)
 
     async def close(self) -> None:
         """Close the socket and all connections, even if cancelled meanwhile. Safe to repeat.
 
         A connection that stays open could still bring requests to a manager that has ended.
         """
-        if self._runner is None:
+        if self._server is None:
             return
         if self._closing is None:
-            self._closing = asyncio.get_running_loop().create_task(self._close(self._runner))
+            self._closing = asyncio.get_running_loop().create_task(self._close(self._server))
         try:
             await asyncio.shield(self._closing)
         finally:
             await asyncio.wait([self._closing])
 
-    async def _close(self, runner: web.AppRunner) -> None:
-        if self._accepting is not None:
-            await cancel_and_wait(self._accepting)
-        if self._listening is not None:
-            self._listening.close()
+    async def _close(self, server: ClusterServer) -> None:
+        await server.stop_accepting()
         await self._end_streams()
-        await runner.cleanup()
+        await server.close()
 
     async def _end_streams(self) -> None:
         """Break the connections of all open streams at once.
@@ -183,6 +159,13 @@ class Listener:
                     await ended.wait()
 
     # --- checks of the sender of a request
+
+    def _role_of(self, connection: ssl.SSLObject) -> str:
+        """Return the role of the node at the other end of `connection`, or "" for a stranger."""
+        try:
+            return self._node_at(connection, *ROLES).role
+        except Forbidden:
+            return ""
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -213,8 +196,14 @@ class Listener:
         manager.authority.check_manager(caller)
 
     def _caller(self, request: web.Request, *roles: str, outdated_too: bool = False) -> Identity:
-        identity = require(_peer(request), self._cluster_id, *roles)
-        if not outdated_too and _outdated(request):
+        connection = request.get_extra_info("ssl_object")
+        return self._node_at(connection, *roles, outdated_too=outdated_too)
+
+    def _node_at(
+        self, connection: ssl.SSLObject | None, *roles: str, outdated_too: bool = False
+    ) -> Identity:
+        identity = require(peer_identity(connection), self._cluster_id, *roles)
+        if not outdated_too and connection is not None and outdated_fingerprint(connection):
             raise Forbidden(
                 f"the certificate of node {identity.node_id} has expired, or is not valid yet: "
                 "it gets a new one by itself if the machines' clocks are right"
@@ -276,7 +265,17 @@ class Listener:
         async def do(manager: Manager, asked: IssueRequest) -> Issued:
             return await manager.authority.issue(asked)
 
-        return await self._at_leader(request, IssueRequest, None, do)
+        token = (await _body(request, IssueRequest)).token
+        if self._ready().authority.is_join_token(token):
+            keep_connection(request)
+            return await self._at_leader(request, IssueRequest, None, do)
+        if self._doubtful_joins >= DOUBTFUL_JOINS_MAX:
+            raise Unavailable("too many machines ask to join with an unknown token; try again")
+        self._doubtful_joins += 1
+        try:
+            return await self._at_leader(request, IssueRequest, None, do)
+        finally:
+            self._doubtful_joins -= 1
 
     async def _renew(self, request: web.Request) -> web.StreamResponse:
         """Renew the caller's certificate.
@@ -430,24 +429,6 @@ class Listener:
             ended.set()
 
 
-class _HttpHandoff(asyncio.Protocol):
-    """Passes a connection to the HTTP server after the TLS handshake.
-
-    If the listener was closed during the handshake, the connection is closed, too.
-    """
-
-    def __init__(self, enter: Callable[[], asyncio.Protocol | None]) -> None:
-        self._enter = enter
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        protocol = self._enter()
-        if protocol is None:
-            abort(cast(asyncio.Transport, transport))
-            return
-        transport.set_protocol(protocol)
-        protocol.connection_made(transport)
-
-
 def _outdated(request: web.Request) -> str:
     connection = request.transport and request.transport.get_extra_info("ssl_object")
     return outdated_fingerprint(connection) if connection else ""
@@ -475,16 +456,11 @@ def _outdated_caller(request: web.Request) -> str:
     return _outdated(request) if told is None else told.partition(" ")[2].partition(" ")[2]
 
 
-def _peer(request: web.Request) -> Identity | None:
-    transport = request.transport
-    return peer_identity(transport.get_extra_info("ssl_object")) if transport else None
-
-
 async def _body(request: web.Request, kind: type[T]) -> T:
     raw = await request.read()
     try:
         return msgspec.json.decode(raw or b"{}", type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Invalid(f"cannot read the request's body: {error}") from error
 
 

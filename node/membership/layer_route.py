@@ -10,6 +10,7 @@ import logging
 import socket
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import partial
 from typing import Protocol
 
 import aiohttp
@@ -21,8 +22,9 @@ from common.errors import Forbidden, NotFound, ShoalError, Unavailable
 from common.image_reference import is_digest
 from common.protocol import manager_notice, usage_history
 from common.protocol.layer_peers import ImagePeer
-from common.tls import ROLES, outdated_fingerprint, peer_identity, require
+from common.tls import ROLES, Identity, outdated_fingerprint, peer_identity, require
 from common.transports import abort
+from node.listeners.cluster_server import ClusterServer
 from node.membership import volume_route
 from node.membership.asked_addresses import bind_in_thread
 from node.membership.notice_route import NoticeRoute
@@ -109,6 +111,21 @@ async def ask(
         yield answer
 
 
+def _node_at(cluster_id: str, connection: ssl.SSLObject | None) -> Identity:
+    """Return the node at the other end of `connection`. Raises Forbidden."""
+    identity = require(peer_identity(connection), cluster_id, *ROLES)
+    if connection is not None and outdated_fingerprint(connection):
+        raise Forbidden("the certificate of this call has expired, or is not valid yet")
+    return identity
+
+
+def _role_of(cluster_id: str, connection: ssl.SSLObject) -> str:
+    try:
+        return _node_at(cluster_id, connection).role
+    except Forbidden:
+        return ""
+
+
 def _check_caller(cluster_id: str) -> Middleware:
     """Return a middleware that refuses callers without a valid certificate of the cluster."""
 
@@ -119,11 +136,7 @@ def _check_caller(cluster_id: str) -> Middleware:
                 raise Unavailable(
                     "this node is not a manager; use the address of a manager of the cluster"
                 )
-            transport = request.transport
-            peer = transport.get_extra_info("ssl_object") if transport is not None else None
-            require(peer_identity(peer), cluster_id, *ROLES)
-            if peer is not None and outdated_fingerprint(peer):
-                raise Forbidden("the certificate of this call has expired, or is not valid yet")
+            _node_at(cluster_id, request.get_extra_info("ssl_object"))
             return await handler(request)
         except ShoalError as error:
             return web.json_response({"message": str(error)}, status=error.http_status)
@@ -155,14 +168,12 @@ async def serving(
         app.add_routes([web.post(manager_notice.PATH, notices.post)])
     if usage is not None:
         app.add_routes([web.get(usage_history.PATH, usage.get)])
-    runner = web.AppRunner(app, access_log=None, shutdown_timeout=CLOSE_S, handle_signals=False)
-    await runner.setup()
+    server = ClusterServer(app, partial(_role_of, cluster_id), CLOSE_S)
     try:
         try:
-            listening = await bind_in_thread(bind)
-            await web.SockSite(runner, listening, ssl_context=context).start()
+            await server.start(await bind_in_thread(bind), context)
         except ShoalError as error:
             log.warning("cannot listen for requests from other nodes", extra={"reason": str(error)})
         yield
     finally:
-        await runner.cleanup()
+        await server.close()

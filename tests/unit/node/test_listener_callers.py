@@ -44,6 +44,7 @@ class Managers:
         self.authority = SimpleNamespace(
             check=self._check,
             check_manager=self._check_manager,
+            is_join_token="right".__eq__,
             renew=self._renew,
             confirm=self._confirm,
         )
@@ -87,7 +88,7 @@ def _api() -> web.Application:
 @contextlib.asynccontextmanager
 async def listening() -> AsyncIterator[tuple[str, Managers]]:
     client, managers = rpc.Client(tls.client_context(ROOT[0])), Managers()
-    listener = Listener(CLUSTER, lambda: ROOT[0], client, _api, None)  # type: ignore[arg-type]
+    listener = Listener(CLUSTER, lambda: ROOT[0], client, _api, LayerRoute(None))  # type: ignore[arg-type]
     listener.manager = managers  # type: ignore[assignment]
     bound = socket.create_server(("127.0.0.1", 0))
     await listener.start(bound, tls.server_context(credentials("server", MANAGER)))
@@ -96,6 +97,14 @@ async def listening() -> AsyncIterator[tuple[str, Managers]]:
     finally:
         await listener.close()
         await client.close()
+
+
+@contextlib.asynccontextmanager
+async def worker_listening() -> AsyncIterator[tuple[str, None]]:
+    bound = socket.create_server(("127.0.0.1", 0))
+    context = tls.server_context(credentials("server", WORKER))
+    async with serving(LayerRoute(None), CLUSTER, lambda: bound, context):  # type: ignore[arg-type]
+        yield f"127.0.0.1:{bound.getsockname()[1]}", None
 
 
 @pytest.mark.parametrize(
@@ -151,10 +160,7 @@ async def test_a_session_belongs_to_the_node_in_the_certificate() -> None:
 async def test_only_nodes_of_the_cluster_can_request_image_layers(
     own: Credentials | None, status: int
 ) -> None:
-    bound = socket.create_server(("127.0.0.1", 0))
-    address = f"127.0.0.1:{bound.getsockname()[1]}"
-    context = tls.server_context(credentials("server", WORKER))
-    async with serving(LayerRoute(None), CLUSTER, lambda: bound, context):  # type: ignore[arg-type]
+    async with worker_listening() as (address, _):
         caller = rpc.Client(tls.client_context(ROOT[0], own))
         with pytest.raises(ShoalError) as refused:
             await caller.call(address, "GET", "/layers/no-digest", host="server")

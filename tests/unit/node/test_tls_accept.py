@@ -18,5 +18,5 @@ async def test_a_new_connection_is_not_lost_when_accepting_is_cancelled() -> Non
             await asyncio.wait([accepting])
             assert accepting.cancelled()
             async with asyncio.timeout(10):
-                with await _accept_one(listening) as accepted:
+                with (await _accept_one(listening))[0] as accepted:
                     assert accepted.getpeername() == client.getsockname()

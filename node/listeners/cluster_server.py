@@ -1,0 +1,164 @@
+"""Serves HTTP at the cluster's port, where anybody can connect, on managers and on workers.
+
+A node with a valid certificate gets an ordinary connection. Any other caller is a stranger: its
+connection counts against the limits of `strangers.py`, carries only a few KB, and ends after
+`DEADLINE_S` seconds. That is enough to join, or to renew an expired certificate.
+"""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable
+from functools import partial
+from typing import Any, cast
+
+from aiohttp import web
+
+from common import rpc
+from common.asyncio_tasks import cancel_and_wait
+from common.errors import describe
+from common.fd_ready import ready
+from common.log import limited_logger
+from common.tls import MANAGER
+from common.transports import abort
+from node.host.limits import HEAD_LIMIT
+from node.listeners import tls_accept
+from node.listeners.strangers import Strangers, Visit, connections_max
+
+log = limited_logger(__name__)
+
+DEADLINE_S = rpc.CALL_S  # daemons do not wait longer for their answer
+STRANGER_BYTES_MAX = 16 * 1024  # of all requests on one connection; a request to join has 1 KB
+_QUIET: dict[str, Any] = {"access_log": None}
+# Managers forward the requests of API clients, which can have long headers.
+_OF_MANAGERS: dict[str, Any] = {"max_line_size": HEAD_LIMIT, "max_field_size": HEAD_LIMIT}
+
+RoleOf = Callable[[ssl.SSLObject], str]
+"""Returns the role of the node at the other end of a connection, or "" for a stranger."""
+
+
+class ClusterServer:
+    """Serves `app` from `start` to `close`. `close` waits `close_s` seconds for open requests."""
+
+    def __init__(self, app: web.Application, role_of: RoleOf, close_s: float) -> None:
+        self._runner = web.AppRunner(app, shutdown_timeout=close_s, handle_signals=False)
+        self._role_of = role_of
+        self._strangers = Strangers(connections_max())
+        self._listening: socket.socket | None = None
+        self._accepting: asyncio.Task[None] | None = None
+
+    async def start(self, listening: socket.socket, context: ssl.SSLContext) -> None:
+        self._listening = listening
+        await self._runner.setup()
+        listening.setblocking(False)
+        listening.listen(tls_accept.WAITING_MAX)
+        self._accepting = asyncio.get_running_loop().create_task(
+            tls_accept.accept(listening, partial(self._serve, context)), name="listener"
+        )
+
+    async def stop_accepting(self) -> None:
+        """Close the socket, and the connections of strangers. Safe to repeat."""
+        accepting, self._accepting = self._accepting, None
+        try:
+            if accepting is not None:
+                await cancel_and_wait(accepting)
+        finally:
+            if self._listening is not None:
+                self._listening.close()
+
+    async def close(self) -> None:
+        await self.stop_accepting()
+        await self._runner.cleanup()
+
+    async def _serve(self, context: ssl.SSLContext, connection: socket.socket, host: str) -> None:
+        """Serve a new connection until it ends, or until its caller turns out to be a node."""
+        task = asyncio.current_task()
+        assert task is not None
+        visit = Visit(host, task.cancel)
+        handoff = _HttpHandoff(partial(self._protocol, visit))
+        self._strangers.enter(visit)
+        try:
+            async with asyncio.timeout(DEADLINE_S):
+                await self._wait_for_turn(connection, visit)
+                loop = asyncio.get_running_loop()
+                await loop.connect_accepted_socket(lambda: handoff, connection, ssl=context)
+                if isinstance(handoff.protocol, _StrangerConnection):
+                    await handoff.protocol.lost.wait()
+        except Exception as error:  # noqa: BLE001 - a bad caller must not end the server
+            log.debug("a connection without a certificate has ended: %s", describe(error))
+        finally:
+            self._strangers.leave(visit)
+            if isinstance(handoff.protocol, _StrangerConnection):
+                abort(handoff.transport)
+
+    async def _wait_for_turn(self, connection: socket.socket, visit: Visit) -> None:
+        try:
+            await ready(connection.fileno())
+            self._strangers.ask_for_turn(visit)
+            await visit.has_turn.wait()
+            if not tls_accept.is_open(connection):
+                raise ConnectionResetError("the caller has disconnected")
+        except BaseException:
+            connection.close()
+            raise
+
+    def _protocol(self, visit: Visit, peer: ssl.SSLObject) -> asyncio.Protocol | None:
+        """Return the protocol that serves a new connection, or None if the server is closing."""
+        server, loop = self._runner.server, asyncio.get_running_loop()
+        if server is None or self._accepting is None:
+            return None
+        role = self._role_of(peer)
+        if not role:
+            return _StrangerConnection(server, partial(self._strangers.leave, visit))
+        self._strangers.leave(visit)
+        limits = _OF_MANAGERS if role == MANAGER else {}
+        return web.RequestHandler(server, loop=loop, **_QUIET, **limits)
+
+
+def keep_connection(request: web.Request) -> None:
+    """Let a stranger that has shown a valid join token wait for its answer, however many come."""
+    if isinstance(request.protocol, _StrangerConnection):
+        request.protocol.leave()
+
+
+class _StrangerConnection(web.RequestHandler):
+    """The HTTP connection of a stranger. After `leave`, it no longer counts against the limits."""
+
+    __slots__ = ("_bytes_left", "leave", "lost")
+
+    def __init__(self, server: web.Server, leave: Callable[[], None]) -> None:
+        loop = asyncio.get_running_loop()
+        super().__init__(server, loop=loop, logger=log, auto_decompress=False, **_QUIET)
+        self._bytes_left = STRANGER_BYTES_MAX
+        self.leave = leave
+        self.lost = asyncio.Event()
+
+    def data_received(self, data: bytes) -> None:
+        self._bytes_left -= len(data)
+        if self._bytes_left >= 0:
+            super().data_received(data)
+        else:
+            log.info("a caller without a certificate sent more than %d bytes", STRANGER_BYTES_MAX)
+            abort(self.transport)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self.lost.set()
+        super().connection_lost(exc)
+
+
+class _HttpHandoff(asyncio.Protocol):
+    """Passes a connection to a protocol from `make` after the TLS handshake, or else closes it."""
+
+    def __init__(self, make: Callable[[ssl.SSLObject], asyncio.Protocol | None]) -> None:
+        self._make = make
+        self.transport: asyncio.Transport | None = None
+        self.protocol: asyncio.Protocol | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.protocol = self._make(transport.get_extra_info("ssl_object"))
+        if self.protocol is None:
+            abort(self.transport)
+            return
+        transport.set_protocol(self.protocol)
+        self.protocol.connection_made(transport)
