@@ -329,6 +329,8 @@ def _mistrust(error: ssl.SSLCertVerificationError) -> str:
     match error.verify_code:
         case 62:
             return "is not the expected node, or not a manager; name a manager of this cluster"
+        case 23:
+            return f"has a revoked certificate: {error.verify_message}"
         case 10:
             return "has a certificate that has expired"
         case 9:

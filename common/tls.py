@@ -23,6 +23,7 @@ from common.errors import Forbidden, Invalid
 
 _NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME
 _EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED
+REVOKED = 23  # X509_V_ERR_CERT_REVOKED
 
 MANAGER = "manager"
 WORKER = "worker"
@@ -213,6 +214,12 @@ def peer_identity(connection: ssl.SSLObject | ssl.SSLSocket | None) -> Identity 
     """Return the node at the other end of `connection`, or None without a node's certificate."""
     peer = connection.getpeercert() if connection is not None else None
     return _identity(peer) if peer else None
+
+
+def start_of(connection: ssl.SSLObject | ssl.SSLSocket) -> float:
+    """Return since when the other end's certificate is valid, in seconds since 1970, or 0."""
+    peer = connection.getpeercert()
+    return ssl.cert_time_to_seconds(str(peer["notBefore"])) if peer else 0.0
 
 
 def outdated_fingerprint(connection: ssl.SSLObject | ssl.SSLSocket) -> str:

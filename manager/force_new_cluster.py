@@ -17,7 +17,9 @@ import msgspec
 from common.clock import Clock
 from common.errors import Conflict, ShoalError
 from common.model.base import Model
+from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, Role
+from manager.ca import revocation
 from manager.raft.message import Entry, EntryKind, Member
 from manager.raft.recover_cluster import force, replay, survey
 from manager.raft.storage import FileDisk
@@ -161,6 +163,10 @@ def _alone(view: View, survivor: Member, now: dt.datetime) -> bytes:
         if changed != node:
             changed = msgspec.structs.replace(changed, updated_at=now)
             changes.append(encode_put(changed))
+    for cluster in view.find(Cluster):
+        alone = with_one_manager(cluster, view.find(Node), survivor.node_id, now)
+        if alone != cluster:
+            changes.append(encode_put(msgspec.structs.replace(alone, updated_at=now)))
     return encode_entry(changes) if changes else b""
 
 
@@ -168,6 +174,16 @@ def _as_manager(node: Node, survivor: Member) -> Node:
     spec = msgspec.structs.replace(node.spec, role=Role.MANAGER)
     status = ManagerStatus(addr=survivor.address, raft_id=survivor.id)
     return msgspec.structs.replace(node, spec=spec, role=Role.MANAGER, manager_status=status)
+
+
+def with_one_manager(
+    cluster: Cluster, nodes: Iterable[Node], manager_id: str, now: dt.datetime
+) -> Cluster:
+    """Return `cluster` with the certificates of all other managers in `nodes` revoked."""
+    for node in nodes:
+        if node.role is Role.MANAGER and node.id != manager_id:
+            cluster = revocation.with_demoted(cluster, node.id, now)
+    return cluster
 
 
 def as_worker(node: Node) -> Node:

@@ -21,6 +21,7 @@ from common.clock import Clock
 from common.errors import ShoalError
 from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, Role
+from manager.ca import revocation
 from manager.raft.membership import Change, Promote, Remove
 from manager.raft.message import Member
 from manager.raft.status import RaftStatus
@@ -170,7 +171,7 @@ class RoleManager:
             self._behind.clear()  # try to promote each of these learners again
         steps = plan(self._store.view().find(Node), members, self._raft.member_id, self._behind)
         if writes := [step for step in steps if isinstance(step, SetRole | SetManagerStatus)]:
-            await self._store.update(lambda tx: _write(tx, writes))
+            await self._store.update(lambda tx: write_steps(tx, writes, self._clock.now()))
         for step in steps:
             try:
                 await self._change(step)
@@ -190,7 +191,7 @@ class RoleManager:
                 log.info("this manager was demoted; transferring leadership")
                 await self._raft.transfer()
             case SetRole() | SetManagerStatus():
-                pass  # `_write` has already stored the change
+                pass  # `write_steps` has already stored the change
 
     async def _forget_removed(self) -> None:
         now = self._clock.now()
@@ -198,7 +199,8 @@ class RoleManager:
             await self._store.update(lambda tx: _forget(tx, now))
 
 
-def _write(tx: Tx, writes: Sequence[SetRole | SetManagerStatus]) -> None:
+def write_steps(tx: Tx, writes: Sequence[SetRole | SetManagerStatus], now: dt.datetime) -> None:
+    """Store the changes of `writes`. A demotion also revokes the manager's certificates."""
     for step in writes:
         node = tx.get(Node, step.node_id)
         if node is None:
@@ -207,6 +209,11 @@ def _write(tx: Tx, writes: Sequence[SetRole | SetManagerStatus]) -> None:
             # Check the role again, because the user may have changed it in the meantime.
             if node.spec.role is step.role:
                 tx.put(msgspec.structs.replace(node, role=step.role))
+                for cluster in tx.find(Cluster):
+                    if step.role is Role.WORKER:
+                        tx.put(revocation.with_demoted(cluster, node.id, now))
+                    elif revocation.was_manager(cluster, node.id):
+                        tx.put(revocation.with_promoted(cluster, node.id))
         else:
             tx.put(msgspec.structs.replace(node, manager_status=step.status))
 

@@ -171,8 +171,15 @@ def demote(client: Client, nodes: tuple[str, ...]) -> None:
 @click.argument("nodes", nargs=-1, required=True)
 @pass_client
 def remove(client: Client, force: bool, nodes: tuple[str, ...]) -> None:
-    """Remove nodes from the cluster, if they are down."""
-    for_each(nodes, lambda ref: client.delete(f"/nodes/{_find(client, ref)['ID']}", force=force))
+    """Remove nodes from the cluster, if they are down.
+
+    After you have removed a former manager, run `shoal swarm ca --rotate`.
+    """
+
+    def remove_one(ref: str) -> None:
+        fmt.show_warnings(client.delete(f"/nodes/{_find(client, ref)['ID']}", force=force) or {})
+
+    for_each(nodes, remove_one)
 
 
 @node.command()

@@ -190,7 +190,8 @@ class Cluster(Object, frozen=True, kw_only=True):
     unlock_key: str = ""  # key that unlocks managers, or "" without autolock; workers never get it
     # Key that encrypts backups, or "" if none was created yet; workers never get it
     backup_key: str = ""
-    removed_nodes: dict[str, str] = {}  # node id -> time until which the node is refused (ISO 8601)
+    # Node id, or ID/manager for a former manager -> time until which it is refused (ISO 8601)
+    removed_nodes: dict[str, str] = {}
     # Release whose features the cluster uses. Fields that later releases added are refused.
     release: str = FIRST
     # Whether tasks wait for the home of their volumes if no label shoal.volumes decides. False in

@@ -15,13 +15,9 @@ from common.model.task import Task, TaskState
 from common.releases import is_older
 from manager.api.list_filters import Filters, Test, one_of, select
 from manager.api.manager_status import Managers
-from manager.specs.defaults import duration
+from manager.ca import revocation
 from manager.specs.lookup import check_version, resolve
 from manager.store.store import Store, Tx, View
-
-# After the certificate of a removed node has expired, the node is refused for this time, because
-# clocks may differ. Swarm uses the same value.
-EXPIRY_MARGIN = dt.timedelta(days=7)
 
 
 class Nodes:
@@ -95,12 +91,24 @@ class Nodes:
             for item in tx.find(ContainerAttachment, node_id=node.id):
                 tx.delete(ContainerAttachment, item.id)
             for cluster in tx.find(Cluster):
-                tx.put(_with_removed_node(cluster, node.id, now))
+                tx.put(revocation.with_removed(cluster, node.id, now))
             tx.delete(Node, node.id)
             return False
 
         while await self._store.update(write):
             pass
+
+    def removal_warnings(self, ref: str) -> Sequence[str]:
+        """Return what the user has to know after the removal of a node. Raises as `get` does."""
+        view = self._store.view()
+        node = find_node(view, ref)
+        if not any(revocation.was_manager(cluster, node.id) for cluster in view.find(Cluster)):
+            return []
+        return [
+            f"node {node.description.hostname or node.id} was a manager, so it may still have the "
+            "key of the cluster's root certificate and the join tokens. To lock it out for good, "
+            "run: shoal swarm ca --rotate"
+        ]
 
     def _shown(self, node: Node) -> Node:
         """Return `node` with its current manager status, which comes from Raft."""
@@ -175,21 +183,6 @@ def _orphaned(task: Task, now: dt.datetime) -> Task:
         task.status, state=TaskState.ORPHANED, timestamp=now, message="its node was removed"
     )
     return replace(task, status=status)
-
-
-def _with_removed_node(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
-    """Return `cluster` with the node on its list of removed nodes.
-
-    The node stays on the list until a certificate that is created now has expired, and for
-    `EXPIRY_MARGIN` after that.
-    """
-    until = now + duration(cluster.spec.ca_config.node_cert_expiry) + EXPIRY_MARGIN
-    current = {
-        id: time
-        for id, time in cluster.removed_nodes.items()
-        if dt.datetime.fromisoformat(time) > now
-    }
-    return replace(cluster, removed_nodes=current | {node_id: until.isoformat()})
 
 
 def _has_membership(node: Node, value: str) -> bool:

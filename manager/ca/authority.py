@@ -19,11 +19,15 @@ from common.model.node import Node, NodeSpec, NodeState, Role
 from common.protocol.ca import Issued, IssueRequest, RenewRequest
 from common.tls import Identity, fingerprint
 from common.to_process import run_in_process
-from manager.ca import certificates, external, join_tokens
+from manager.ca import certificates, external, join_tokens, revocation
 from manager.ca.external import Post, refuse_post
 from manager.store.store import Store, Tx, View
 
 log = logging.getLogger(__name__)
+
+# Failed joins add to the list of revoked certificates only up to this length. A machine that tries
+# to join for ever would otherwise make the cluster object too large for the Raft log.
+REVOKED_MAX = 1000
 
 Run = Callable[..., Awaitable[Any]]
 
@@ -70,10 +74,17 @@ class Authority:
         node was promoted.
         """
         self.check(identity)
-        node = self._store.view().get(Node, identity.node_id)
-        if node is None:
+        if self._store.view().get(Node, identity.node_id) is None:
             raise removed(identity.node_id)
-        if node.role is not Role.MANAGER:
+        self.check_not_demoted(identity)
+
+    def check_not_demoted(self, identity: Identity) -> None:
+        """Raise Forbidden if the node is a worker. Only the leader can check this.
+
+        An unknown node is accepted: it is the manager of a cluster that was restored from a backup.
+        """
+        node = self._store.view().get(Node, identity.node_id)
+        if node is not None and node.role is not Role.MANAGER:
             raise Forbidden(
                 f"node {node.id} is not a manager any more; its certificate is outdated"
             )
@@ -179,17 +190,20 @@ class Authority:
         return await self._sign(_cluster(self._store.view()), asked.request, identity)
 
     async def abandon(self, identity: Identity) -> None:
-        """Remove a node whose join was not completed.
+        """Remove a node whose join was not completed, and revoke its certificate.
 
         A node that has had a session, and so has reported its hostname, is kept. So is a member of
-        Raft.
+        Raft. If many certificates are revoked already, the node stays in `node ls`, too.
         """
+        now = self._clock.now()
 
         def forget(tx: Tx) -> None:
             node = tx.get(Node, identity.node_id)
             if node is None or node.description.hostname or node.manager_status is not None:
                 return
-            if node.status.state is NodeState.UNKNOWN:
+            cluster = _cluster(tx)
+            if node.status.state is NodeState.UNKNOWN and len(cluster.removed_nodes) < REVOKED_MAX:
+                tx.put(revocation.with_removed(cluster, node.id, now))
                 tx.delete(Node, node.id)
 
         await self._store.update(forget)

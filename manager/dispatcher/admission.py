@@ -20,7 +20,7 @@ from common.protocol.dispatcher import (
     UnknownMessage,
     Welcome,
 )
-from manager.ca import root_rotation
+from manager.ca import revocation, root_rotation
 from manager.ca.authority import removed
 from manager.dispatcher import node_status, validate
 from manager.dispatcher.liveness import RATE_PERIODS, RateLimit
@@ -163,4 +163,5 @@ class Admission:
             data_path_port=0 if cluster is None else cluster.data_path_port,
             trust=root_rotation.trust_update(view, node),
             ingress=node_status.ingress(view),
+            revoked=revocation.revoked(view, self._now()),
         )

@@ -7,7 +7,6 @@ from managers only.
 
 import asyncio
 import contextlib
-import functools
 import hashlib
 import socket
 import ssl
@@ -23,6 +22,7 @@ from common.frames import accept_frames
 from common.log import limited_logger
 from common.protocol import manager_notice, usage_history
 from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, RenewRequest
+from common.protocol.dispatcher import Revoked
 from common.tls import (
     MANAGER,
     ROLES,
@@ -31,13 +31,14 @@ from common.tls import (
     outdated_fingerprint,
     peer_identity,
     require,
+    start_of,
 )
 from common.transports import abort
 from manager.manager import Manager
 from node.host.limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, keep_connection
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
-from node.membership import volume_route
+from node.membership import revoked_certificates, volume_route
 from node.membership.layer_route import PATH, LayerRoute
 from node.membership.notice_route import NoticeRoute
 from node.membership.usage_route import UsageRoute
@@ -78,10 +79,12 @@ class Listener:
         volumes: VolumeRoute | None = None,
         notices: NoticeRoute | None = None,
         usage: UsageRoute | None = None,
+        revoked: Callable[[], Revoked] = Revoked,
     ) -> None:
         """Create a listener that is not open yet.
 
-        `root` returns the root certificate that signed this manager's own certificate.
+        `root` returns the root certificate that signed this manager's own certificate. `revoked`
+        returns the revoked certificates, as the leader has last sent them to this node.
         """
         self._cluster_id = cluster_id
         self._root = root
@@ -91,6 +94,7 @@ class Listener:
         self._volumes = volumes
         self._notices = notices
         self._usage = usage
+        self._revoked = revoked
         self._server: ClusterServer | None = None
         self._doubtful_joins = 0  # number of open requests with a token that seems to be wrong
         self._closing: asyncio.Task[None] | None = None
@@ -121,7 +125,7 @@ class Listener:
             ]
         )
         if self._usage is not None:
-            app.add_routes([web.get(usage_history.PATH, self._usage.get)])
+            app.add_routes([web.get(usage_history.PATH, self._usage_history)])
         app.add_subapp("/forward", self._api())
         self._server = ClusterServer(app, self._role_of, CLOSE_S)
         await self._server.start(listening, context)
@@ -203,14 +207,29 @@ class Listener:
         self, connection: ssl.SSLObject | None, *roles: str, outdated_too: bool = False
     ) -> Identity:
         identity = require(peer_identity(connection), self._cluster_id, *roles)
-        if not outdated_too and connection is not None and outdated_fingerprint(connection):
+        assert connection is not None
+        if not outdated_too and outdated_fingerprint(connection):
             raise Forbidden(
                 f"the certificate of node {identity.node_id} has expired, or is not valid yet: "
                 "it gets a new one by itself if the machines' clocks are right"
             )
-        if self.manager is not None:
-            self.manager.authority.check(identity)
+        self._check_revoked(identity, start_of(connection), as_manager=WORKER not in roles)
         return identity
+
+    def _check_revoked(self, identity: Identity, start: float, *, as_manager: bool) -> None:
+        """Raise Forbidden if the node was removed or, with `as_manager`, demoted.
+
+        A follower does not take demotions from its store: if it had missed the next promotion, it
+        would refuse the very leader from which it has to learn that.
+        """
+        manager = self.manager
+        if manager is not None:
+            manager.authority.check(identity)
+        if manager is not None and manager.is_leader:
+            if as_manager:
+                manager.authority.check_not_demoted(identity)
+        else:
+            revoked_certificates.check(self._revoked(), identity, start, as_manager=as_manager)
 
     def _original(self, request: web.Request, *roles: str, outdated_too: bool = False) -> Identity:
         """Return the caller, or the original caller if a follower forwarded the request.
@@ -365,8 +384,17 @@ class Listener:
     async def _raft_stream(self, request: web.Request) -> web.StreamResponse:
         caller = self._caller(request, MANAGER)
         manager = self._ready()
+        start = start_of(request.get_extra_info("ssl_object"))
+
+        def take(message: bytes) -> None:
+            try:  # the stream may be older than the caller's demotion
+                self._check_revoked(caller, start, as_manager=True)
+            except Forbidden:
+                abort(request.transport)
+            else:
+                manager.receive_raft(caller.node_id, message)
+
         with self._registered(request):
-            take = functools.partial(manager.receive_raft, caller.node_id)
             return await accept_frames(request, take)
 
     async def _session(self, request: web.Request) -> web.StreamResponse:
@@ -390,6 +418,11 @@ class Listener:
             raise NotFound("this node has no volumes")
         with self._registered(request):
             return await self._volumes.get(request)
+
+    async def _usage_history(self, request: web.Request) -> web.StreamResponse:
+        self._caller(request, MANAGER)
+        assert self._usage is not None
+        return await self._usage.get(request)
 
     async def _notice(self, request: web.Request) -> web.StreamResponse:
         self._caller(request, MANAGER)

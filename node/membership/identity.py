@@ -6,7 +6,7 @@ STATE_DIR/swarm/            0700
                             a manager's key is encrypted with a key of the keyring
   keyring                   a manager's data keys (manager/raft/keyring.py): they encrypt the
                             Raft log and the key in node.pem, so autolock protects both
-  state.json                the node's id, its addresses and its managers
+  state.json                the node's id, its addresses, its managers, and revoked certificates
   *.copy                    a copy of each file above, used if that file is damaged or missing
   raft/                     a manager's Raft log (manager/raft/storage.py), and in `timeline` the
                             history of the cluster
@@ -29,7 +29,7 @@ import msgspec
 from common import files, stored
 from common.config import SWARM_FOLDER
 from common.errors import Invalid, Unavailable
-from common.protocol.dispatcher import Manager
+from common.protocol.dispatcher import Manager, Revoked
 from common.tls import Credentials
 from manager.raft import key_files
 from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted
@@ -65,6 +65,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
     # Whether `address` belongs to this machine, and not to a router in front of it. False in files
     # of release 0.1.0, until the daemon has checked it.
     has_own_address: bool = False
+    revoked: Revoked = Revoked()  # from the last session with the leader
 
     @property
     def manager_addresses(self) -> list[str]:

@@ -10,22 +10,22 @@ import logging
 import socket
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from functools import partial
 from typing import Protocol
 
 import aiohttp
 from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
+from aiohttp.typedefs import Handler
 
 from common import rpc
 from common.errors import Forbidden, NotFound, ShoalError, Unavailable
 from common.image_reference import is_digest
 from common.protocol import manager_notice, usage_history
+from common.protocol.dispatcher import Revoked
 from common.protocol.layer_peers import ImagePeer
-from common.tls import ROLES, Identity, outdated_fingerprint, peer_identity, require
+from common.tls import ROLES, Identity, outdated_fingerprint, peer_identity, require, start_of
 from common.transports import abort
 from node.listeners.cluster_server import ClusterServer
-from node.membership import volume_route
+from node.membership import revoked_certificates, volume_route
 from node.membership.asked_addresses import bind_in_thread
 from node.membership.notice_route import NoticeRoute
 from node.membership.usage_route import UsageRoute
@@ -40,7 +40,8 @@ IDLE_S = 30.0  # a transfer is cancelled if no byte moves for this long
 _DIGITS = 15  # the longest offset that is accepted, in digits
 PATH = "/layers/{digest}"
 # Beginnings of the paths that the listener of a worker answers
-_SERVED = ("/layers/", "/volumes/", manager_notice.PATH, usage_history.PATH)
+_FOR_NODES = ("/layers/", "/volumes/")
+_FOR_MANAGERS = (manager_notice.PATH, usage_history.PATH)
 
 
 class Read(Protocol):
@@ -111,37 +112,41 @@ async def ask(
         yield answer
 
 
-def _node_at(cluster_id: str, connection: ssl.SSLObject | None) -> Identity:
-    """Return the node at the other end of `connection`. Raises Forbidden."""
-    identity = require(peer_identity(connection), cluster_id, *ROLES)
-    if connection is not None and outdated_fingerprint(connection):
-        raise Forbidden("the certificate of this call has expired, or is not valid yet")
-    return identity
+class _Callers:
+    """Checks the certificates of those who call a worker."""
 
+    def __init__(self, cluster_id: str, revoked: Callable[[], Revoked]) -> None:
+        self._cluster_id = cluster_id
+        self._revoked = revoked
 
-def _role_of(cluster_id: str, connection: ssl.SSLObject) -> str:
-    try:
-        return _node_at(cluster_id, connection).role
-    except Forbidden:
-        return ""
+    def _node_at(self, connection: ssl.SSLObject | None, *, as_manager: bool = False) -> Identity:
+        """Return the node at the other end of `connection`. Raises Forbidden."""
+        identity = require(peer_identity(connection), self._cluster_id, *ROLES)
+        assert connection is not None
+        if outdated_fingerprint(connection):
+            raise Forbidden("the certificate of this call has expired, or is not valid yet")
+        start = start_of(connection)
+        revoked_certificates.check(self._revoked(), identity, start, as_manager=as_manager)
+        return identity
 
-
-def _check_caller(cluster_id: str) -> Middleware:
-    """Return a middleware that refuses callers without a valid certificate of the cluster."""
+    def role_of(self, connection: ssl.SSLObject) -> str:
+        try:
+            return self._node_at(connection).role
+        except Forbidden:
+            return ""
 
     @web.middleware
-    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            if not request.path.startswith(_SERVED):
+            if not request.path.startswith(_FOR_NODES + _FOR_MANAGERS):
                 raise Unavailable(
                     "this node is not a manager; use the address of a manager of the cluster"
                 )
-            _node_at(cluster_id, request.get_extra_info("ssl_object"))
+            as_manager = not request.path.startswith(_FOR_NODES)
+            self._node_at(request.get_extra_info("ssl_object"), as_manager=as_manager)
             return await handler(request)
         except ShoalError as error:
             return web.json_response({"message": str(error)}, status=error.http_status)
-
-    return check
 
 
 @contextlib.asynccontextmanager
@@ -153,6 +158,7 @@ async def serving(
     volumes: VolumeRoute | None = None,
     notices: NoticeRoute | None = None,
     usage: UsageRoute | None = None,
+    revoked: Callable[[], Revoked] = Revoked,
 ) -> AsyncIterator[None]:
     """Run the cluster listener of a worker. Managers run `cluster_listener.Listener` instead.
 
@@ -160,7 +166,8 @@ async def serving(
     managers' addresses in a `ManagerNotice`. If the port is in use, a warning is logged, and the
     node works without this listener.
     """
-    app = web.Application(middlewares=[_check_caller(cluster_id)])
+    callers = _Callers(cluster_id, revoked)
+    app = web.Application(middlewares=[callers.guard])
     app.add_routes([web.get(PATH, route.get)])
     if volumes is not None:
         app.add_routes([web.get(volume_route.PATH, volumes.get)])
@@ -168,7 +175,7 @@ async def serving(
         app.add_routes([web.post(manager_notice.PATH, notices.post)])
     if usage is not None:
         app.add_routes([web.get(usage_history.PATH, usage.get)])
-    server = ClusterServer(app, partial(_role_of, cluster_id), CLOSE_S)
+    server = ClusterServer(app, callers.role_of, CLOSE_S)
     try:
         try:
             await server.start(await bind_in_thread(bind), context)

@@ -27,7 +27,7 @@ from common.model.cluster import Cluster
 from common.model.network import INGRESS
 from common.model.node import Node, TLSInfo
 from common.protocol.ca import RaftJoin, RaftJoined
-from common.protocol.dispatcher import SessionUpdate, Welcome
+from common.protocol.dispatcher import Revoked, SessionUpdate, Welcome
 from common.protocol.layer_peers import ImagePeer
 from common.protocol.manager_notice import ManagerNotice
 from common.protocol.usage_history import UsageSeries
@@ -46,7 +46,7 @@ from node.host.address import (
     machine_interfaces,
     source_address,
 )
-from node.membership import volume_route
+from node.membership import revoked_certificates, volume_route
 from node.membership.address_change import moved
 from node.membership.asked_addresses import bind_in_thread, bind_set
 from node.membership.autolock import LockFollower
@@ -162,6 +162,7 @@ class ClusterMembership:
             lambda: [self._reachable(address) for address in self.state.manager_addresses],
             deps.clock,
             deps.rng,
+            self._revoked,
         )
         self.manager: Manager | None = None
         self.lock = LockFollower()
@@ -195,6 +196,9 @@ class ClusterMembership:
     @property
     def tls_info(self) -> TLSInfo:
         return self.trust.tls_info
+
+    def _revoked(self) -> Revoked:
+        return self.state.revoked
 
     # --- start and end of the membership
 
@@ -296,7 +300,7 @@ class ClusterMembership:
         self._listens_at = self.state.listen
         listen = partial(bind_set, self.state.listen, self._deps.config)
         others = self._volumes, self._notices, self._usage
-        return serving(self._layers, cluster, listen, context, *others)
+        return serving(self._layers, cluster, listen, context, *others, self._revoked)
 
     async def _manage_while_manager(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -343,6 +347,7 @@ class ClusterMembership:
             self._volumes,
             self._notices,
             self._usage,
+            self._revoked,
         )
         if bound is None:
             bound = await bind_in_thread(partial(bind_set, self.state.listen, self._deps.config))
@@ -585,15 +590,18 @@ class ClusterMembership:
     def on_role(self, update: "SessionUpdate | Welcome") -> None:
         """Store the data in `update`, which the dispatcher sent.
 
-        These are this node's role, the managers, the trusted roots and the ingress network's name.
+        These are this node's role, the managers, the trusted roots, the revoked certificates and
+        the ingress network's name.
         """
         self.welcomed.set()
         self.trust.receive_roots(update.trust)
         self.ingress = update.ingress
         self._role_wanted = update.role
         self._role_news.set()
-        if update.managers and update.managers != self.state.managers:
-            self.state = msgspec.structs.replace(self.state, managers=update.managers)
+        managers = update.managers or self.state.managers
+        revoked = revoked_certificates.updated(self.state.revoked, update, self.state.node_id)
+        if (managers, revoked) != (self.state.managers, self.state.revoked):
+            self.state = msgspec.structs.replace(self.state, managers=managers, revoked=revoked)
             self._unsaved.set()
 
     def _take_notice(self, notice: ManagerNotice) -> str:

@@ -19,11 +19,12 @@ from common.clock import Clock
 from common.csr import new_csr
 from common.errors import Forbidden, Invalid, NodeRemoved, ShoalError, Unavailable
 from common.protocol.ca import Issued, RenewRequest
-from common.protocol.dispatcher import TrustUpdate
+from common.protocol.dispatcher import Revoked, TrustUpdate
 from common.tls import Certificate, Credentials, Identity
 from common.to_process import run_in_process
 from node.host.node_description import tls_info
 from node.membership.identity import IdentityFiles
+from node.membership.revoked_certificates import refuse_servers
 
 log = logging.getLogger(__name__)
 
@@ -69,10 +70,13 @@ class SecurityConfig:
         managers: Callable[[], Sequence[str]],
         clock: Clock,
         rng: random.Random,
+        revoked: Callable[[], Revoked] = Revoked,
     ) -> None:
         """Load the node's certificate and key.
 
         `managers` returns the addresses of managers (HOST:PORT) that can renew the certificate.
+        `revoked` returns the nodes to which `client` does not connect.
+
         Raises Invalid if the credentials cannot be used, and Expired if this node is a manager and
         its certificate has expired.
         """
@@ -80,6 +84,7 @@ class SecurityConfig:
         self._managers = managers
         self._clock = clock
         self._rng = rng
+        self._revoked = revoked
         certificate = _inspect(credentials)
         # An SSL context keeps every root that it ever trusted, so each change of the roots needs a
         # new context. The listener always uses the same context, which passes each connection to
@@ -106,6 +111,7 @@ class SecurityConfig:
         self._issuer = tls.issuer_of(credentials)
         self._accepting = tls.server_context(credentials)
         self._client_context = tls.client_context(credentials.root, credentials)
+        refuse_servers(self._client_context, self._revoked)
         self.tls_info = tls_info(self.root, self._issuer)
 
     @property

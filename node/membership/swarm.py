@@ -360,6 +360,11 @@ class Swarm(LocalNodeState):
                 )
                 self._run(member)
             await self._wait_leader(member)
+            # Nodes that have heard of a demotion of this manager accept only a newer certificate.
+            try:
+                await member.trust.renew()
+            except ShoalError as error:
+                log.warning("cannot renew the certificate", extra={"reason": str(error)})
             log.warning(
                 "continued the cluster with this node as its only manager (force-new-cluster)"
             )

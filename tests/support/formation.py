@@ -28,7 +28,7 @@ from common.model.cluster import ClusterSpec
 from common.model.node import Node, NodeDescription, NodeState, Role
 from common.protocol import dispatcher as protocol
 from common.to_process import run_inline
-from manager.ca import root_rotation
+from manager.ca import revocation, root_rotation
 from manager.ca.authority import Authority
 from manager.ca.join_tokens import new_token
 from manager.component_types import Term
@@ -113,13 +113,16 @@ class FakeDispatcher:
                 for member in self._raft.status.members
             )
             trust = root_rotation.trust_update(self._store.view(), node) if node else None
-            if sent != (role, managers, trust):
+            revoked = revocation.revoked(self._store.view(), SystemClock().now())
+            news = (role, managers, trust, revoked.removed, revoked.demoted)
+            if sent != news:
                 welcome = protocol.Welcome(
                     session_id="s", node_id=node_id, heartbeat_s=1, role=role, managers=managers,
                     node_index=1, node_pool="10.192.0.0/10", data_path_port=4789, trust=trust,
+                    revoked=revoked,
                 )  # fmt: skip
                 await stream.send(protocol.encode(welcome))
-                sent = (role, managers, trust)
+                sent = news
             await asyncio.sleep(0.02)
 
 

@@ -58,10 +58,10 @@ class NodeRoutes:
         return json_response(to_builtins(node))
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
-        await leading_manager(self._daemon).api.nodes.remove(
-            request.match_info["id"], force=params.flag(request, "force")
-        )
-        return web.Response(status=200)
+        nodes, ref = leading_manager(self._daemon).api.nodes, request.match_info["id"]
+        force, warnings = params.flag(request, "force"), nodes.removal_warnings(ref)
+        await nodes.remove(ref, force=force)
+        return json_response({"Warnings": warnings}) if warnings else web.Response(status=200)
 
     async def rebalance(self, request: web.Request) -> web.StreamResponse:
         """Begin to move tasks to a node from nodes that have more tasks, and return the moves.

@@ -44,6 +44,7 @@ class Managers:
         self.authority = SimpleNamespace(
             check=self._check,
             check_manager=self._check_manager,
+            check_not_demoted=self._check_manager,
             is_join_token="right".__eq__,
             renew=self._renew,
             confirm=self._confirm,
@@ -203,7 +204,7 @@ async def test_a_demoted_manager_with_its_old_certificate_is_refused() -> None:
         assert await ask(address, "demoted", "GET", "/forward/info") == no_more
         assert await ask(address, "demoted", "POST", "/ca/renew", **other) == no_more
         managers.is_leader = False
-        for node in ("m1", "demoted"):
+        for node in ("m1", "demoted"):  # this follower has not heard of the demotion
             assert "503" in await ask(address, node, "GET", "/forward/info")
             assert "503" in await ask(address, node, "POST", "/ca/renew", **other)
         assert managers.served == ["another"]

@@ -1,0 +1,70 @@
+"""Records whose certificates are refused although they have not expired. Does no I/O.
+
+`Cluster.removed_nodes` has the id of each removed node, and ID/manager for each former manager.
+Managers of earlier releases keep and expire entries of both kinds, and ignore the second.
+"""
+
+import datetime as dt
+
+from msgspec.structs import replace
+
+from common.model.cluster import Cluster
+from common.model.node import Node, Role
+from common.protocol.dispatcher import Revoked
+from manager.ca.certificates import BACK_DATE, NODE_LIFE
+from manager.store.view import View
+
+# After the certificate of a removed node has expired, the node is refused for this time, because
+# clocks may differ. Swarm uses the same value.
+EXPIRY_MARGIN = dt.timedelta(days=7)
+_AS_MANAGER = "/manager"
+
+
+def with_removed(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
+    """Return `cluster` with all certificates of the node revoked."""
+    return _with_entry(cluster, node_id, now)
+
+
+def with_demoted(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
+    """Return `cluster` with the node's certificates revoked for everything that managers do."""
+    return _with_entry(cluster, node_id + _AS_MANAGER, now)
+
+
+def with_promoted(cluster: Cluster, node_id: str) -> Cluster:
+    """Return `cluster` without the record that the node is a former manager."""
+    entries = dict(cluster.removed_nodes)
+    entries.pop(node_id + _AS_MANAGER, None)
+    return replace(cluster, removed_nodes=entries)
+
+
+def was_manager(cluster: Cluster, node_id: str) -> bool:
+    return node_id + _AS_MANAGER in cluster.removed_nodes
+
+
+def _with_entry(cluster: Cluster, key: str, now: dt.datetime) -> Cluster:
+    # The node's certificate may be from a time when `node_cert_expiry` still had its default.
+    life = max(dt.timedelta(microseconds=cluster.spec.ca_config.node_cert_expiry / 1000), NODE_LIFE)
+    until = now + life + EXPIRY_MARGIN
+    return replace(cluster, removed_nodes=cluster.removed_nodes | {key: until.isoformat()})
+
+
+def revoked(view: View, now: dt.datetime) -> Revoked:
+    """Return the list of revoked certificates that the leader sends to all nodes."""
+    cluster = next(iter(view.find(Cluster)), None)
+    if cluster is None or not cluster.removed_nodes:
+        return Revoked()
+    removed, demoted = set(), set()
+    for key in cluster.removed_nodes:
+        node_id = key.removesuffix(_AS_MANAGER)
+        if node_id == key:
+            removed.add(node_id)
+        # A leader of an earlier release leaves the entry when it promotes the node again.
+        elif (node := view.get(Node, node_id)) is None or node.role is not Role.MANAGER:
+            demoted.add(node_id)
+    # It is unknown how long before their issue the certificates of external authorities begin.
+    is_external = cluster.spec.ca_config.external_cas or not cluster.root_ca.key
+    return Revoked(
+        removed=tuple(sorted(removed)),
+        demoted=tuple(sorted(demoted - removed)),
+        newest_start=(now if is_external else now - BACK_DATE).timestamp(),
+    )
