@@ -23,14 +23,19 @@ of Shoal use the same.
 import errno
 from typing import ClassVar
 
+from common.printable import printable
+
 # Numbers of OSErrors that mean that a disk is full, read-only or damaged.
 DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 
 
 class ShoalError(Exception):
-    """Base of all errors whose message is meant for a user."""
+    """Base of all errors whose message is meant for a user. It never shows credentials."""
 
     http_status: ClassVar[int] = 500
+
+    def __str__(self) -> str:
+        return printable(super().__str__())
 
 
 class Invalid(ShoalError):
@@ -139,8 +144,8 @@ class ProposalUncertain(Unavailable):
 
 
 def describe(error: BaseException) -> str:
-    """Return a text for `error`, even if the error has no text of its own."""
+    """Return a `printable` text for `error`, even if the error has no text of its own."""
     if isinstance(system := getattr(error, "os_error", None), OSError):
-        return system.strerror or str(system)
+        return printable(system.strerror or system)
     unnamed = "no answer in time" if isinstance(error, TimeoutError) else type(error).__name__
-    return str(error) or unnamed
+    return printable(error) or unnamed

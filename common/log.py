@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from typing import TextIO
 
 from common.errors import Invalid
+from common.printable import printable
 
 LEVELS = ("debug", "info", "warning", "error")
 
@@ -49,7 +50,7 @@ class KeyValueFormatter(logging.Formatter):
         pairs |= {key: value for key, value in vars(record).items() if key not in _STANDARD}
         if record.exc_info:
             pairs["trace"] = self.formatException(record.exc_info)
-        return " ".join(f"{key}={quoted(value)}" for key, value in pairs.items())
+        return " ".join(f"{key}={quoted(printable(value))}" for key, value in pairs.items())
 
 
 def quoted(value: object) -> str:
@@ -109,7 +110,7 @@ def shorten_cancelled_handshake(record: logging.LogRecord) -> bool:
 def _shorten(record: logging.LogRecord, message: str, error: BaseException) -> None:
     record.levelno, record.levelname = logging.INFO, "INFO"
     record.msg, record.args = message, ()
-    record.reason = " ".join(str(error).split())[:200]
+    record.reason = " ".join(printable(error).split())[:200]
     record.exc_info = record.exc_text = None
 
 

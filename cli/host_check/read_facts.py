@@ -207,7 +207,7 @@ def _disk(folder: Path) -> Disk:
         free_files=room.free_files if room.files else -1,
         types=_tells_types(place),
         nearly_full=room.is_low,
-        sizes=disk_room.sizes(folder, place) if room.is_low else {},
+        sizes=disk_room.sizes(folder, place) if room.is_low and os.access(place, os.R_OK) else {},
     )
 
 

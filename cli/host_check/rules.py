@@ -20,6 +20,8 @@ _NO_OVERLAY = {"nfs", "nfs4", "cifs", "smb3", "vfat", "exfat", "ntfs3", "overlay
 _GIB = 1 << 30
 _FILES_MIN = 10_000
 _CONFIG = "/etc/shoal/shoald.toml"
+_RELOAD = "firewall-cmd --reload"
+_EACH_NODE = "add the rules for each other node, with its address as NODE"
 
 
 class Finding(NamedTuple):
@@ -40,7 +42,7 @@ def findings(facts: Facts) -> list[Finding]:
     for subject, fine, check in (
         ("kernel", f"Linux {facts.kernel.release} has what Shoal needs", _kernel),
         ("cgroups", f"version {facts.cgroups.version}", _cgroups),
-        ("firewall", _nothing_closed(facts.firewall), _firewall),
+        ("firewall", _nothing_closed(facts), _firewall),
         ("ports", "in use by Shoal" if facts.shoal_runs else f"{_wanted(facts)} are free", _ports),
         ("clock", "synchronized" if facts.synchronized else "the kernel does not tell", _clock),
         ("disk", f"{facts.disk.free // _GIB} GiB free at {facts.disk.place}", _disk),
@@ -51,8 +53,12 @@ def findings(facts: Facts) -> list[Finding]:
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
 
-def _nothing_closed(firewall: Firewall) -> str:
-    return "nothing in the way" + ("" if firewall.complete else "; only root can see all rules")
+def _nothing_closed(facts: Facts) -> str:
+    firewall = facts.firewall
+    text = "nothing in the way" + ("" if firewall.complete else "; only root can see all rules")
+    if firewall.ufw is None and firewall.firewalld is None:
+        text += f"; on a public address, open {_wanted(facts)} only for the other nodes"
+    return text
 
 
 def _kernel(facts: Facts) -> Iterator[Problem]:
@@ -129,15 +135,24 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
     if firewall.firewalld is not None:
         yield from _closed(firewall.firewalld, "firewalld", [
             (port, rf'port="{port.number}" protocol="{port.protocol}"',
-             f"firewall-cmd --permanent --add-port={port.number}/{port.protocol}")
+             _firewalld_allow(port))
             for port in ports
-        ], "firewall-cmd --reload")  # fmt: skip
+        ], _RELOAD)  # fmt: skip
+        exposed = [port for port in ports if _firewalld_exposes(firewall.firewalld, port)]
+        yield from _exposed("firewalld", exposed, (
+            *map(_firewalld_allow, exposed),
+            *(f"firewall-cmd --permanent --remove-port={_name(port)}" for port in exposed),
+            _RELOAD,
+        ))  # fmt: skip
     if firewall.ufw is not None:
         yield from _closed(firewall.ufw, "ufw", [
-            (port, rf"allow (any|{port.protocol}) ({port.number}|any) ",
-             f"ufw allow {port.number}/{port.protocol}")
+            (port, rf"allow (any|{port.protocol}) ({port.number}|any) ", _ufw_allow(port))
             for port in ports
         ], "")  # fmt: skip
+        found = {port: rule for port in ports if (rule := _ufw_rule_for_all(firewall.ufw, port))}
+        yield from _exposed("ufw", list(found), (
+            *map(_ufw_allow, found), *(f"ufw delete allow {rule}" for rule in found.values())
+        ))  # fmt: skip
     yield from _dropping(firewall)
     if firewall.flushed_by:
         yield (
@@ -146,6 +161,41 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
             "published ports and virtual IPs fail until Shoal has restored its own",
             (rf"sed -i 's/^flush ruleset/#&/' {firewall.flushed_by}",),
         )
+
+
+def _name(port: Port) -> str:
+    return f"{port.number}/{port.protocol}"
+
+
+def _ufw_allow(port: Port) -> str:
+    return f"ufw allow from NODE to any port {port.number} proto {port.protocol}"
+
+
+def _firewalld_allow(port: Port) -> str:
+    rule = f"rule family=ipv4 source address=NODE port port={port.number} protocol={port.protocol}"
+    return f"firewall-cmd --permanent --add-rich-rule='{rule} accept'"
+
+
+def _ufw_rule_for_all(rules: str, port: Port) -> str:
+    """Return the rule that opens `port` for all sources on all interfaces, such as "2377/tcp"."""
+    anywhere = r"0\.0\.0\.0/0"
+    pattern = rf"allow (any|{port.protocol}) {port.number} {anywhere} any {anywhere} in(?!\S)"
+    found = re.search(pattern, rules)
+    return "" if found is None else str(port.number) if found[1] == "any" else _name(port)
+
+
+def _firewalld_exposes(zones: str, port: Port) -> bool:
+    """Whether a zone without sources opens `port`, other than by a rich rule."""
+    plain = re.sub(r"<rule\b.*?</rule>", "", zones, flags=re.DOTALL)
+    opened = f'port="{port.number}" protocol="{port.protocol}"'
+    return any(opened in zone and "<source" not in zone for zone in plain.split("</zone>"))
+
+
+def _exposed(program: str, ports: list[Port], commands: tuple[str, ...]) -> Iterator[Problem]:
+    if ports:
+        names = " and ".join(map(_name, ports))
+        text = f"{program} opens {names} for all addresses, but only nodes need that; {_EACH_NODE}"
+        yield "warning", text, commands
 
 
 def _closed(
@@ -159,17 +209,17 @@ def _closed(
     closed = [(port, command) for port, pattern, command in ports if not re.search(pattern, rules)]
     if not closed:
         return
-    names = " and ".join(f"{port.number}/{port.protocol}" for port, _ in closed)
+    names = " and ".join(_name(port) for port, _ in closed)
     commands = (*(command for _, command in closed), *((last,) if last else ()))
     if rules:
         yield (
             "error",
-            f"{program} keeps {names} closed: other nodes cannot reach this one",
+            f"{program} keeps {names} closed: other nodes cannot reach this one; {_EACH_NODE}",
             commands,
         )
     else:
         text = f"{program} runs, and only root can see whether {names} are open to other nodes"
-        yield "warning", text, commands
+        yield "warning", f"{text}; {_EACH_NODE}", commands
 
 
 def _dropping(firewall: Firewall) -> Iterator[Problem]:
@@ -196,7 +246,7 @@ def _wanted_ports(facts: Facts) -> tuple[Port, Port]:
 
 
 def _wanted(facts: Facts) -> str:
-    return " and ".join(f"{port.number}/{port.protocol}" for port in _wanted_ports(facts))
+    return " and ".join(map(_name, _wanted_ports(facts)))
 
 
 def _ports(facts: Facts) -> Iterator[Problem]:

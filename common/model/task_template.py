@@ -26,6 +26,10 @@ _CALLS = ("env", "secret", "config")
 SIZE_MAX = 2 << 20  # maximum length of a result, about twice the maximum size of a config
 # A template can process this many texts and actions, and one more for each of its characters
 _STEPS_MIN = 1000
+_NO_REASON = (
+    "the reason is not shown, because it could reveal a secret; to see it, try the template as a "
+    "config, with made-up values in place of secrets and variables"
+)
 
 _FIELDS = (
     ".Service.ID",
@@ -74,30 +78,32 @@ def context(task: Task, node: NodeDescription) -> Context:
     )
 
 
-def check(text: str, *, calls: bool = False) -> None:
+def check(text: str, *, calls: bool = False, is_secret: bool = False) -> None:
     """Raise Invalid for a template that can never be filled in.
 
     Set `calls` if `text` is a secret or config, because these can also use the functions `_CALLS`.
+    With `is_secret`, the error shows nothing of `text`.
     """
     if "{{" in text:
         if (begin := text.find("{{", text.rfind("}}") + 1)) >= 0:
-            shown = text[begin : begin + 80]
+            line = text.count("\n", 0, begin) + 1
+            shown = f"in line {line}" if is_secret else repr(text[begin : begin + 80])
             raise Invalid(
-                f'template {shown!r} has no end; for the braces themselves write {{{{"{{{{"}}}}'
+                f'template {shown} has no end; for the braces themselves write {{{{"{{{{"}}}}'
             )
         given = dict.fromkeys(_CALLS if calls else (), _Any())
-        _render(text, Context(dict.fromkeys(_FIELDS, "1"), {}, given))
+        _render(text, Context(dict.fromkeys(_FIELDS, "1"), {}, given), is_secret)
 
 
-def expand(text: str, context: Context) -> str:
-    """Return `text` with its templates filled in. Raises Invalid."""
+def expand(text: str, context: Context, *, is_secret: bool = False) -> str:
+    """Return `text` with its templates filled in. Raises Invalid, as `check` does."""
     if "{{" not in text:
         return text
     # Text after the last }} is not a template. Stored texts may have an unclosed {{ there.
     end = text.rfind("}}") + 2 if "}}" in text else 0
     if "{{" not in text[end:]:
-        return _render(text, context)
-    return _render(text[:end], context) + text[end:]
+        return _render(text, context, is_secret)
+    return _render(text[:end], context, is_secret) + text[end:]
 
 
 class _Any(dict[str, str]):
@@ -107,28 +113,47 @@ class _Any(dict[str, str]):
         return ""
 
 
-def _render(text: str, context: Context) -> str:
+class _Missing(BadTemplate):
+    """A template reads a secret or config that the task does not have."""
+
+    def __init__(self, kind: str, name: str) -> None:
+        super().__init__(f"the task has no {kind} {name}")
+        self.name = name
+
+
+def _render(text: str, context: Context, is_secret: bool) -> str:
     functions = dict(_FUNCTIONS)
+    kinds_read: set[str] = set()
     for kind, texts in context.calls.items():
-        functions[kind] = _reader(kind, texts)
+        functions[kind] = _reader(kind, texts, kinds_read)
     try:
         template = Template(text, functions)
         return template.render(_values(context), _STEPS_MIN + len(text), SIZE_MAX)
     except BadTemplate as error:
+        # The reason can quote the template, and the values that it has read.
+        if is_secret or kinds_read & {"secret", "env"}:
+            is_named = isinstance(error, _Missing) and f'"{error.name}"' in text
+            reason = error if is_named else _NO_REASON
+            raise Invalid(f"the template cannot be expanded: {reason}") from None
         begin = text.find("{{")
         end = text.find("}}", begin)
         shown = text[begin : end + 2 if end >= 0 else None][:80]
         raise Invalid(f"template {shown} cannot be expanded: {error}") from error
 
 
-def _reader(kind: str, texts: Mapping[str, str]) -> Callable[[str], str]:
-    """Return the template function that reads variables, secrets or configs."""
+def _reader(kind: str, texts: Mapping[str, str], kinds_read: set[str]) -> Callable[[str], str]:
+    """Return the template function that reads variables, secrets or configs.
+
+    It adds `kind` to `kinds_read` when it returns a real value.
+    """
 
     def read(name: str) -> str:
+        if name in texts:
+            kinds_read.add(kind)
         if kind == "env":  # unset variables are empty texts
             return texts.get(name, "")
         if name not in texts and not isinstance(texts, _Any):
-            raise BadTemplate(f"the task has no {kind} {name}")
+            raise _Missing(kind, name)
         return texts[name]
 
     return read

@@ -18,11 +18,12 @@ from common.model.network import IPAM, ON_EVERY_NODE, Network
 from common.model.node import Node
 from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
 from common.model.task import NetworkAttachment, NetworkAttachmentConfig, Task
-from manager.allocator.host_networks import HostRange
+from manager.allocator.host_networks import HostRange, widest
 from manager.allocator.ipam import (
     SIZE6,
     Addresses,
     BadSubnet,
+    PoolFull,
     Pools,
     SubnetPool,
     added_subnet,
@@ -197,7 +198,10 @@ class AllocationState:
         except BadSubnet:
             size = self.subnets.ipv4.size
             hard = [item for item in near if not item.routed or item.range.prefixlen >= size]
+        try:
             return take({str(item.range) for item in hard})
+        except PoolFull as error:
+            raise BadSubnet(f"{error}{widest(hard, self.subnets.ipv4.ranges)}") from error
 
     def grow(self, network: Network, near: Collection[HostRange]) -> Network:
         """Return `network` with one more IPv4 subnet from the pool. Raises BadSubnet.

@@ -3,20 +3,28 @@
 If an overlay used the range of a node's own network, containers could not reach the machines there.
 Routes are treated less strictly, because a route often leads to a large range that is mostly
 unused. So a user can choose a subnet within such a range, but not one that covers all of it.
+
+An attacker may control a worker. So its networks count fully only up to `WORKER_ADDRESSES_MAX`
+addresses, and otherwise as routes.
 """
 
 import ipaddress
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from common.log import limited_logger
 from common.model.base import Object
 from common.model.cluster import node_numbers
 from common.model.network import Network
-from common.model.node import Node
+from common.model.node import Node, Role
 from manager.store.view import View
 
+log = limited_logger(__name__)
+
 RANGES_MAX = 128  # maximum number of networks that are read from one node, and of routes
+PREFIX_MIN = 8  # wider ranges are ignored: they are a VPN's default routes, or nonsense
+WORKER_ADDRESSES_MAX = 1 << 21  # an eighth of the default pool, and twice Docker's bridge networks
 
 
 class HostRange(NamedTuple):
@@ -42,10 +50,35 @@ def host_networks(view: View) -> Iterator[HostRange]:
     """Yield the networks and routes of all nodes. Invalid ranges are skipped."""
     for node in view.find(Node):
         name = node.description.hostname or node.id
-        for range in _ranges((*node.description.networks, node.status.addr)):
+        yield from _networks(node)
+        for range in _ranges((node.status.addr,)):
             yield HostRange(range, name)
         for range in _ranges(node.description.routes):
-            yield HostRange(range, name, routed=True)
+            if range.prefixlen >= PREFIX_MIN:
+                yield HostRange(range, name, routed=True)
+
+
+def _networks(node: Node) -> Iterator[HostRange]:
+    """Yield the networks that `node` has reported, the smallest first."""
+    name, addresses = node.description.hostname or node.id, 0
+    for range in sorted(_ranges(node.description.networks), key=lambda one: -one.prefixlen):
+        addresses += range.num_addresses
+        is_too_much = node.role is Role.WORKER and addresses > WORKER_ADDRESSES_MAX
+        if is_too_much or range.prefixlen < PREFIX_MIN:
+            log.warning(
+                "a node reports very large networks; overlay networks may overlap with this one",
+                extra={"reported_by": name, "network": range},
+            )
+        if range.prefixlen >= PREFIX_MIN:
+            yield HostRange(range, name, routed=is_too_much)
+
+
+def widest(
+    ranges: Iterable[HostRange], pools: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]
+) -> str:
+    """Return the end of an error message that names the widest of `ranges` in `pools`, or ""."""
+    found = [item for item in ranges if any(map(item.collides, pools))]
+    return f". In the way: {min(found, key=lambda item: item.range.prefixlen)}" if found else ""
 
 
 def numbers_in_use(view: View, node_pool: str) -> list[range]:
@@ -55,7 +88,7 @@ def numbers_in_use(view: View, node_pool: str) -> list[range]:
     """
     texts = {config.subnet for network in view.all(Network) for config in network.ipam.config}
     for node in view.all(Node):
-        texts.update(node.description.networks[:RANGES_MAX])
+        texts.update(str(item.range) for item in _networks(node) if not item.routed)
     found = (node_numbers(node_pool, range) for range in _ranges(sorted(texts), len(texts)))
     return [numbers for numbers in found if numbers]
 

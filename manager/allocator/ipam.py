@@ -25,6 +25,10 @@ class BadSubnet(ValueError):
     """A requested subnet or address cannot be used. The message says why."""
 
 
+class PoolFull(BadSubnet):
+    """The address pool has no free subnet."""
+
+
 def parse(subnet: str) -> Range:
     """Return the subnet for a text such as "10.1.0.0/16" or "fd00:1::/64". Raises BadSubnet."""
     try:
@@ -113,10 +117,14 @@ class SubnetPool:
             tried += steps
             self._next = (self._next + steps) % total
         pools = ", ".join(map(str, self._pools))
-        raise BadSubnet(
+        raise PoolFull(
             f"the default address pool {pools} has no free /{self.size} subnet left beside the"
             " nodes' own networks; remove unused networks or give this one a subnet of its own"
         )
+
+    @property
+    def ranges(self) -> list[Range]:
+        return self._pools
 
     def resume(self) -> None:
         """Let `take` continue after the highest used subnet.

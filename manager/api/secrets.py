@@ -243,7 +243,8 @@ class SecretsAndConfigs(Generic[K, S]):
             _check_driver(spec)
             return
         if spec.templating is not None and spec.templating.name:
-            task_template.check(spec.data.decode(errors="replace"), calls=True)
+            text = spec.data.decode(errors="replace")
+            task_template.check(text, calls=True, is_secret=isinstance(spec, SecretSpec))
         if not 0 < len(spec.data) <= self._most:
             raise Invalid(
                 f"{self._what} data is {len(spec.data)} bytes; use 1 to {self._most} bytes"

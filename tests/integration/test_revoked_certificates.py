@@ -8,14 +8,18 @@ from pathlib import Path
 
 import pytest
 from aiohttp import web
+from msgspec.structs import replace
 
 from common import rpc, tls
 from common.clock import SystemClock
 from common.errors import Forbidden
 from common.model.cluster import Cluster
 from common.model.node import Role
+from common.protocol.dispatcher import Revoked
 from common.protocol.manager_notice import ManagerNotice
 from manager.api.nodes import Nodes
+from manager.ca.certificates import BACK_DATE
+from node.membership.requests import InitRequest
 from tests.support.formation import Machine, machines, until
 
 LAYER = "/layers/sha256:" + "a" * 64
@@ -100,3 +104,20 @@ async def test_all_nodes_refuse_a_demoted_and_then_removed_manager(tmp_path: Pat
                 with pytest.raises(Forbidden, match="revoked certificate"):
                     await worker.swarm.member.connect(address)
                 assert asked == []
+
+
+async def test_workers_follow_a_demoted_manager_that_forces_a_new_cluster(tmp_path: Path) -> None:
+    """It was demoted while it was cut off, and is now the only manager that is left."""
+    async with machines(tmp_path, 2) as (manager, worker):
+        await manager.init()
+        [cluster] = manager.store.view().find(Cluster)
+        await worker.join(cluster.root_ca.join_token_worker, manager)
+        start, member = manager.swarm.member.trust.certificate.not_before, worker.swarm.member
+        revoked = Revoked(demoted=(manager.swarm.node_id,), newest_start=start.timestamp())
+        member.state = replace(member.state, revoked=revoked)
+        with pytest.raises(Forbidden, match="revoked certificate"):
+            await member.connect(manager.address)
+        # Certificates count whole seconds.
+        await until("the next second", lambda: (manager.clock.now() - BACK_DATE - start).seconds)
+        await manager.swarm.force_new_cluster(InitRequest())
+        await until("the worker has a session", lambda: member.state.revoked == Revoked())

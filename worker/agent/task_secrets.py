@@ -14,7 +14,7 @@ from typing import NamedTuple
 from common.errors import Conflict, Invalid, NotFound
 from common.model.image import RegistryAuth
 from common.model.node import NodeDescription
-from common.model.secret import Config, Secret
+from common.model.secret import Config, Secret, SecretSpec
 from common.model.task import CONFIGS, SECRETS, FileTarget, Task
 from common.model.task_template import Context, context, expand
 from common.protocol.dispatcher import Assign
@@ -128,7 +128,9 @@ class TaskFiles:
                 found.append(spec.data)
                 continue
             names = names or self._context(task, node)
-            text = expand(_text(spec.name, spec.data), names)
+            text = expand(
+                _text(spec.name, spec.data), names, is_secret=isinstance(spec, SecretSpec)
+            )
             # The template may insert other secrets and configs, which may contain binary data.
             found.append(text.encode(errors="surrogateescape"))
         return found

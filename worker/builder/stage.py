@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from common.errors import Invalid
+from common.printable import printable
 from worker.builder import copy_instruction, entitlements, image_state, run_instruction
 from worker.builder.build_state import BuildState
 from worker.builder.git_source import check_out, repository
@@ -98,6 +99,7 @@ class StageBuilder:
         return "" if self._state.is_empty else self._state.id.removeprefix("sha256:")[:_SHORT]
 
     async def _announce(self, text: str) -> None:
+        text = printable(text) if text[:3].upper() == "ADD" else text
         if not self._number:
             await self._output.say(f"{text}\n")
             return
@@ -126,7 +128,7 @@ class StageBuilder:
         except Invalid as error:
             if "dockerfile parse error" in str(error):
                 raise
-            where = f"Dockerfile line {step.line.number}: {step.line.text[:_SHOWN]}"
+            where = f"Dockerfile line {step.line.number}: {printable(step.line.text)[:_SHOWN]}"
             raise Invalid(f"{error} ({where})") from error
 
     async def _do(self, step: Step) -> None:

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from common.errors import Invalid
+from common.printable import printable
 from worker.logdrivers.message import NOBODY, Message, Source
 
 
@@ -77,8 +78,9 @@ def endpoint(option: str, text: str, schemes: tuple[str, ...], port: int = 0) ->
     `port` is the default port. If it is 0, an address with HOST must contain a port. Raises
     Invalid.
     """
+    shown = printable(text) if "://" in text else text.rpartition("@")[2]
     wrong = Invalid(
-        f"log option {option} = {text!r} is not an address such as {schemes[0]}://HOST:PORT; "
+        f"log option {option} = {shown!r} is not an address such as {schemes[0]}://HOST:PORT; "
         f"it may begin with {', '.join(schemes)}"
     )
     try:

@@ -30,7 +30,7 @@ def link(folder: Path, run_dir: Path, *, after_boot: bool) -> None:
     """
     target = run_dir.with_name(f"{run_dir.name}-cluster-volumes")
     target.mkdir(exist_ok=True)
-    target.chmod(0o701)  # containers in user namespaces must be able to open the folders below
+    target.chmod(0o700)  # other users must not reach the files of volumes
     if folder.is_symlink():
         return
     if folder.exists():

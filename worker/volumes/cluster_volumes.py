@@ -368,7 +368,7 @@ def _inside(folder: Path) -> Iterable[Path]:
 def _prepare(folder: Path, meta: _Meta) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for each in (folder.parent, folder):
-        each.chmod(0o701)  # containers in user namespaces must be able to open the folders below
+        each.chmod(0o700)  # other users must not reach the files of volumes
     stored.create(folder / _META, stored.encode(meta), sync=False)
     # Remove a file or folder from before a reboot, because a plugin could take it for the mounted
     # volume. Do not access a mounted volume, because its server may not answer.

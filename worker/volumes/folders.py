@@ -51,8 +51,8 @@ class Folders:
         volumes cannot be created or read.
         """
         self.root.mkdir(parents=True, exist_ok=True)
-        if self.root.stat().st_mode & 0o777 != 0o701:
-            self.root.chmod(0o701)
+        if self.root.stat().st_mode & 0o777 != 0o700:
+            self.root.chmod(0o700)
         found = {}
         for folder in list(self.root.iterdir()):
             if _REMOVING.match(folder.name):
@@ -117,7 +117,7 @@ class Folders:
         (folder / DATA).mkdir(parents=True, exist_ok=True)
         if pending:
             (folder / _PENDING).touch()
-        folder.chmod(0o701)
+        folder.chmod(0o700)
         stored.create(folder / RECORD, stored.encode(volume), sync=sync)
 
     def remove(self, name: str) -> None:

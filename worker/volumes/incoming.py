@@ -60,7 +60,7 @@ class IncomingVolume:
         for folder in abandoned_copies(self._root, self._name):
             _remove(folder)
         self._folder.mkdir()
-        self._folder.chmod(0o701)
+        self._folder.chmod(0o700)
         (self._folder / DATA).mkdir()
         self._items = open(self._folder / _ITEMS, "wb")  # noqa: SIM115  closed by `close`
 

@@ -54,7 +54,7 @@ def replace_by_link(place: Path, mounts: Path) -> None:
     point = mounts / place.parent.name
     for folder in (mounts, point):
         folder.mkdir(exist_ok=True)
-        folder.chmod(0o701)  # containers in user namespaces must be able to open the folders below
+        folder.chmod(0o700)  # other users must not reach the files of volumes
     try:
         if is_our_link(place):
             place.unlink()

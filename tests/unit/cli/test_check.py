@@ -79,10 +79,17 @@ def test_a_good_machine_has_a_line_for_each_subject() -> None:
           "kernel": KERNEL._replace(arguments="/boot/firmware/cmdline.txt")},
          "warning", "memory controller", "cgroup_enable=memory/' /boot/firmware/cmdline.txt"),
         ({"firewall": Firewall(ufw="### tuple ### allow tcp 22 0.0.0.0/0 any 0.0.0.0/0 in")},
-         "error", "keeps 2377/tcp and 4789/udp closed", "ufw allow 4789/udp"),
-        ({"firewall": Firewall(ufw="")}, "warning", "only root can see", "ufw allow 2377/tcp"),
+         "error", "keeps 2377/tcp and 4789/udp closed",
+         "ufw allow from NODE to any port 4789 proto udp"),
+        ({"firewall": Firewall(ufw="### tuple ### allow any any 0.0.0.0/0 any 192.0.2.0/24 in\n"
+                                   "### tuple ### allow udp 4789 0.0.0.0/0 any 0.0.0.0/0 in\n")},
+         "warning", "opens 4789/udp for all addresses", "proto udp\nufw delete allow 4789/udp"),
+        ({"firewall": Firewall(firewalld='<zone><port port="2377" protocol="tcp"/>'
+                                         '<port port="4789" protocol="udp"/></zone>')},
+         "warning", "opens 2377/tcp and 4789/udp for all", "--remove-port=4789/udp"),
+        ({"firewall": Firewall(ufw="")}, "warning", "only root can see", "NODE to any port 2377"),
         ({"firewall": Firewall(firewalld="<none/>")},
-         "error", "firewalld keeps", "firewall-cmd --permanent --add-port=2377/tcp"),
+         "error", "firewalld keeps", "source address=NODE port port=2377 protocol=tcp accept"),
         ({"firewall": Firewall(drops=(DropChain("inet", "filter", "forward"),))},
          "error", "inet filter forward drops", "nft insert rule inet filter forward 'iifname"),
         ({"firewall": Firewall(flushed_by="/etc/nftables.conf")}, "warning", "deletes the rules",
@@ -127,8 +134,12 @@ def test_each_problem_is_reported_with_its_remedy(
         {"firewall": Firewall(drops=(DropChain("ip", "a", "b", "".join(
             forwarding_rules.commands("ip a b", ""))),))},
         {"firewall": Firewall(ufw="### tuple ### allow any any 0.0.0.0/0 any 10.0.0.0/24 in")},
-        {"firewall": Firewall(firewalld='<port port="2377" protocol="tcp"/>'
-                                        '<port port="4789" protocol="udp"/>')},
+        {"firewall": Firewall(ufw="### tuple ### allow tcp 2377 0.0.0.0/0 any 192.0.2.2 in\n"
+                                  "### tuple ### allow udp 4789 0.0.0.0/0 any 0.0.0.0/0 in_wg0")},
+        {"firewall": Firewall(firewalld='<zone><source address="192.0.2.0/24"/>'
+                                        '<port port="2377" protocol="tcp"/></zone>'
+                                        '<zone><rule family="ipv4"><source address="192.0.2.2"/>'
+                                        '<port port="4789" protocol="udp"/><accept/></rule>')},
         {"kernel": KERNEL._replace(sysctls={"net.bridge.bridge-nf-call-iptables": "1"})},
     ],
 )  # fmt: skip

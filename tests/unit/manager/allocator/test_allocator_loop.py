@@ -15,6 +15,7 @@ from common.model.node import Node, NodeStatus
 from common.model.service import EndpointSpec, Service
 from common.model.task import Task, TaskState, TaskStatus
 from manager.allocator.allocator import Allocator
+from manager.allocator.host_networks import host_networks
 from manager.allocator.port_allocator import DYNAMIC_FIRST, DYNAMIC_LAST
 from manager.allocator.vni import VNI_FIRST
 from manager.store.change import Event
@@ -180,8 +181,29 @@ async def test_new_subnets_avoid_the_networks_and_routes_of_the_nodes(
     await world.put(build.network("b"))
     problem = world.network("network-b").allocation_error
     assert "no free /24 subnet left beside the nodes' own networks" in problem
+    assert "In the way: 10.0.0.0/23, a network of node " in problem
     await world.put(replace(node, description=replace(said, routes=("10.0.0.0/8",))))
     assert world.network("network-b").ipam.config[0].subnet == "10.0.2.0/24"
+
+
+@pytest.mark.parametrize(
+    "networks",
+    [
+        ("0.0.0.0/1", "128.0.0.0/1"),
+        ("10.0.0.0/8",),
+        tuple(f"10.{2 * number}.0.0/15" for number in range(128)),
+    ],
+    ids=["halves", "the pool", "the pool in pieces"],
+)
+async def test_what_one_worker_reports_does_not_stop_new_networks(
+    world: World, networks: tuple[str, ...]
+) -> None:
+    node = build.node("a")
+    said = replace(node.description, networks=networks, routes=networks)
+    await world.put(build.cluster(), replace(node, description=said), build.network("a"))
+    assert world.network("network-a").ipam.config[0].subnet
+    wish = ipaddress.IPv4Network("10.200.0.0/24")
+    assert not any(item.collides(wish) for item in host_networks(world.store.view()))
 
 
 async def test_a_service_gets_a_vip_and_each_task_gets_an_address(world: World) -> None:

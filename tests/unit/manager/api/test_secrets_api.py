@@ -56,7 +56,7 @@ async def test_two_secrets_cannot_have_the_same_name(world: World) -> None:
             "Driver.Options of secret key",
         ),
         (replace(KEY, templating=Driver(name="jinja")), Invalid, "'jinja'"),
-        (replace(KEY, templating=Driver(name="golang"), data=b"{{.Nope}}"), Invalid, ".Nope"),
+        (replace(KEY, templating=Driver(name="golang"), data=b"{{.Nope}}"), Invalid, "not shown"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
