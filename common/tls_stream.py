@@ -7,7 +7,7 @@ its input ends, and continues to read. With Python's own TLS connections, this i
 import contextlib
 import ssl
 
-_PIECE = 256 * 1024  # maximum number of bytes to decrypt at a time
+_PIECE = 16 * 1024  # the largest record of TLS; each read returns at most one
 
 
 class TlsStream:

@@ -164,7 +164,10 @@ def _alone(view: View, survivor: Member, now: dt.datetime) -> bytes:
             changed = msgspec.structs.replace(changed, updated_at=now)
             changes.append(encode_put(changed))
     for cluster in view.find(Cluster):
-        alone = with_one_manager(cluster, view.find(Node), survivor.node_id, now)
+        alone = cluster
+        for node in view.find(Node):
+            if node.role is Role.MANAGER and node.id != survivor.node_id:
+                alone = revocation.with_demoted(alone, node.id, now)
         if alone != cluster:
             changes.append(encode_put(msgspec.structs.replace(alone, updated_at=now)))
     return encode_entry(changes) if changes else b""
@@ -174,16 +177,6 @@ def _as_manager(node: Node, survivor: Member) -> Node:
     spec = msgspec.structs.replace(node.spec, role=Role.MANAGER)
     status = ManagerStatus(addr=survivor.address, raft_id=survivor.id)
     return msgspec.structs.replace(node, spec=spec, role=Role.MANAGER, manager_status=status)
-
-
-def with_one_manager(
-    cluster: Cluster, nodes: Iterable[Node], manager_id: str, now: dt.datetime
-) -> Cluster:
-    """Return `cluster` with the certificates of all other managers in `nodes` revoked."""
-    for node in nodes:
-        if node.role is Role.MANAGER and node.id != manager_id:
-            cluster = revocation.with_demoted(cluster, node.id, now)
-    return cluster
 
 
 def as_worker(node: Node) -> Node:

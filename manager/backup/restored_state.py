@@ -6,11 +6,10 @@ from collections.abc import Generator
 from msgspec.structs import replace
 
 from common.model.base import Object, Version
-from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
-from manager.force_new_cluster import as_worker, with_one_manager
+from manager.force_new_cluster import as_worker
 from manager.store.persistent_map import STEP
 from manager.store.tables import KINDS, Table, Tables
 
@@ -38,7 +37,7 @@ def restored(tables: Tables, manager: Node, index: int) -> Generator[None, None,
     for kind in KINDS:
         objects: dict[str, Object] = {}
         for count, object in enumerate(tables.table(kind.type).all()):
-            objects[object.id] = _renewed(tables, object, version, manager)
+            objects[object.id] = _renewed(tables, object, version)
             if not count % STEP:
                 yield
         if kind.type is Node:
@@ -47,11 +46,8 @@ def restored(tables: Tables, manager: Node, index: int) -> Generator[None, None,
     return Tables(changed)
 
 
-def _renewed(tables: Tables, object: Object, version: Version, manager: Node) -> Object:
+def _renewed(tables: Tables, object: Object, version: Version) -> Object:
     match object:
-        case Cluster():
-            nodes = (node for node in tables.table(Node).all() if isinstance(node, Node))
-            object = with_one_manager(object, nodes, manager.id, manager.created_at)
         case Node():
             return replace(as_worker(object), version=version, spec_version=version)
         case Service():

@@ -24,11 +24,12 @@ from common.transports import abort
 from node.host.limits import HEAD_LIMIT
 from node.listeners import tls_accept
 from node.listeners.strangers import Strangers, Visit, connections_max
+from node.listeners.tls_transport import TlsServerProtocol
 
 log = limited_logger(__name__)
 
 DEADLINE_S = rpc.CALL_S  # daemons do not wait longer for their answer
-STRANGER_BYTES_MAX = 16 * 1024  # of all requests on one connection; a request to join has 1 KB
+STRANGER_BYTES_MAX = 16 * 1024  # for the handshake and all requests; joining takes about 3 KB
 _QUIET: dict[str, Any] = {"access_log": None}
 # Managers forward the requests of API clients, which can have long headers.
 _OF_MANAGERS: dict[str, Any] = {"max_line_size": HEAD_LIMIT, "max_field_size": HEAD_LIMIT}
@@ -58,10 +59,9 @@ class ClusterServer:
 
     async def stop_accepting(self) -> None:
         """Close the socket, and the connections of strangers. Safe to repeat."""
-        accepting, self._accepting = self._accepting, None
         try:
-            if accepting is not None:
-                await cancel_and_wait(accepting)
+            if self._accepting is not None:
+                await cancel_and_wait(self._accepting)
         finally:
             if self._listening is not None:
                 self._listening.close()
@@ -75,21 +75,20 @@ class ClusterServer:
         task = asyncio.current_task()
         assert task is not None
         visit = Visit(host, task.cancel)
-        handoff = _HttpHandoff(partial(self._protocol, visit))
+        secure = None
         self._strangers.enter(visit)
         try:
             async with asyncio.timeout(DEADLINE_S):
                 await self._wait_for_turn(connection, visit)
-                loop = asyncio.get_running_loop()
-                await loop.connect_accepted_socket(lambda: handoff, connection, ssl=context)
-                if isinstance(handoff.protocol, _StrangerConnection):
-                    await handoff.protocol.lost.wait()
+                secure = _Tls(context, partial(self._protocol, visit))
+                await asyncio.get_running_loop().connect_accepted_socket(lambda: secure, connection)
+                await secure.settled.wait()
         except Exception as error:  # noqa: BLE001 - a bad caller must not end the server
             log.debug("a connection without a certificate has ended: %s", describe(error))
         finally:
             self._strangers.leave(visit)
-            if isinstance(handoff.protocol, _StrangerConnection):
-                abort(handoff.transport)
+            if secure is not None and not secure.settled.is_set():
+                abort(secure.transport)
 
     async def _wait_for_turn(self, connection: socket.socket, visit: Visit) -> None:
         try:
@@ -102,11 +101,10 @@ class ClusterServer:
             connection.close()
             raise
 
-    def _protocol(self, visit: Visit, peer: ssl.SSLObject) -> asyncio.Protocol | None:
-        """Return the protocol that serves a new connection, or None if the server is closing."""
+    def _protocol(self, visit: Visit, peer: ssl.SSLObject) -> asyncio.Protocol:
+        """Return the protocol that serves a connection after its handshake."""
         server, loop = self._runner.server, asyncio.get_running_loop()
-        if server is None or self._accepting is None:
-            return None
+        assert server is not None, "handshakes end before the runner does"
         role = self._role_of(peer)
         if not role:
             return _StrangerConnection(server, partial(self._strangers.leave, visit))
@@ -124,41 +122,52 @@ def keep_connection(request: web.Request) -> None:
 class _StrangerConnection(web.RequestHandler):
     """The HTTP connection of a stranger. After `leave`, it no longer counts against the limits."""
 
-    __slots__ = ("_bytes_left", "leave", "lost")
+    __slots__ = ("leave",)
 
     def __init__(self, server: web.Server, leave: Callable[[], None]) -> None:
         loop = asyncio.get_running_loop()
         super().__init__(server, loop=loop, logger=log, auto_decompress=False, **_QUIET)
-        self._bytes_left = STRANGER_BYTES_MAX
         self.leave = leave
-        self.lost = asyncio.Event()
-
-    def data_received(self, data: bytes) -> None:
-        self._bytes_left -= len(data)
-        if self._bytes_left >= 0:
-            super().data_received(data)
-        else:
-            log.info("a caller without a certificate sent more than %d bytes", STRANGER_BYTES_MAX)
-            abort(self.transport)
-
-    def connection_lost(self, exc: BaseException | None) -> None:
-        self.lost.set()
-        super().connection_lost(exc)
 
 
-class _HttpHandoff(asyncio.Protocol):
-    """Passes a connection to a protocol from `make` after the TLS handshake, or else closes it."""
+class _Tls(TlsServerProtocol):
+    """Decodes at most `STRANGER_BYTES_MAX` bytes, unless the caller turns out to be a node.
 
-    def __init__(self, make: Callable[[ssl.SSLObject], asyncio.Protocol | None]) -> None:
-        self._make = make
+    The event loop's own TLS cannot do that: it keeps up to 256 KB for each connection, twice.
+    """
+
+    NO_TLS = b""
+
+    def __init__(
+        self, context: ssl.SSLContext, make: Callable[[ssl.SSLObject], asyncio.Protocol]
+    ) -> None:
+        super().__init__(context, lambda: self._settle(make(self._stream.ssl_object)))
+        self._bytes_left = STRANGER_BYTES_MAX
         self.transport: asyncio.Transport | None = None
-        self.protocol: asyncio.Protocol | None = None
+        self.settled = asyncio.Event()  # set when the caller is a node, or has disconnected
+
+    def _settle(self, protocol: asyncio.Protocol) -> asyncio.Protocol:
+        if not isinstance(protocol, _StrangerConnection):
+            self.settled.set()
+        return protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.protocol = self._make(transport.get_extra_info("ssl_object"))
-        if self.protocol is None:
+        super().connection_made(transport)
+
+    def data_received(self, data: bytes) -> None:
+        if not self.settled.is_set():
+            # The end of a node's handshake can arrive together with a large request.
+            allowed, data = data[: self._bytes_left], data[self._bytes_left :]
+            self._bytes_left -= len(allowed)
+            super().data_received(allowed)
+        if data and self.settled.is_set():
+            super().data_received(data)
+        elif data:
+            log.info("a caller without a certificate sent more than %d bytes", STRANGER_BYTES_MAX)
             abort(self.transport)
-            return
-        transport.set_protocol(self.protocol)
-        self.protocol.connection_made(transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.settled.set()
+        super().connection_lost(exc)
+        del self._make  # refers to this object, whose TLS state would otherwise stay until a GC

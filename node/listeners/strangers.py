@@ -6,7 +6,7 @@ connections: it ends old ones, of the address that has the most.
     accepted ──first bytes──► waits ──gets a turn──► TLS and HTTP ──certificate or token──► leaves
 
 Without a turn, a connection costs little more than its descriptor. With one, it has the buffers of
-TLS, about 60 KB. So there are many connections, but few turns.
+TLS, up to 100 KB. So there are many connections, but few turns.
 """
 
 import asyncio

@@ -1,7 +1,8 @@
 """Serves the HTTP API over TCP with mutual TLS. Clients need a certificate of the API's CA.
 
 This module decodes TLS itself, and gives the HTTP server a transport that behaves like plain TCP.
-So a client can close its sending side and still read the answer.
+So a client can close its sending side and still read the answer. The cluster's listener uses it,
+too (`cluster_server.py`).
 """
 
 import asyncio
@@ -60,6 +61,8 @@ def _reason(error: Exception) -> str:
 class TlsServerProtocol(asyncio.Protocol):
     """Handles TLS for one client. After the handshake, a protocol from `make` serves the client."""
 
+    NO_TLS = _NO_TLS  # the answer to a request without TLS
+
     def __init__(self, context: ssl.SSLContext, make: Callable[[], asyncio.BaseProtocol]) -> None:
         self._make = make
         self._stream = TlsStream(context, server=True)
@@ -77,8 +80,9 @@ class TlsServerProtocol(asyncio.Protocol):
         try:
             text = self._stream.receive(data)
         except ssl.SSLError as error:
-            log.info("a client of the API was refused", extra={"reason": error.reason})
-            self._outer.write(_NO_TLS if error.reason == "HTTP_REQUEST" else self._stream.take())
+            log.info("a client's TLS connection was refused", extra={"reason": error.reason})
+            is_http = error.reason == "HTTP_REQUEST"
+            self._outer.write(self.NO_TLS if is_http else self._stream.take())
             self._outer.close()
             return
         if answer := self._stream.take():

@@ -490,7 +490,11 @@ def _outdated_caller(request: web.Request) -> str:
 
 
 async def _body(request: web.Request, kind: type[T]) -> T:
-    raw = await request.read()
+    try:
+        raw = await request.read()
+    except ConnectionError as error:
+        error.__traceback__ = None  # a cycle, which would keep the unfinished body until a GC
+        raise Invalid("the caller has disconnected") from None
     try:
         return msgspec.json.decode(raw or b"{}", type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -29,6 +29,7 @@ def no_time_limits(monkeypatch) -> None:
     """Let no result depend on how busy the machine is."""
     monkeypatch.setattr(cluster_server, "DEADLINE_S", 3600)
     monkeypatch.setattr("node.listeners.strangers.TURN_S", 3600)
+    monkeypatch.setattr("node.listeners.tls_transport.HANDSHAKE_S", 3600)
     monkeypatch.setattr(rpc, "CONNECT_S", 60)
     monkeypatch.setitem(rpc.Client.call.__kwdefaults__, "timeout_s", 60)
 
@@ -155,7 +156,7 @@ async def test_bad_requests_write_few_lines_and_no_traceback(caplog, monkeypatch
     for module in (cluster_server, cluster_listener):  # forget the lines of earlier tests
         *others, _ = module.log.filters
         monkeypatch.setattr(module.log, "filters", [*others, LineLimit(lines=2)])
-    caller, body = rpc.Client(ANONYMOUS), msgspec.Raw(b'{"x":' + b"[" * 15_000)
+    caller, body = rpc.Client(ANONYMOUS), msgspec.Raw(b'{"x":' + b"[" * 12_000)
     async with listening() as (address, _), connections() as opened:
         for _ in range(5):
             with pytest.raises(Invalid, match="cannot read"):

@@ -8,12 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.base import Object, Version
-from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
 from common.model.service import Service
 from common.model.task import Task
 from manager.backup.restored_state import next_index, restored
-from manager.ca import revocation
 from manager.specs.task_dirty import is_dirty
 from manager.store.tables import KINDS, Tables
 from manager.store.view import View
@@ -67,8 +65,6 @@ def plain(view: View) -> dict[str, Object]:
                 renewed["spec_version"] = None
             if isinstance(each, Node):
                 renewed |= {"spec": NodeSpec(), "role": Role.WORKER, "manager_status": None}
-            if isinstance(each, Cluster):
-                renewed["removed_nodes"] = {}
             found[each.id] = replace(each, **renewed)
     return found
 
@@ -78,7 +74,6 @@ async def test_a_restore_changes_only_versions_and_roles() -> None:
     after = finished(restored(before.fork(), NEW, INDEX))
     assert {node.id for node in after.find(Node) if node.role is Role.MANAGER} == {"m9"}
     assert {each.version.index for kind in KINDS for each in after.all(kind.type)} == {INDEX}
-    assert revocation.revoked(after, NEW.created_at.replace(year=2024)).demoted == ("m1",)
     changed = plain(after)
     del changed["m9"]
     assert changed == plain(before)
