@@ -167,7 +167,7 @@ def _alone(view: View, survivor: Member, now: dt.datetime) -> bytes:
         alone = cluster
         for node in view.find(Node):
             if node.role is Role.MANAGER and node.id != survivor.node_id:
-                alone = revocation.with_demoted(alone, node.id, now)
+                alone = revocation.with_lost(alone, node.id, now)
         if alone != cluster:
             changes.append(encode_put(msgspec.structs.replace(alone, updated_at=now)))
     return encode_entry(changes) if changes else b""

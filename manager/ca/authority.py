@@ -89,6 +89,11 @@ class Authority:
                 f"node {node.id} is not a manager any more; its certificate is outdated"
             )
 
+    def has_left_raft(self, identity: Identity) -> bool:
+        """Whether the node was removed, or was demoted with the consent of a majority."""
+        found = self._store.view().find(Cluster)
+        return bool(found) and revocation.has_left_raft(found[0], identity.node_id)
+
     def is_join_token(self, token: str) -> bool:
         """Whether `token` is valid as far as this manager knows. Only the leader knows for sure."""
         try:

@@ -1,7 +1,8 @@
 """Records whose certificates are refused although they have not expired. Does no I/O.
 
 `Cluster.removed_nodes` has the id of each removed node, and ID/manager for each former manager.
-Managers of earlier releases keep and expire entries of both kinds, and ignore the second.
+If that manager was dropped by `--force-new-cluster`, there is ID/lost, too. Managers of earlier
+releases keep and expire all of these entries, but use only the plain ids.
 """
 
 import datetime as dt
@@ -18,6 +19,7 @@ from manager.store.view import View
 # clocks may differ. Swarm uses the same value.
 EXPIRY_MARGIN = dt.timedelta(days=7)
 _AS_MANAGER = "/manager"
+_LOST = "/lost"
 
 
 def with_removed(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
@@ -30,10 +32,22 @@ def with_demoted(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
     return _with_entry(cluster, node_id + _AS_MANAGER, now)
 
 
+def with_lost(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
+    """Like `with_demoted`, for a manager that is dropped without the consent of a majority."""
+    return _with_entry(with_demoted(cluster, node_id, now), node_id + _LOST, now)
+
+
+def has_left_raft(cluster: Cluster, node_id: str) -> bool:
+    """Whether the node is known to be removed or demoted, and not just lost."""
+    entries = cluster.removed_nodes
+    return node_id in entries or (was_manager(cluster, node_id) and node_id + _LOST not in entries)
+
+
 def with_promoted(cluster: Cluster, node_id: str) -> Cluster:
     """Return `cluster` without the record that the node is a former manager."""
     entries = dict(cluster.removed_nodes)
-    entries.pop(node_id + _AS_MANAGER, None)
+    for kind in (_AS_MANAGER, _LOST):
+        entries.pop(node_id + kind, None)
     return replace(cluster, removed_nodes=entries)
 
 
@@ -55,7 +69,7 @@ def revoked(view: View, now: dt.datetime) -> Revoked:
         return Revoked()
     removed, demoted = set(), set()
     for key in cluster.removed_nodes:
-        node_id = key.removesuffix(_AS_MANAGER)
+        node_id = key.partition("/")[0]
         if node_id == key:
             removed.add(node_id)
         # A leader of an earlier release leaves the entry when it promotes the node again.

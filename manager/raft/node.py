@@ -31,6 +31,7 @@ from manager.raft.message import (
     HardState,
     Member,
     ProtocolError,
+    Removed,
     decode,
     encode,
     encode_configuration,
@@ -204,6 +205,17 @@ class RaftNode:
         except ProtocolError as error:
             _LOG.warning("dropped a Raft message of node %s: %s", node_id, error)
         self._wake.set()
+
+    def answer_former_member(self, data: bytes, node_id: str) -> None:
+        """Tell the sender of a message that it was removed, if it was. Nothing else can happen."""
+        try:
+            message = decode(data).message
+        except ProtocolError:
+            return
+        if not self._running or isinstance(message, Removed):
+            return
+        if message.source in self._raft.log.configuration_at(self._raft.log.applied).removed:
+            self.receive(data, node_id)
 
     async def propose(self, data: bytes, *, term: int | None = None) -> int:
         """Write `data` to the log, and wait until this entry is committed and applied here.

@@ -382,18 +382,35 @@ class Listener:
         return web.Response(body=root, content_type="application/x-pem-file")
 
     async def _raft_stream(self, request: web.Request) -> web.StreamResponse:
-        caller = self._caller(request, MANAGER)
+        caller = require(self._caller(request, *ROLES), self._cluster_id, MANAGER)
         manager = self._ready()
         start = start_of(request.get_extra_info("ssl_object"))
 
-        def take(message: bytes) -> None:
-            try:  # the stream may be older than the caller's demotion
+        def is_former() -> bool:
+            """Whether the caller is a lost manager that has come back. Raises Forbidden.
+
+            Raft has to tell it that it was removed, or lost managers would elect their own leader.
+            """
+            try:
                 self._check_revoked(caller, start, as_manager=True)
             except Forbidden:
+                if manager.authority.has_left_raft(caller):
+                    raise
+                return True
+            return False
+
+        def take(message: bytes) -> None:
+            try:  # the stream may be older than the caller's demotion
+                former = is_former()
+            except Forbidden:
                 abort(request.transport)
+                return
+            if former:
+                manager.raft.answer_former_member(message, caller.node_id)
             else:
                 manager.receive_raft(caller.node_id, message)
 
+        is_former()
         with self._registered(request):
             return await accept_frames(request, take)
 

@@ -61,6 +61,9 @@ async def test_all_nodes_refuse_a_demoted_and_then_removed_manager(tmp_path: Pat
         def leading() -> Machine:
             return leader if leader.leads else follower
 
+        def has_stored(machine: Machine) -> bool:
+            return machine.node(former_id).role is Role.WORKER
+
         def all_know(kind: str) -> bool:
             return all(former_id in getattr(m.swarm.member.state.revoked, kind) for m in others)
 
@@ -73,6 +76,7 @@ async def test_all_nodes_refuse_a_demoted_and_then_removed_manager(tmp_path: Pat
 
             await leading().set_role(former_id, Role.WORKER)
             await until("all know of the demotion", lambda: all_know("demoted"))
+            await until("all have stored it", lambda: all(map(has_stored, (leader, follower))))
             for machine in others:
                 await call(machine, LAYER)
                 with pytest.raises(Forbidden, match="not a manager any more"):
