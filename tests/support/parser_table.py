@@ -189,9 +189,9 @@ def _user(text: str) -> object:
 
 PARSERS = {
     # files
-    "dockerfile": Parser(carry_out, [DOCKERFILE], VALUE, memory=40 << 20, steps_per_byte=200),
+    "dockerfile": Parser(carry_out, [DOCKERFILE], VALUE, memory=40 << 20, steps_per_byte=1000),
     "dockerfile_words": Parser(
-        _expand, ["""a"$A"'b'\\$ ${A:-${B:+c}} ${A##*/} ${A%.?} ${A//b*/e}"""], VALUE, 400
+        _expand, ["""a"$A"'b'\\$ ${A:-${B:+c}} ${A##*/} ${A%.?} ${A//b*/e}"""], VALUE, 2000
     ),
     "dockerignore": Parser(
         lambda text: "a/b/c.log" in dockerignore.DockerIgnore(text),
