@@ -19,6 +19,7 @@ from manager.component_types import Term
 from manager.control.loop import Loop
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.node_listener import takes_connections
+from manager.local_volumes.abandoned_copies import AbandonedCopies
 from manager.local_volumes.inventories import Inventories
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.orchestrator.autoscale import Autoscaler
@@ -115,6 +116,7 @@ class ManagerParts:
             Provisioner(self._store, CSIController(self._storage)),
             moves,
             Inventories(self._store, dispatcher.local_volumes),
+            AbandonedCopies(self._store, dispatcher.local_volumes),
             BeforeCommands(self._store, dispatcher.execs),
         ]
         restores = Restores(self._store, moves, self._clock, self._ids)

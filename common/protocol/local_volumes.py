@@ -69,6 +69,8 @@ class VolumesChanged(msgspec.Struct, frozen=True, kw_only=True, tag="volumes-cha
     """The node's volumes, if they differ from those in its hello or in its last such message."""
 
     inventory: VolumeInventory | None = None
+    # At the start of a session: the `move_id` of each copy that has not got its place yet
+    copies: tuple[str, ...] = ()
 
 
 def is_reportable(inventory: VolumeInventory) -> bool:

@@ -16,6 +16,7 @@ from common.protocol.local_volumes import CANCEL, VolumeReply, VolumeRequest, is
 
 IDLE_S = 30.0  # a request fails if the node sends nothing for this many seconds
 OPEN_MAX = 256  # maximum number of unfinished requests; further requests are refused
+COPIES_MAX = 64  # further copies of a node are checked in its next session
 
 Send = Callable[[str, VolumeRequest], bool]
 Progress = Callable[[VolumeReply], object]
@@ -44,6 +45,8 @@ class VolumeRequests:
         # Node id -> its newest inventory, until that is stored
         self._inventories: dict[str, VolumeInventory | None] = {}
         self._reported = asyncio.Event()
+        self._copies: dict[str, tuple[str, ...]] = {}  # by node id, until they are checked
+        self._has_copies = asyncio.Event()
 
     async def ask(
         self,
@@ -112,6 +115,20 @@ class VolumeRequests:
             await self._reported.wait()
         node_id = next(iter(self._inventories))
         return node_id, self._inventories.pop(node_id)
+
+    def take_copies(self, node_id: str, copies: tuple[str, ...]) -> None:
+        """Keep the ids of the copies that a node reports for `next_copies`."""
+        if copies:
+            self._copies[node_id] = copies[:COPIES_MAX]
+            self._has_copies.set()
+
+    async def next_copies(self) -> tuple[str, tuple[str, ...]]:
+        """Wait until a node has reported copies of moves. Return its id and theirs."""
+        while not self._copies:
+            self._has_copies.clear()
+            await self._has_copies.wait()
+        node_id = next(iter(self._copies))
+        return node_id, self._copies.pop(node_id)
 
     def disconnected(self, node_id: str) -> None:
         """End all requests to a node whose session has ended."""

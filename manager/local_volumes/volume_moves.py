@@ -521,7 +521,7 @@ class VolumeMoves:
     async def _discard(self, move: VolumeMove) -> None:
         for one in _each_volume(move):
             for node_id in (move.source, move.destination):
-                # If the request fails, the node deletes the incomplete copy when it starts again.
+                # If the request fails, `AbandonedCopies` repeats it when the node connects.
                 with contextlib.suppress(ShoalError):
                     await self._ask(node_id, DISCARD, one.volume, move_id=one.id)
 

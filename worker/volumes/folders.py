@@ -226,6 +226,12 @@ def incoming_folder(root: Path, move_id: str) -> Path:
     return root / f".{move_id}.incoming"
 
 
+def incoming_ids(root: Path) -> tuple[str, ...]:
+    """Return the ids of the moves that have a copy here. Raises OSError."""
+    names = sorted(name for name in os.listdir(root) if _INCOMING.match(name))
+    return tuple(name.split(".")[1] for name in names)
+
+
 def abandoned_copies(root: Path, name: str) -> list[Path]:
     """Return the folders with complete copies of volume `name` that earlier moves have left."""
     found = []

@@ -33,6 +33,7 @@ from common.protocol.local_volumes import (
 from worker.volumes import incoming, options
 from worker.volumes.api_view import LOCAL, Volume
 from worker.volumes.damaged_record import warning
+from worker.volumes.folders import incoming_ids
 from worker.volumes.incoming import IncomingVolume
 from worker.volumes.offers import VolumeOffers
 from worker.volumes.transfer.items import PIECE
@@ -80,7 +81,15 @@ class VolumeRequestHandler:
     async def report(
         self, known: VolumeInventory | None, send: Callable[[VolumesChanged], Awaitable[None]]
     ) -> None:
-        """Send each change of the inventory, until cancelled. The leader already has `known`."""
+        """Send each change of the inventory, until cancelled. The leader already has `known`.
+
+        First name the copies that moves have left here, so that the leader can have them deleted.
+        """
+        copies: tuple[str, ...] = ()
+        with contextlib.suppress(OSError):  # the next session tries again
+            copies = await asyncio.to_thread(incoming_ids, self._volumes.root)
+        if copies:
+            await send(VolumesChanged(inventory=known, copies=copies))
         while True:
             self._volumes.changed.clear()
             if (found := self.inventory()) != known:

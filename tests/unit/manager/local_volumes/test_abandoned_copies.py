@@ -1,0 +1,50 @@
+"""Tests that the copy of a move that was given up does not stay on a node that was away."""
+
+import asyncio
+import random
+from pathlib import Path
+from types import SimpleNamespace
+
+from msgspec.structs import replace
+
+from common.ids import Ids
+from common.model.service import VolumeMove
+from manager.dispatcher.volume_requests import VolumeRequests
+from manager.local_volumes.abandoned_copies import AbandonedCopies
+from tests.support import build
+from tests.support.memory_proposer import memory_store
+from worker.volumes.folders import incoming_folder
+from worker.volumes.volume_requests import VolumeRequestHandler
+
+OPEN, GIVEN_UP = "a" * 25, "z" * 25
+
+
+async def test_only_copies_without_a_stored_move_are_deleted(tmp_path: Path) -> None:
+    folders = [incoming_folder(tmp_path, id) for id in (OPEN, f"{OPEN}2", GIVEN_UP)]
+    for folder in folders:
+        folder.mkdir()
+    move = VolumeMove(
+        id=OPEN, volume="data", source="n1", destination="n2", old_name="old", state="placing"
+    )
+    store = memory_store()
+    await store.update(lambda tx: tx.put(replace(build.service(), volume_move=move)))
+    volumes = SimpleNamespace(root=tmp_path, records=list, changed=asyncio.Event())
+    node = VolumeRequestHandler(volumes, None, SimpleNamespace(withdraw=lambda _: None), None)
+    asked = asyncio.Queue()
+    requests = VolumeRequests(Ids(random.Random(1)), lambda _, sent: not asked.put_nowait(sent))
+
+    async def report(message) -> None:
+        requests.take_copies("n2", message.copies)
+
+    async def answer(reply) -> None:
+        requests.take("n2", reply)
+
+    async with asyncio.TaskGroup() as group:
+        running = [
+            group.create_task(AbandonedCopies(store, requests).run()),
+            group.create_task(node.report(node.inventory(), report)),
+        ]
+        await node.serve(await asked.get(), answer)
+        for task in running:
+            task.cancel()
+    assert [folder.exists() for folder in folders] == [True, True, False]
