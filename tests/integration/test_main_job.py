@@ -208,7 +208,8 @@ def test_a_proxy_that_chooses_tasks_itself_loses_no_request(
         story.shoal(story.manager, *patient)
     process = tmp_path / "process"
     run = "sh", "-c", f'echo $$ >{process}; exec "$@"', "sh", *inside, *command(host, tmp_path)
-    proxy = subprocess.Popen(host.enter(run))
+    # Traefik prefers the user's DOCKER_HOST to its own settings.
+    proxy = subprocess.Popen(host.enter(run), env={"PATH": os.environ["PATH"]})
     url = "http://127.0.0.1:8000/"
 
     def is_ready() -> bool:
