@@ -81,7 +81,9 @@ class ClusterServer:
             async with asyncio.timeout(DEADLINE_S):
                 await self._wait_for_turn(connection, visit)
                 secure = _Tls(context, partial(self._protocol, visit))
-                await asyncio.get_running_loop().connect_accepted_socket(lambda: secure, connection)
+                await asyncio.get_running_loop().connect_accepted_socket(
+                    lambda: cast(_Tls, secure), connection
+                )
                 await secure.settled.wait()
         except Exception as error:  # noqa: BLE001 - a bad caller must not end the server
             log.debug("a connection without a certificate has ended: %s", describe(error))
@@ -89,6 +91,9 @@ class ClusterServer:
             self._strangers.leave(visit)
             if secure is not None and not secure.settled.is_set():
                 abort(secure.transport)
+            # A cancelled task keeps this frame, and the frame refers to the task. The TLS state
+            # must not wait in that cycle for the garbage collector.
+            secure = None
 
     async def _wait_for_turn(self, connection: socket.socket, visit: Visit) -> None:
         try:

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import gc
 import logging
+import weakref
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -181,3 +183,23 @@ def test_a_limited_log_drops_lines_and_says_how_many() -> None:
     later = record(60)
     assert limit.filter(later)
     assert later.dropped == 3
+
+
+async def test_an_ended_connection_frees_its_tls_state_without_the_collector(monkeypatch) -> None:
+    monkeypatch.setattr(cluster_server, "connections_max", lambda: 2)
+    alive = weakref.WeakSet()
+
+    class Watched(cluster_server._Tls):
+        def connection_made(self, transport) -> None:
+            alive.add(self)
+            super().connection_made(transport)
+
+    monkeypatch.setattr(cluster_server, "_Tls", Watched)
+    gc.disable()
+    try:
+        async with listening() as (address, _), connections() as opened:
+            for _ in range(8):  # each connection ends the one before
+                opened.append(await connect(address, b"GET /"))
+            assert len(alive) <= 2
+    finally:
+        gc.enable()
