@@ -419,6 +419,7 @@ async def abandon(networks: NetworkController) -> None:
     """
     networks._opened = False
     networks._auditor.close()
+    networks._sweeper._task.cancel()
     for timer in (networks._saving, networks._retrying, networks._looking):
         if timer is not None:
             timer.cancel()

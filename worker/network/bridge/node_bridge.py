@@ -50,7 +50,7 @@ class NodeBridge:
         self._trunk = MacvlanParent(home, machine, name)
         self.name = name
         self.bridge = f"{name}{_BRIDGE}"
-        self._subnets: tuple[IPv4Network, ...] = ()
+        self.subnets: tuple[IPv4Network, ...] = ()
         self._connect()
 
     @classmethod
@@ -103,6 +103,7 @@ class NodeBridge:
             _make(self._home, self._owner, self.bridge)
         self.link = self.name if self._trunk.make(self.bridge) else self.bridge
         self._index, self._bridge = map(self._number_of, (self.link, self.bridge))
+        self.mac = rtnl.parse_link(self._home.ask(rtnl.get_link(self.link))).mac
         # If another program removes the bridge, the next start finds this interface by its alias.
         self._home.send([rtnl.set_alias(self._index, self._owner)])
         self._tune()
@@ -115,7 +116,7 @@ class NodeBridge:
         for name in {self.link, self.bridge}:
             keep(f"net/ipv6/conf/{name}/disable_ipv6", "1")
         # `route_localnet` lets 127.0.0.1:PORT of the machine reach containers. `accept_local` saves
-        # the kernel a look-up of the source address of each packet. Rules in `ingress/nat_table.py`
+        # the kernel a look-up of the source address of each packet. Rules in `ingress/guards.py`
         # prevent abuse of both settings.
         for name in ("route_localnet", "accept_local"):
             keep(f"net/ipv4/conf/{self.link}/{name}", "1")
@@ -136,7 +137,7 @@ class NodeBridge:
         actual = {(item.index, item.interface) for item in found if item.index in ours}
         self._home.send([rtnl.add_address(*item) for item in wanted - actual])
         self._home.send([rtnl.del_address(*item) for item in actual - wanted])
-        self._subnets = subnets
+        self.subnets = subnets
 
     @property
     def indexes(self) -> set[int]:
@@ -148,7 +149,7 @@ class NodeBridge:
 
         They are compared with the kernel's state.
         """
-        gateways = (f"{gateway(subnet)}/{subnet.prefixlen}" for subnet in self._subnets)
+        gateways = (f"{gateway(subnet)}/{subnet.prefixlen}" for subnet in self.subnets)
         return {
             *(("up", name) for name in {self.link, self.bridge, *self.closed}),
             *(("address", self.link, address) for address in gateways),
@@ -159,7 +160,7 @@ class NodeBridge:
         self._connect()
         names = {self.link, self.bridge, *self.closed}
         self._home.send([rtnl.set_up(self._number_of(name)) for name in sorted(names)])
-        self.set_subnets(self._subnets)
+        self.set_subnets(self.subnets)
 
     def _number_of(self, name: str) -> int:
         return rtnl.parse_link(self._home.ask(rtnl.get_link(name))).index
@@ -176,20 +177,20 @@ class NodeBridge:
             if error.errno != errno.ENODEV:
                 raise
             self._connect()  # another program removed the macvlan's parent link
-            self.set_subnets(self._subnets)
+            self.set_subnets(self.subnets)
             made = self._trunk.create_link(endpoint, namespace, mtu)
-        self.add_neighbour(endpoint)
         return made
 
-    def add_neighbour(self, endpoint: Endpoint) -> None:
-        """Tell the kernel the MAC address of `endpoint`.
+    def add_neighbour(self, endpoint: Endpoint, *, delete: bool = False) -> None:
+        """Tell the kernel the MAC address of `endpoint` for good, or make it forget this.
 
-        Otherwise, the node would send an ARP request to all of its sandboxes, perhaps a thousand.
+        Otherwise, the node would ask all of its sandboxes, perhaps a thousand. And any of them
+        could answer, and so get the requests to another one's published ports.
         """
-        address = endpoint.address.partition("/")[0]
-        known = rtnl.neighbour(self._index, address, endpoint.mac, permanent=False)
-        with suppress(OSError):  # without the entry, the kernel sends an ARP request
-            self._home.send([known])
+        addresses = (cidr.partition("/")[0] for cidr in (endpoint.address, endpoint.address6))
+        entries = [rtnl.neighbour(self._index, at, endpoint.mac, delete) for at in addresses if at]
+        with suppress(OSError):  # without an entry, the kernel asks
+            self._home.send(entries)
 
     def attach(self, port: str) -> None:
         """Connect the network interface `port` to the bridge, and give it no IPv6 address.

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Network
 from typing import NamedTuple
 
+from worker.network.ingress.guards import forged
 from worker.network.netlink import nft
 from worker.network.netlink.codec import Message
 
@@ -42,6 +43,7 @@ def ruleset(table: str, bridges: Sequence[BridgeRule], own: Sequence[str]) -> li
         *nft.fresh_table(table),
         *(nft.add_map(table, name, [(nft.IFNAME, 16)], [(nft.VERDICT, 16)]) for name in _MAPS),
         *(() if isinstance(table, nft.Ip6) else _guard(table, bridges)),
+        *_no_forgery(table, bridges),
         *_chains(table, bridges, own),
         nft.add_base_chain(table, "fwd", "filter", nft.FORWARD, nft.FILTER),
         nft.add_rule(table, "fwd", *nft.ct_bit(nft.CT_STATE, _FOLLOWS), nft.verdict(nft.ACCEPT)),
@@ -71,6 +73,26 @@ def _guard(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
                 table, "guard", *nft.incoming(bridge.link), *loopback, nft.verdict(nft.DROP)
             )
             for bridge in bridges
+        ),
+    ]
+
+
+def _no_forgery(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
+    """Return rules that drop packets with a forged source, unless they stay on their bridge."""
+    follows = *nft.ct_bit(nft.CT_STATE, _FOLLOWS), nft.verdict(nft.ACCEPT)
+    return [
+        nft.add_base_chain(table, "sources", "filter", nft.PREROUTING, nft.MANGLE),
+        nft.add_rule(table, "sources", *follows),
+        *(
+            nft.add_rule(
+                table,
+                "sources",
+                *forged(bridge.link, [bridge.subnet], ipv6=bridge.subnet.version == 6),
+                *where,
+                nft.verdict(nft.DROP),
+            )
+            for bridge in bridges
+            for where in (nft.local(), [*nft.to_other_machine(), *nft.leads_past(bridge.link)])
         ),
     ]
 

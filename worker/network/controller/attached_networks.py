@@ -16,6 +16,7 @@ from worker.network.bridge.node_bridge import NodeBridge
 from worker.network.bridge.user_bridges import Bridges
 from worker.network.controller.vips import Vips
 from worker.network.endpoint_table import Remote, Table
+from worker.network.ingress.nat_table import NatTable
 from worker.network.ipam import tunnel_address
 from worker.network.netlink.connection import Channel
 from worker.network.netns import NamespaceHelper
@@ -70,8 +71,10 @@ class AttachedNetworks:
         self.overlays: dict[str, Overlay] = {}
         self.vips = Vips(self.overlays, present, flows)
 
-    def open(self, home: Channel, tunnel: Tunnel, bridge: NodeBridge, bridges: Bridges) -> None:
-        """Set the objects for the node's bridge, users' bridges and the WireGuard tunnel.
+    def open(
+        self, home: Channel, tunnel: Tunnel, bridge: NodeBridge, bridges: Bridges, rules: NatTable
+    ) -> None:
+        """Set the objects for the WireGuard tunnel, the bridges, and the node's nftables table.
 
         `home`: a netlink connection in the machine's own namespace.
         """
@@ -79,6 +82,7 @@ class AttachedNetworks:
         self._tunnel = tunnel
         self._bridge = bridge
         self._bridges = bridges
+        self._rules = rules
 
     def close(self) -> None:
         """Close the daemon's descriptors. The overlays continue to work."""
@@ -128,6 +132,9 @@ class AttachedNetworks:
         self.vips.admit(namespace, endpoints)
 
     def dismiss(self, namespace: Namespace, endpoints: Sequence[Endpoint]) -> None:
+        for endpoint in endpoints:
+            if not endpoint.network_id:
+                self._bridge.add_neighbour(endpoint, delete=True)
         self.vips.dismiss(namespace, endpoints)
 
     def remove_unused(self) -> None:
@@ -159,6 +166,7 @@ class AttachedNetworks:
         if record.encrypted:
             carrier = self._tunnel.carrier
             self._tunnel.program(self.ends(table))
+        self._rules.guard_overlay(record.vni, True)
         self._journal.put("overlays", network_id, record)
         try:
             overlay = Overlay.create(self._helper, carrier, record)
@@ -186,6 +194,7 @@ class AttachedNetworks:
                 self._journal.discard("overlays", record.network_id)
                 continue
             self.overlays[record.network_id] = overlay
+            self._rules.guard_overlay(record.vni, True)
             self.fill(record.network_id, table)
         return lost
 
@@ -251,6 +260,7 @@ class AttachedNetworks:
         self._journal.discard("overlays", network_id)
         del self.overlays[network_id]
         self.vips.drop(network_id, overlay.record.vni)
+        self._rules.guard_overlay(overlay.record.vni, False)
 
     @property
     def encrypts(self) -> bool:

@@ -29,8 +29,9 @@ from worker.network.endpoint_table import Table, TableChanges
 from worker.network.host_networks import HostNetworks, surroundings
 from worker.network.host_settings import HostSettings
 from worker.network.ingress.firewalld import Firewalld
+from worker.network.ingress.guards import Names
 from worker.network.ingress.host_firewall import Firewall
-from worker.network.ingress.nat_table import Names, NatTable
+from worker.network.ingress.nat_table import NatTable
 from worker.network.ingress.port_allocator import Ports
 from worker.network.ingress.port_publisher import PortPublisher, all_ports
 from worker.network.ipam import Address, node_subnet
@@ -43,6 +44,7 @@ from worker.network.overlay import published_ports_vxlan
 from worker.network.overlay.encryption import Tunnel
 from worker.network.overlay.overlay import facts as overlay_facts
 from worker.network.overlay.published_ports_vxlan import Mesh
+from worker.network.sandbox.isolator import Isolator
 from worker.network.sandbox.present import PresentSandboxes
 from worker.network.sandbox.sandbox import SandboxRecord
 from worker.network.sandbox.sandboxes import SandboxManager
@@ -110,7 +112,7 @@ class DataPlane:
         self._table = NatTable(self._filter, self._names, self.flows)
         names6 = Names(nft.Ip6(name), link, self._names.mesh, ipv6_forwarding.serves_loopback())
         self._table6 = NatTable(self._filter, names6, self.flows)
-        self.sandboxes.open(self._table, self._table6)
+        self.sandboxes.open(Isolator(self._bridge), self._table, self._table6)
         self._published = PortPublisher(self._ports, self._table)
         published6 = PortPublisher(self._ports, self._table6, "::")
         self._entry6 = IngressIPv6(
@@ -124,7 +126,7 @@ class DataPlane:
             self._settings,
             lambda: self._networks.underlay_mtu,
         )
-        self._networks.open(self._home, self.tunnel, self._bridge, self.bridges)
+        self._networks.open(self._home, self.tunnel, self._bridge, self.bridges, self._table)
         self._firewalls = (
             Firewall(self._filter, name, lambda: self.bridges.open_links(0)),
             Firewall(self._filter, name, self._links6, ipv6=True),
@@ -239,6 +241,7 @@ class DataPlane:
         # so new containers can still reach other networks.
         self._open_mesh(member, mtu, adopt=False)
         self._bridge.set_subnets(tuple(subnets))
+        self.sandboxes.introduce_all()
         self._networks.member = member
         self._table.load(subnets, vxlan=member.port, pool=IPv4Network(member.pool))
         self._networks.rewire(member, table)
@@ -276,6 +279,7 @@ class DataPlane:
     def set_subnets(self, subnets: Sequence[IPv4Network]) -> None:
         """Set the subnets of the node's own bridge."""
         self._bridge.set_subnets(tuple(subnets))
+        self.sandboxes.introduce_all()
         self._table.load(subnets)
 
     def repair(self, table: Table) -> None:
@@ -294,7 +298,8 @@ class DataPlane:
             overlay.repair(self._networks.remotes(network_id, table))
             self._networks.fill(network_id, table)
             self.sandboxes.follow_subnets(network_id, table)
-        for name in private:
+        for name, record in private.items():
+            self.sandboxes.isolator.isolate(self._namespaces[name], record)
             self.vips.reload(name, table)
         if self._networks.member is not None:
             self.vips.sockets.load()
@@ -329,8 +334,6 @@ class DataPlane:
                 # There is no veth pair if the container has ended, or if it has a macvlan link.
                 with suppress(OSError):
                     self._networks.attach(endpoint)
-            if not endpoint.network_id:
-                self._bridge.add_neighbour(endpoint)
 
     def parts(self) -> list[Part]:
         """Return the parts of the network state, which `differences` compares one at a time."""
@@ -366,7 +369,8 @@ class DataPlane:
             gone = {fact for fact in found - wanted if fact[0] == "port"}
             return compare("overlay", name, wanted, found - gone)
         if kind == "sandbox" and name in self._namespaces:
-            return self.vips.sandbox_differences(name, table)
+            lost = self.sandboxes.isolator.differences(self._namespaces[name], name)
+            return lost + self.vips.sandbox_differences(name, table)
         return []
 
     @property
@@ -465,6 +469,7 @@ class DataPlane:
         others, writes = self._networks.peers(table), self._mesh.writes_nodes
         if self._entry6.follow(table, others, member.pool, member.index, writes):
             self._admit()
+            self.sandboxes.introduce_all()
             self._entry6.publish(table)
 
     def _links6(self) -> dict[str, bool]:
@@ -510,6 +515,8 @@ class DataPlane:
         return tuple(line for firewall in firewalls for line in firewall.warnings)
 
     def _admit(self) -> None:
+        for table in (self._table, self._table6):
+            table.set_bridges(self.bridges.links)
         began, self._settings.began_forwarding = self._settings.began_forwarding, set()
         for version, firewall in zip((4, 6), self._firewalls, strict=True):
             if version in began:

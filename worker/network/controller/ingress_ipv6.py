@@ -21,7 +21,8 @@ from worker.network import ipv6_forwarding
 from worker.network.drift import Drift, KernelFact, compare
 from worker.network.endpoint_table import Table
 from worker.network.host_settings import HostSettings
-from worker.network.ingress.nat_table import Names, NatTable
+from worker.network.ingress.guards import Names
+from worker.network.ingress.nat_table import NatTable
 from worker.network.ingress.port_publisher import Backends, PortPublisher, all_ports
 from worker.network.ipam import gateway, node_subnet
 from worker.network.netlink import rtnl

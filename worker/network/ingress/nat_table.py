@@ -22,15 +22,13 @@ from typing import NamedTuple
 
 from worker.network import drift
 from worker.network.drift import KernelFact
+from worker.network.ingress import guards
 from worker.network.ingress.entry_zones import forget_unzoned, keep_unzoned, zone_rules
-from worker.network.ipam import gateway
+from worker.network.ingress.guards import MESH_VNI, Names, vni_key
 from worker.network.loadbalancer import nft_maps
 from worker.network.loadbalancer.nft_maps import (
-    BY_PORT,
-    BY_PORT6,
     Edit,
     Groups,
-    TableLayout,
     address_key,
     registers,
 )
@@ -46,31 +44,11 @@ Narrow = Mapping[tuple[str, int], tuple[str, ...]]
 _EVERYWHERE: Narrow = {}
 
 _REPLY = b"\x01"
-_UDP = b"\x11"
 _MARK_BASE = 0x10000
 _PORT_KEY = ((nft.PROTOCOL, 1), (nft.SERVICE, 2))
 _LOOPBACK = {False: ip_network("127.0.0.0/8"), True: ip_network("::1/128")}
 
 log = logging.getLogger(__name__)
-
-
-class Names(NamedTuple):
-    """Names of the nftables table, and of the network interfaces that its rules mention.
-
-    `bridge`: the node's interface to its sandboxes. `mesh`: the VXLAN for published ports. If
-    `table` is an `nft.Ip6`, the table is for IPv6.
-    """
-
-    table: str
-    bridge: str
-    mesh: str
-    loopback: bool = True  # whether published ports answer at loopback addresses
-    # links that only pass on packets; packets from them to the node itself are dropped
-    closed: tuple[str, ...] = ()
-
-    @property
-    def shape(self) -> TableLayout:
-        return BY_PORT6 if isinstance(self.table, nft.Ip6) else BY_PORT
 
 
 class HostTarget(NamedTuple):
@@ -127,13 +105,17 @@ def ruleset(
         *nft_maps.maps(table, shape),
         nft.add_map(table, "nodes", [(nft.ETHER_ADDR, 6)], [(nft.MARK, 4)]),
         nft.add_map(table, "vteps", [address], [(nft.MARK, 4)]),
+        nft.add_set(table, "vnis", [(nft.MARK, 4)]),
+        nft.add_set(table, "inside", [(nft.IFNAME, 16)]),
         nft.add_map(table, "hp", _PORT_KEY, shape.backend),
         nft.add_map(table, "hpa", [address, *_PORT_KEY], shape.backend),
         nft.add_base_chain(table, "guard", "filter", nft.PREROUTING, nft.RAW),
+        nft.add_chain(table, "first"),
         *(zone_rules(table, names.mesh, subnets) if zones else ()),
-        *_keep_out(names, subnets, pool),
-        *(() if shape.ipv6 else _guard(names, subnets)),
-        *(_untracked(table, vxlan) if vxlan else ()),
+        *guards.keep_out(names, subnets, pool),
+        *guards.hide_gateways(names, subnets, pool),
+        *guards.wrong_addresses(names, subnets),
+        *(guards.overlay_port(names, vxlan) if vxlan else ()),
         *_steer(names),
         nft.add_base_chain(table, "pre", "nat", nft.PREROUTING, nft.DSTNAT),
         *_pass_by(names, "pre", narrow),
@@ -151,95 +133,6 @@ def ruleset(
     ]
 
 
-def _keep_out(names: Names, subnets: Sequence[Range], pool: Range | None) -> list[Message]:
-    """Return rules that drop packets from other machines to the addresses of containers.
-
-    A machine in the same network could send such packets if it adds a route. Requests to published
-    ports still have the node's address at this point, so they pass.
-    """
-    ranges = [*(subnet for subnet in subnets if not _includes(pool, subnet)), *filter(None, [pool])]
-    # the names of this daemon's interfaces begin with the name of the nftables table
-    links = str(names.table)
-    outside, drop = nft.not_incoming_from(links), nft.verdict(nft.DROP)
-    return [
-        nft.add_rule(
-            names.table, "guard", *nft.to_subnet(one), *outside, *nft.leads_to(links), drop
-        )
-        for one in ranges
-    ]
-
-
-def _includes(pool: Range | None, subnet: Range) -> bool:
-    return pool is not None and subnet.network_address in pool
-
-
-def _guard(names: Names, subnets: Sequence[Range]) -> list[Message]:
-    """Return rules that drop packets from sandboxes and other nodes if their addresses are wrong.
-
-    These are packets with a false source address, and packets to loopback addresses. Only the
-    machine itself may use loopback addresses, but because of `route_localnet`, the kernel also
-    routes such packets from elsewhere.
-
-    Other rules exclude packets from conntrack that the bridge only passes on.
-    """
-    loopback = [
-        nft.ip_destination(0),
-        nft.mask(0, b"\xff\0\0\0"),
-        nft.compare(0, b"\x7f\0\0\0"),
-    ]
-    drop = nft.verdict(nft.DROP)
-    return [
-        *(
-            nft.add_rule(names.table, "guard", *loopback, *nft.incoming(link), drop)
-            for link in (names.bridge, names.mesh)
-        ),
-        # If bridge-nf-call-iptables is 1, packets pass these chains twice: on the bridge, and when
-        # they reach the node's interface. Their addresses must not be translated the first time.
-        *(
-            nft.add_rule(names.table, "guard", *nft.incoming(link), nft.notrack())
-            for link in names.closed
-        ),
-        *_no_forgery(names, subnets),
-    ]
-
-
-def _no_forgery(names: Names, subnets: Sequence[Range]) -> list[Message]:
-    """Return rules that drop packets in which a sandbox uses the node's own addresses as source.
-
-    They also drop packets from multicast addresses, and from broadcast addresses of other networks.
-    The kernel has a check for such sources, but it costs two more look-ups in routing tables for
-    each packet. So `accept_local` switches this check off, and these rules replace it.
-    """
-    own = [subnet for subnet in subnets if isinstance(subnet, IPv4Network)]
-    inside, drop = nft.incoming(names.bridge), nft.verdict(nft.DROP)
-    gateways = [[nft.ip_source(0), nft.compare(0, gateway(subnet).packed)] for subnet in own]
-    elsewhere = [part for subnet in own for part in nft.from_subnet(subnet, unequal=True)]
-    return [
-        *(nft.add_rule(names.table, "guard", *source, *inside, drop) for source in gateways),
-        nft.add_rule(names.table, "guard", *inside, *elsewhere, *nft.from_no_other_machine(), drop),
-    ]
-
-
-def _untracked(table: str, vxlan: int) -> list[Message]:
-    """Return rules that exclude the packets of the overlays (UDP port `vxlan`) from conntrack.
-
-    Each connection inside an overlay has its own outer source port. So conntrack would store one
-    more entry for each connection, on both nodes.
-    """
-    packet = [
-        nft.protocol(0),
-        nft.compare(0, _UDP),
-        nft.port(0),
-        nft.compare(0, struct.pack("!H", vxlan)),
-        nft.notrack(),
-    ]
-    return [
-        nft.add_rule(table, "guard", *packet),
-        nft.add_base_chain(table, "going", "filter", nft.OUTPUT, nft.RAW),
-        nft.add_rule(table, "going", *packet),
-    ]
-
-
 def _steer(names: Names) -> list[Message]:
     """Return rules that mark connections from other nodes, and the replies to them.
 
@@ -250,9 +143,11 @@ def _steer(names: Names) -> list[Message]:
     return [
         nft.add_base_chain(table, "steer", "filter", nft.PREROUTING, nft.MANGLE),
         nft.add_rule(
+            table, "steer", *nft.ct_bit(nft.CT_STATE, nft.NO_CONNECTION), nft.goto("first")
+        ),
+        nft.add_rule(
             table,
-            "steer",
-            *nft.ct_bit(nft.CT_STATE, nft.STATE_NEW),
+            "first",
             *nft.incoming(names.mesh),
             nft.ether_source(0),
             nft.lookup("nodes", 0, 0),
@@ -352,6 +247,10 @@ def mac_key(index: int) -> bytes:
     return bytes.fromhex(mesh_mac(index).replace(":", ""))
 
 
+def _link_key(name: str) -> bytes:
+    return name.encode().ljust(16, b"\0")
+
+
 def _host_key(port: HostTarget) -> tuple[str, bytes]:
     key = nft_maps.port_key(port.protocol, port.published)
     return ("hp", key) if port.host in ("", "::") else ("hpa", address_key(port.host) + key)
@@ -378,6 +277,8 @@ class NatTable:
         self._nodes: dict[int, tuple[str, ...]] = {}
         self._hosts: set[HostTarget] = set()
         self._vxlan = 0
+        # the sets that the rules of `guards.py` read
+        self._sets = {"vnis": {vni_key(MESH_VNI)}, "inside": {_link_key("lo")}}
         self._pool: Range | None = None
         self._narrow: Narrow = _EVERYWHERE
         # number of nftables changes by all programs, and by Shoal, at the last call of `is_as_left`
@@ -438,6 +339,7 @@ class NatTable:
             *nft_maps.messages(table, edits),
             *self._add_hosts(self._hosts),
             *self._add_nodes(self._nodes, _all(self._nodes)),
+            *(one for name, keys in self._sets.items() for one in self._add_keys(name, keys)),
         ]
         try:
             nft.transaction(self._channel, [*self._ruleset(), *rest])
@@ -553,6 +455,28 @@ class NatTable:
         ]
         self._send(requests)
 
+    def guard_overlay(self, vni: int, exists: bool) -> None:
+        """Begin or cease to drop the packets that strangers send to an overlay of this node."""
+        key, others = {vni_key(vni)}, self._sets["vnis"]
+        self._fill("vnis", others | key if exists else others - key, again=key if exists else ())
+
+    def set_bridges(self, links: Iterable[str]) -> None:
+        """Set the bridges of users, whose containers reach the node at all of its addresses."""
+        self._fill("inside", set(map(_link_key, ("lo", *links))))
+
+    def _fill(self, name: str, keys: set[bytes], again: Iterable[bytes] = ()) -> None:
+        """Replace the elements of a set. `again` are sent even if the kernel should have them."""
+        old, self._sets[name] = self._sets[name], keys
+        gone = nft.delete_elements(self._names.table, name, old - keys)
+        if self._needed:
+            try:
+                self._send([*gone, *self._add_keys(name, {*again, *keys - old})])
+            except NetlinkError:  # another program removed the table
+                self.load()
+
+    def _add_keys(self, name: str, keys: Iterable[bytes]) -> list[Message]:
+        return nft.add_elements(self._names.table, name, [nft.Element(key, None) for key in keys])
+
     def _send(self, requests: Sequence[Message]) -> None:
         if not self._is_collecting:
             nft.transaction(self._channel, requests)
@@ -573,7 +497,7 @@ class NatTable:
         """
         found = nft_maps.facts(self._channel, self._names.table)
         if found:
-            for name in ("nodes", "vteps", "hp", "hpa"):
+            for name in ("nodes", "vteps", "hp", "hpa", *self._sets):
                 dump = self._channel.dump(nft.get_elements(self._names.table, name))
                 found |= {(name, *item) for item in nft.parse_elements(dump).items()}
         return found
@@ -593,6 +517,7 @@ class NatTable:
         }
         rules = nft_maps.rules(self._ruleset()) + len(self._chains)
         found = drift.groups(groups) | {("rules", rules)}
+        found |= {(name, key, b"") for name, keys in self._sets.items() for key in keys}
         for host in hosts:
             name, key = _host_key(host)
             found.add((name, key, nft_maps.port_backend(host.address, host.target)))

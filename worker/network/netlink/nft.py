@@ -42,7 +42,7 @@ _IPV4, _NETDEV, _IPV6 = 2, 5, 10
 
 ACCEPT, DROP, GOTO = 1, 0, -4
 PREROUTING, INPUT, FORWARD, OUTPUT, POSTROUTING = range(5)
-EGRESS = 1  # hook for outgoing frames of a device, in tables of family netdev
+INGRESS, EGRESS = 0, 1  # hooks for the frames of a device, in tables of family netdev
 RAW, MANGLE, DSTNAT, OUTNAT, FILTER, SRCNAT = -300, -150, -100, -100, 0, 100
 
 # types of the fields in keys and data; `concat` combines several types in one number
@@ -470,6 +470,17 @@ def source_port(register: int) -> bytes:
     return _payload(2, 0, 2, register)
 
 
+def from_udp_port(number: int) -> list[bytes]:
+    """Return the condition `udp sport NUMBER`."""
+    udp = compare(0, bytes([IPPROTO_UDP]))
+    return [protocol(0), udp, source_port(0), compare(0, struct.pack("!H", number))]
+
+
+def vni(register: int) -> bytes:
+    """Return the expression `@th,96,32 & 0xffffff00`: the VNI of a VXLAN packet, and a zero."""
+    return _payload(2, 12, 4, register) + mask(register, b"\xff\xff\xff\0")
+
+
 def set_port(register: int, *, tcp: bool, source: bool = False) -> bytes:
     """Return the expression that changes a port and the checksum: `tcp|udp dport|sport set`."""
     return _expression(
@@ -502,6 +513,11 @@ def incoming(name: str, unequal: bool = False) -> list[bytes]:
 def not_incoming_from(beginning: str) -> list[bytes]:
     """Return the condition `iifname != "BEGINNING*"`: the packet came from another link."""
     return [meta(6, 0), compare(0, beginning.encode(), unequal=True)]
+
+
+def between(beginning: str) -> list[bytes]:
+    """Return the condition `iifname "BEGINNING*" oifname "BEGINNING*"`."""
+    return [meta(6, 0), compare(0, beginning.encode()), meta(7, 0), compare(0, beginning.encode())]
 
 
 def leads_to(beginning: str) -> list[bytes]:
@@ -584,6 +600,11 @@ def lookup_set(name: str, register: int) -> bytes:
     return _expression("lookup", {1: text(name), 2: be32(_REGISTER + register)})
 
 
+def incoming_not_in(name: str) -> list[bytes]:
+    """Return the condition `iifname != @NAME`."""
+    return [meta(6, 0), _expression("lookup", {1: text(name), 2: be32(_REGISTER), 5: be32(1)})]
+
+
 def note(name: str, register: int) -> bytes:
     """Return the expression `add @NAME { … }`, which adds the value in the registers to a set."""
     return _expression("dynset", {1: text(name), 3: be32(0), 4: be32(_REGISTER + register)})
@@ -642,7 +663,7 @@ def unreachable(*, ipv6: bool = False) -> bytes:
     return _expression("reject", {1: be32(0), 2: b"\4" if ipv6 else b"\3"})
 
 
-_BY_SOURCE, _BY_DESTINATION = 1, 2
+_BY_SOURCE, _BY_DESTINATION, _BY_INCOMING = 1, 2, 8
 _OUT_NAME, _ADDRESS_TYPE = 2, 3
 
 
@@ -663,13 +684,28 @@ def local(source: bool = False) -> list[bytes]:
     return [fib_type(0, source), compare(0, struct.pack("=I", 2))]
 
 
-def from_no_other_machine() -> list[bytes]:
-    """Return the condition `fib saddr type != unicast`.
+def to_other_machine() -> list[bytes]:
+    """Return the condition `fib daddr type unicast`.
 
-    It is true if the packet's source is an address of this machine, or a broadcast or multicast
-    address. For the kernel, all other addresses are unicast, even those without a route.
+    It is false for addresses of this machine, and for broadcast and multicast addresses.
     """
-    return [fib_type(0, source=True), compare(0, struct.pack("=I", 1), unequal=True)]
+    return [fib_type(0), compare(0, struct.pack("=I", 1))]
+
+
+def not_for_incoming() -> list[bytes]:
+    """Return the condition `fib daddr . iif type != local`: the link lacks the packet's address."""
+    kind = _fib(0, _BY_DESTINATION | _BY_INCOMING, _ADDRESS_TYPE)
+    return [kind, compare(0, struct.pack("=I", 2), unequal=True)]
+
+
+def answer_misses(name: str) -> list[bytes]:
+    """Return the condition `fib saddr oifname != NAME`: an answer would not take this link."""
+    return [_fib(0, _BY_SOURCE, _OUT_NAME), compare(0, name.encode().ljust(16, b"\0"), True)]
+
+
+def leads_past(name: str) -> list[bytes]:
+    """Return the condition `fib daddr oifname != NAME`: the packet would not take this link."""
+    return [_fib(0, _BY_DESTINATION, _OUT_NAME), compare(0, name.encode().ljust(16, b"\0"), True)]
 
 
 CT_STATE, CT_DIRECTION, CT_STATUS, CT_MARK = 0, 1, 2, 3
@@ -715,4 +751,5 @@ def ct_bit(key: int, bit: int, *, unset: bool = False) -> list[bytes]:
 
 
 STATE_NEW = 8
+NO_CONNECTION = STATE_NEW | 1  # the states new and invalid
 STATUS_DNAT = 1 << 5

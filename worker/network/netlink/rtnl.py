@@ -73,7 +73,7 @@ AWAY = 1 << 30
 AF_BRIDGE = 7
 _NO_DAD = 0x02
 
-_NUD_REACHABLE, _NUD_STALE, _NUD_NOARP, _NUD_PERMANENT = 0x02, 0x04, 0x40, 0x80
+_NUD_REACHABLE, _NUD_NOARP, _NUD_PERMANENT = 0x02, 0x40, 0x80
 _NTF_SELF, _NTF_MASTER = 0x02, 0x04
 _NDA_DST, _NDA_LLADDR, _NDA_MASTER = 1, 2, 9
 
@@ -515,16 +515,13 @@ def _neighbour(
     return Message(NEWNEIGH, _REPLACE, body)
 
 
-def neighbour(
-    index: int, address: str, mac: str, delete: bool = False, *, permanent: bool = True
-) -> Message:
+def neighbour(index: int, address: str, mac: str, delete: bool = False) -> Message:
     """Return the netlink message that adds or deletes an ARP or NDP entry.
 
-    ip neigh replace|del ADDRESS lladdr MAC dev INDEX nud permanent|stale
+    ip neigh replace|del ADDRESS lladdr MAC dev INDEX nud permanent
     """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    state = _NUD_PERMANENT if permanent else _NUD_STALE
-    return _pair(delete, family, index, state, 0, address, mac)
+    return _pair(delete, family, index, _NUD_PERMANENT, 0, address, mac)
 
 
 def vtep(index: int, mac: str, address: str, *, bridged: bool, delete: bool = False) -> Message:

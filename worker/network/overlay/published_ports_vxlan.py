@@ -10,14 +10,13 @@ from ipaddress import IPv4Address, IPv4Interface
 from common.model.cluster import ingress_address
 from worker.network.drift import KernelFact
 from worker.network.host_settings import HostSettings
-from worker.network.ingress.nat_table import Names, mesh_index, mesh_mac
+from worker.network.ingress.guards import MESH_VNI, Names
+from worker.network.ingress.nat_table import mesh_index, mesh_mac
 from worker.network.ipam import gateway, node_subnet
 from worker.network.netlink import nft, rtnl
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import GONE, Channel, NetlinkError
 from worker.network.overlay.node_routes import NodeRoute, NodeRoutes, remove_rules, write_nodes
-
-VNI = 1  # VNI for published ports; smaller than the VNIs that managers assign to overlays
 
 _SELF = 0x02
 
@@ -102,7 +101,7 @@ class Mesh:
         self._home.send([rtnl.del_link(name)], GONE)
         mac = mesh_mac(self._own)
         device = rtnl.add_vxlan(
-            name, VNI, IPv4Address(address), port, mtu=mtu, mac=mac, proxy=False
+            name, MESH_VNI, IPv4Address(address), port, mtu=mtu, mac=mac, proxy=False
         )
         self._home.send([device])
         link = self._find()

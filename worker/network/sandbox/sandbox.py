@@ -140,6 +140,11 @@ class SandboxRecord(msgspec.Struct, frozen=True, kw_only=True):
             return (BY_ADDRESS, BY_ADDRESS6)
         return (BY_ADDRESS,) if overlays else ()
 
+    @property
+    def node_endpoint(self) -> Endpoint | None:
+        """Return the endpoint on the node's own bridge, if the sandbox has one."""
+        return next((endpoint for endpoint in self.legs if not endpoint.network_id), None)
+
     def endpoints_on(self, network_id: str) -> list[Endpoint]:
         """Return the sandbox's endpoints on one network."""
         return [endpoint for endpoint in self.legs if endpoint.network_id == network_id]
@@ -261,6 +266,9 @@ class Namespace:
         self.refused: set[str] = set()
         self._subnets: list[Range] = []  # of the overlays, at the last `load`
         self.earlier = Earlier()
+        # table of `isolation.py` -> its number of rules; None if that is not known
+        self.isolating_rules: dict[str, int | None] = {}
+        self.is_adopted = True  # whether an earlier daemon has created the namespace
         self.udp: socket.socket | None = None
         self.tcp: socket.socket | None = None
 
@@ -271,7 +279,7 @@ class Namespace:
         """Return the sandbox's namespace, made from the empty one."""
         namespace = cls(helper, empty.path, empty.descriptor, layouts=layouts)
         namespace._open = {ROUTE: empty.route, NETFILTER: empty.filter}
-        namespace._new = True
+        namespace._new, namespace.is_adopted = True, False
         return namespace
 
     @classmethod
@@ -283,7 +291,8 @@ class Namespace:
         return None if descriptor is None else cls(helper, path, descriptor, layouts=layouts)
 
     @contextmanager
-    def _channel(self, family: int) -> Iterator[Channel]:
+    def channel(self, family: int) -> Iterator[Channel]:
+        """Lend a netlink connection in the sandbox to a `with` block."""
         if family not in self._open:
             self._open[family] = self.open_channel(family)
         try:
@@ -307,7 +316,7 @@ class Namespace:
 
         The outer ends of new links are still down, and on no bridge.
         """
-        with self._channel(ROUTE) as route:
+        with self.channel(ROUTE) as route:
             route.send(link_requests(links))
         if endpoints := [link.endpoint for link in links if link.endpoint.address6]:
             self.connect6(endpoints)
@@ -318,7 +327,7 @@ class Namespace:
             for endpoint in endpoints:
                 for name, value in _SYSCTLS6.items():
                     _enable(f"net.ipv6.conf.{endpoint.name}.{name}", value)
-        with self._channel(ROUTE) as route:
+        with self.channel(ROUTE) as route:
             route.send(requests6(endpoints))
 
     @property
@@ -354,13 +363,13 @@ class Namespace:
         ]
         if wanted6 is not None:
             made.append(rtnl.route(_ANYWHERE6, wanted6.index, IPv6Address(wanted6.gateway6)))
-        with self._channel(ROUTE) as route:
+        with self.channel(ROUTE) as route:
             route.send(gone, GONE)
             route.send(made)
 
     def route_subnets(self, endpoint: Endpoint) -> None:
         """Set the routes to the other IPv4 subnets of the endpoint's network."""
-        with self._channel(ROUTE) as route:
+        with self.channel(ROUTE) as route:
             route.send(_subnet_routes(endpoint, ipv6=False), GONE)
 
     def disconnect(self, names: Sequence[str]) -> None:
@@ -368,7 +377,7 @@ class Namespace:
 
         Of a veth pair, both ends are removed.
         """
-        with self._channel(ROUTE) as route:
+        with self.channel(ROUTE) as route:
             route.send([rtnl.del_link(name) for name in names], GONE)
 
     def tune(self, endpoints: Sequence[Endpoint]) -> None:
@@ -381,13 +390,13 @@ class Namespace:
 
     def links(self) -> set[str]:
         """Return the names of the sandbox's links that are named eth0, eth1 and so on."""
-        with self._channel(ROUTE) as route:
+        with self.channel(ROUTE) as route:
             found = [rtnl.parse_link(message) for message in route.dump(rtnl.get_links())]
         return {link.name for link in found if link.name.startswith("eth")}
 
     def addresses(self) -> list[Address]:
         """Return the addresses of the sandbox's links, except loopback and link-local ones."""
-        with self._channel(ROUTE) as route:
+        with self.channel(ROUTE) as route:
             found = [
                 rtnl.parse_address(message)
                 for family in (socket.AF_INET, socket.AF_INET6)
@@ -409,7 +418,7 @@ class Namespace:
 
     def remove_ipv6_table(self) -> None:
         """Remove the sandbox's nftables table for IPv6, if there is one."""
-        with self._channel(NETFILTER) as channel:
+        with self.channel(NETFILTER) as channel:
             nft.remove_table(channel, TABLE6)
 
     def open_resolver(self) -> None:
@@ -435,7 +444,7 @@ class Namespace:
         for shape, counts, ready in self._own(steps(groups.everything())):
             wanted[shape] = counts
             requests += [*nft_maps.chains(table_of(shape), shape, counts), *ready]
-        with self._channel(NETFILTER) as channel:
+        with self.channel(NETFILTER) as channel:
             nft.transaction(channel, requests)
         self.earlier = Earlier(set() if self._new else None)
         self._chains, self._subnets, self._new = wanted, subnets, False
@@ -451,7 +460,7 @@ class Namespace:
         for shape, counts, ready in changes:
             missing = counts - self._chains.get(shape, set())
             requests += [*nft_maps.chains(table_of(shape), shape, missing), *ready]
-        with self._channel(NETFILTER) as channel:
+        with self.channel(NETFILTER) as channel:
             nft.transaction(channel, requests)
         for shape, counts, _ in changes:
             self._chains[shape] = self._chains.get(shape, set()) | counts
@@ -465,7 +474,7 @@ class Namespace:
 
         The result is empty if the tables do not exist.
         """
-        with self._channel(NETFILTER) as channel:
+        with self.channel(NETFILTER) as channel:
             found = nft_maps.facts(channel, TABLE, maps=bool(self._layouts))
             if BY_ADDRESS6 in self._layouts:
                 found |= {("ipv6", *fact) for fact in nft_maps.facts(channel, TABLE6)}
@@ -490,7 +499,7 @@ class Namespace:
 
         NDP entries are returned only if an overlay of the sandbox has IPv6.
         """
-        with self._channel(ROUTE) as route:
+        with self.channel(ROUTE) as route:
             found = route.dump(rtnl.get_neighbours(socket.AF_INET))
             if BY_ADDRESS6 in self._layouts:
                 found += route.dump(rtnl.get_neighbours(socket.AF_INET6))
@@ -509,7 +518,7 @@ class Namespace:
         refuses TCP connections to it until `accept` or `load` is called: the next packet of a
         forgotten connection looks like a new one.
         """
-        with self._channel(NETFILTER) as channel:
+        with self.channel(NETFILTER) as channel:
             if not conntrack.count(channel):
                 return Stale()
             balanced = self._noted(channel, BALANCED, [*idle, *gone])
@@ -532,7 +541,7 @@ class Namespace:
 
     def accept(self, back: Sequence[str]) -> None:
         """Allow connections to the addresses `back`, which belong to tasks again."""
-        with self._channel(NETFILTER) as channel:
+        with self.channel(NETFILTER) as channel:
             nft.transaction(channel, refusals(self._layouts, (), back))
         self.refused -= set(back)
 
@@ -545,7 +554,7 @@ class Namespace:
             rtnl.neighbour(index, address, mac, delete=True) for index, address, mac in found
         ]
         if requests:
-            with self._channel(ROUTE) as route:
+            with self.channel(ROUTE) as route:
                 route.send(requests, GONE)
 
     def close(self) -> None:

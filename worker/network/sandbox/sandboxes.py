@@ -21,6 +21,7 @@ from worker.network.ingress.port_allocator import Ports
 from worker.network.ipam import Address, Range
 from worker.network.model import HostPort
 from worker.network.netns import NamespaceHelper
+from worker.network.sandbox.isolator import Isolator
 from worker.network.sandbox.present import PresentSandboxes
 from worker.network.sandbox.sandbox import (
     EmptyNamespace,
@@ -62,7 +63,7 @@ class NetworkAttacher(Protocol):
         ...
 
     def dismiss(self, namespace: Namespace, endpoints: Sequence[Endpoint]) -> None:
-        """Stop the eBPF load balancing for `namespace` on the networks of these endpoints."""
+        """Make the eBPF load balancer and the node's bridge forget these endpoints."""
         ...
 
     def remove_unused(self) -> None:
@@ -101,8 +102,9 @@ class SandboxManager:
         # IPv6 subnet of the node's own bridge; None while it has no IPv6
         self.subnet6: Range | None = None
 
-    def open(self, *tables: NatTable) -> None:
+    def open(self, isolator: Isolator, *tables: NatTable) -> None:
         """Start to use `tables` for published ports: one for IPv4, and one for IPv6."""
+        self.isolator = isolator
         self._tables = tables
 
     def close(self) -> None:
@@ -157,6 +159,7 @@ class SandboxManager:
             record = replace(record, changing=True, unfinished=(*record.unfinished, *cut))
         if record.changing:
             self._finish(record, namespace, table)
+        self.isolator.isolate(namespace, record)
         self._attacher.balance(namespace, record.legs)
         for port in record.sandbox.host_ports:
             self._ports.claim(record.spec.id, port, force=True)
@@ -181,6 +184,8 @@ class SandboxManager:
                 legs.append(replace(leg, routes=tuple(one for one in subnets if one not in direct)))
                 self.namespaces[container_id].route_subnets(legs[-1])
             if tuple(legs) != record.legs:
+                # The load balancer's rules name the subnets, too.
+                self._attacher.balance(self.namespaces[container_id], legs)
                 self._keep(replace(record, legs=tuple(legs)))
 
     def finish_changes(self, table: Table) -> None:
@@ -331,6 +336,7 @@ class SandboxManager:
             self._attacher.prepare(endpoint, table)
         namespace.open_resolver()
         self._create_links(namespace, record.legs)
+        self.isolator.isolate(namespace, record)
         self._attacher.balance(namespace, record.legs)
         self._open_hosts(record)
 
@@ -380,10 +386,12 @@ class SandboxManager:
             namespace.disconnect(changed)
             self._connect(namespace, [one for one in old.legs if one.name in gone], table)
             namespace.reroute(old.legs)
+            self.isolator.isolate(namespace, old)
             self._keep(old)
             raise
         namespace.set_layouts(record.layouts)
         self._attacher.dismiss(namespace, old.legs)
+        self.isolator.isolate(namespace, record)
         self._attacher.balance(namespace, record.legs)
         if self._way_in(old) != self._way_in(record):
             self._close_hosts(old)
@@ -412,7 +420,13 @@ class SandboxManager:
             ports = record.sandbox.host_ports + (self._claim6(record) if free else ())
             sandbox = replace(record.sandbox, host_ports=ports)
             self._keep(replace(record, legs=endpoints, sandbox=sandbox))
+            self.isolator.introduce(self.namespaces[record.spec.id], self.records[record.spec.id])
             self._open_hosts(self.records[record.spec.id])
+
+    def introduce_all(self) -> None:
+        """Update the neighbours and routes of all sandboxes, for new addresses of the bridge."""
+        for container_id, namespace in self.namespaces.items():
+            self.isolator.introduce(namespace, self.records[container_id])
 
     def _claim6(self, record: SandboxRecord) -> tuple[HostPort, ...]:
         """Reserve for IPv6 the ports that are open at all IPv4 addresses, and return them.

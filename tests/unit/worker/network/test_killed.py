@@ -27,6 +27,7 @@ from common.protocol.endpoint_table import (
 from tests.support.fake_kernel import FakeKernel
 from worker.network import netns
 from worker.network.controller.controller import NetworkController
+from worker.network.controller.flow_sweeper import FlowSweeper
 from worker.network.model import Attachment, SandboxSpec
 from worker.network.state_files import Journal
 
@@ -61,6 +62,12 @@ class Killer:
             return work(*args, **kwargs)
 
         return stepped
+
+
+@pytest.fixture(autouse=True)
+def searches_only_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the order of the steps fixed, and let nothing of a killed daemon continue."""
+    monkeypatch.setattr(FlowSweeper, "wake", lambda self: None)
 
 
 def networks(folder: Path, machine: int) -> NetworkController:

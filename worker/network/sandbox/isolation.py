@@ -1,0 +1,84 @@
+"""Keeps containers apart that share the node's bridge, but no network. Does no I/O.
+
+Containers on overlays have a link to the node's bridge only for published ports and for the way
+out. Frames between such links never pass the node's firewall, so the rules are in the sandboxes,
+where only a container with `NET_ADMIN` can change them. They compare MAC addresses, because a
+container with `NET_RAW`, which is the default, can write any frame.
+
+What the node routes is checked by `ingress/guards.py`.
+"""
+
+from collections.abc import Iterable
+from ipaddress import IPv4Interface, IPv4Network, ip_interface
+
+from worker.network.netlink import nft, rtnl
+from worker.network.netlink.codec import Message
+from worker.network.sandbox.sandbox import Endpoint, SandboxRecord
+
+LINK_TABLE = nft.Netdev("shoal-link")
+FORWARD_TABLE = "shoal-forward"
+
+_DROP = nft.verdict(nft.DROP)
+_FORWARDING = ("net.ipv4.ip_forward", "net.ipv4.conf.all.forwarding")
+
+
+def is_isolated(record: SandboxRecord, endpoint: Endpoint) -> bool:
+    """Whether `endpoint`, on the node's bridge, may exchange frames with the node only.
+
+    That is so unless the container is on the network `bridge`, as users see it.
+    """
+    return all(shown.name != endpoint.name for shown in record.sandbox.interfaces)
+
+
+def link_rules(record: SandboxRecord, node_mac: str, *, egress: bool) -> list[Message]:
+    """Return the content of `LINK_TABLE`. `egress`: whether the kernel can check sent frames."""
+    endpoint = record.node_endpoint
+    if endpoint is None:
+        return []
+    node = rtnl.mac_bytes(node_mac)
+
+    def chain(name: str, hook: int, *condition: bytes) -> list[Message]:
+        return [
+            nft.add_base_chain(LINK_TABLE, name, "filter", hook, nft.FILTER, endpoint.name),
+            nft.add_rule(LINK_TABLE, name, *condition, _DROP),
+        ]
+
+    if not is_isolated(record, endpoint):
+        poses_as_node = nft.ether_source(0), nft.compare(0, node)
+        return chain("out", nft.EGRESS, *poses_as_node) if egress else []
+    other = nft.compare(0, node, unequal=True)
+    sent = chain("out", nft.EGRESS, nft.ether_destination(0), other) if egress else []
+    return [*chain("in", nft.INGRESS, nft.ether_source(0), other), *sent]
+
+
+def forward_rules(record: SandboxRecord) -> list[Message]:
+    """Return the content of `FORWARD_TABLE`: a container is no router between its networks.
+
+    A new namespace inherits `ip_forward` from the machine. The rule is left out if the user has set
+    it. It spares tunnels, and what the container redirects on purpose.
+    """
+    if len(record.legs) < 2 or any(name in record.spec.sysctls for name in _FORWARDING):
+        return []
+    if not record.layouts:
+        return []
+    passing = *nft.between("eth"), *nft.ct_bit(nft.CT_STATUS, nft.STATUS_DNAT, unset=True)
+    return [
+        nft.add_base_chain(FORWARD_TABLE, "fwd", "filter", nft.FORWARD, nft.FILTER),
+        nft.add_rule(FORWARD_TABLE, "fwd", *passing, _DROP),
+    ]
+
+
+def ways(record: SandboxRecord, node_mac: str, subnets: Iterable[IPv4Network]) -> list[Message]:
+    """Return the neighbours and routes that the sandbox needs with these rules.
+
+    An isolated sandbox cannot send the broadcast that asks for its gateway. The others reach each
+    other directly, also in those `subnets` of the bridge that are older than the node's membership.
+    """
+    endpoint = record.node_endpoint
+    if endpoint is None:
+        return []
+    if is_isolated(record, endpoint):
+        own = (ip_interface(text) for text in (endpoint.address, endpoint.address6) if text)
+        return [rtnl.neighbour(endpoint.index, str(one.network[1]), node_mac) for one in own]
+    home = IPv4Interface(endpoint.address).network
+    return [rtnl.route(subnet, endpoint.index) for subnet in subnets if subnet != home]

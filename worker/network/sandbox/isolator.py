@@ -1,0 +1,89 @@
+"""Writes the rules of `isolation.py` into sandboxes, and compares them with the kernel."""
+
+import errno
+import logging
+from collections.abc import Sequence
+
+from worker.network.bridge.node_bridge import NodeBridge
+from worker.network.drift import Drift, compare
+from worker.network.loadbalancer import nft_maps
+from worker.network.netlink import nft
+from worker.network.netlink.codec import Message
+from worker.network.netlink.connection import GONE, NETFILTER, ROUTE, NetlinkError
+from worker.network.sandbox import isolation
+from worker.network.sandbox.isolation import FORWARD_TABLE, LINK_TABLE
+from worker.network.sandbox.sandbox import Namespace, SandboxRecord
+
+# The container has deleted its link, or switched it off.
+_NO_LINK = GONE | {errno.ENETDOWN, errno.EINVAL}
+
+log = logging.getLogger(__name__)
+
+
+class Isolator:
+    """Keeps the sandboxes on `bridge` apart. Use it only on the thread of `NamespaceHelper`."""
+
+    def __init__(self, bridge: NodeBridge) -> None:
+        self._bridge = bridge
+        self._has_egress = True  # assumed until the kernel refuses
+
+    def isolate(self, namespace: Namespace, record: SandboxRecord) -> None:
+        """Replace the sandbox's rules by those for `record`. Raises NetlinkError."""
+        self.introduce(namespace, record)
+        _replace(namespace, FORWARD_TABLE, isolation.forward_rules(record))
+        try:
+            self._guard_link(namespace, record)
+        except NetlinkError as error:
+            if error.errno not in (errno.EOPNOTSUPP, errno.ENOENT):
+                raise
+            namespace.isolating_rules[LINK_TABLE] = None
+            log.warning(
+                "container %s is not kept apart from the others of this node: its link is gone, or "
+                "the kernel lacks CONFIG_NF_TABLES_NETDEV",
+                record.spec.id[:12],
+            )
+
+    def _guard_link(self, namespace: Namespace, record: SandboxRecord) -> None:
+        rules = isolation.link_rules(record, self._bridge.mac, egress=self._has_egress)
+        try:
+            _replace(namespace, LINK_TABLE, rules)
+        except NetlinkError as error:
+            if error.errno != errno.EOPNOTSUPP or not self._has_egress:
+                raise
+            self._has_egress = False
+            log.warning(
+                "containers can forge frames to each other on this node: checking them needs Linux "
+                "5.16 with CONFIG_NETFILTER_EGRESS"
+            )
+            self._guard_link(namespace, record)
+
+    def introduce(self, namespace: Namespace, record: SandboxRecord) -> None:
+        """Tell the sandbox and the node how they reach each other. Raises NetlinkError."""
+        if record.node_endpoint is not None:
+            self._bridge.add_neighbour(record.node_endpoint)
+        if ways := isolation.ways(record, self._bridge.mac, self._bridge.subnets):
+            with namespace.channel(ROUTE) as route:
+                route.send(ways, _NO_LINK)
+
+    def differences(self, namespace: Namespace, container_id: str) -> list[Drift]:
+        """Return where the sandbox has lost the rules that `isolate` wrote."""
+        found = []
+        with namespace.channel(NETFILTER) as channel:
+            for table, count in namespace.isolating_rules.items():
+                if count:
+                    there = len(channel.dump(nft.get_rules(table)))
+                    found += compare("sandbox", container_id, {(table, count)}, {(table, there)})
+        return found
+
+
+def _replace(namespace: Namespace, table: str, content: Sequence[Message]) -> None:
+    # The removal of a table makes closing the netlink connection slow, so it is avoided.
+    may_exist = namespace.isolating_rules.get(table, None if namespace.is_adopted else 0) != 0
+    if content or may_exist:
+        with namespace.channel(NETFILTER) as channel:
+            if content:
+                empty = nft.fresh_table(table) if may_exist else [nft.add_table(table)]
+                nft.transaction(channel, [*empty, *content])
+            elif channel.dump(nft.get_rules(table)):
+                nft.remove_table(channel, table)
+    namespace.isolating_rules[table] = nft_maps.rules(content)
