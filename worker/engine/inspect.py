@@ -9,8 +9,8 @@ import msgspec
 from common.model.base import to_builtins
 from common.model.container import HostConfig
 from worker.engine.config import mount_points, oci_spec
+from worker.engine.config.exposed_ports import single_ports
 from worker.engine.config.runtimes import BUILT_IN
-from worker.engine.exposed_ports import single_ports
 from worker.engine.model.container import Container, ContainerRecord, MountPoint, Probe
 from worker.engine.model.container_store import CONFIG
 from worker.network.local.api_view import ID_LENGTH, endpoint_id

@@ -24,7 +24,7 @@ from common.model.task import HealthConfig, Ulimit
 from common.numbers import is_number
 from worker import signals
 from worker.engine.config import devices, namespaces
-from worker.engine.exposed_ports import single_ports
+from worker.engine.config.exposed_ports import single_ports
 from worker.engine.logs import options as log_options
 from worker.network.model import HostPort
 from worker.runtime import capabilities

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from worker.engine.exposed_ports import single_ports
+from worker.engine.config.exposed_ports import single_ports
 
 RANGES = st.tuples(st.integers(1, 30), st.integers(0, 9), st.sampled_from(["", "/tcp", "/udp"]))
 
