@@ -3,8 +3,9 @@
 import errno
 import logging
 from collections.abc import Sequence
+from ipaddress import IPv4Network
+from typing import Protocol
 
-from worker.network.bridge.node_bridge import NodeBridge
 from worker.network.drift import Drift, compare
 from worker.network.loadbalancer import nft_maps
 from worker.network.netlink import nft
@@ -12,7 +13,7 @@ from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import GONE, NETFILTER, ROUTE, NetlinkError
 from worker.network.sandbox import isolation
 from worker.network.sandbox.isolation import FORWARD_TABLE, LINK_TABLE
-from worker.network.sandbox.sandbox import Namespace, SandboxRecord
+from worker.network.sandbox.sandbox import Endpoint, Namespace, SandboxRecord
 
 # The container has deleted its link, or switched it off.
 _NO_LINK = GONE | {errno.ENETDOWN, errno.EINVAL}
@@ -20,10 +21,20 @@ _NO_LINK = GONE | {errno.ENETDOWN, errno.EINVAL}
 log = logging.getLogger(__name__)
 
 
+class Bridge(Protocol):
+    """What `Isolator` needs of the node's bridge."""
+
+    mac: str
+    subnets: tuple[IPv4Network, ...]
+
+    def add_neighbour(self, endpoint: Endpoint) -> None:
+        """Tell the kernel the MAC address of `endpoint` for good."""
+
+
 class Isolator:
     """Keeps the sandboxes on `bridge` apart. Use it only on the thread of `NamespaceHelper`."""
 
-    def __init__(self, bridge: NodeBridge) -> None:
+    def __init__(self, bridge: Bridge) -> None:
         self._bridge = bridge
         self._has_egress = True  # assumed until the kernel refuses
 
