@@ -38,7 +38,7 @@ _BAD_LINE = re.compile(r"Traceback|trace=|level=(error|critical)")
 # Lines that are no traces of containers: a node's keeper, address pool and peers, and this check.
 _OWN = re.compile(
     r"keeper|shim/run\.py|process (sh|ps|sed|env)\b|02:ee:|ct original zone"
-    r"|ip saddr (!= )?10\.192\.\d+\.[01]"
+    r"|ip [sd]addr (!= )?10\.192\.\d+\.[01]"
 )
 _NAMESPACE = re.compile(r"/netns/[0-9a-f]{12}$")
 
