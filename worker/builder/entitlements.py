@@ -4,10 +4,8 @@ Dockerfiles and base images often come from other people. The names are those of
 """
 
 from common.errors import Invalid
-from worker.builder.request import Request
+from worker.builder.request import HOST_NETWORK, Request
 from worker.dockerfile.instructions import Instruction, Run
-
-HOST_NETWORK = "network.host"
 
 
 def check(request: Request, do: Instruction) -> None:

@@ -10,6 +10,8 @@ from common.image_reference import Reference, registry_of
 from common.model.container import HostConfig
 from common.model.image import RegistryAuth
 
+HOST_NETWORK = "network.host"  # the entitlement for RUN --network=host
+
 
 class BuildSession(Protocol):
     """The client of a build, which can be asked for logins and secrets while the build runs."""

@@ -22,8 +22,7 @@ from node.api.server.backend import Backend
 from node.api.server.route import Route
 from node.api.server.streaming import start
 from node.listeners.http_connection import is_disconnected
-from worker.builder.entitlements import HOST_NETWORK
-from worker.builder.request import ClientWithLogins, Request
+from worker.builder.request import HOST_NETWORK, ClientWithLogins, Request
 
 CHUNK = 1024 * 1024  # size of the pieces of the build context, in bytes
 HANG_UP_CHECK_S = 0.5  # how often to check that the client is still connected
