@@ -158,5 +158,6 @@ class VolumeHome(Object, frozen=True, kw_only=True):
     node_id: str  # "": the user has given up the files, and the next task starts without them
     hostname: str = ""  # for messages after the node's removal
     is_new: bool = False  # the node has not created the volume yet, or a user has deleted it
+    is_lost: bool = False  # the volume was missing when its node connected
     # Id -> hostname of earlier homes that the service had to leave, and that still have its files
     left: dict[str, str] = {}

@@ -64,9 +64,11 @@ def _backup_warnings(view: View, service: Service) -> list[str]:
     backup = extensions.parse_stored(service.spec).backup
     if backup is None:
         return []
+    reasons = local_volumes.not_in_backups(service).values()
+    partial = [f"backups of {service.spec.name} leave a volume out: {why}" for why in reasons]
     names = extensions.candidates(service.spec, backup.by)
     if any(found.spec.mode.is_job for name in names for found in view.find(Service, name=name)):
-        return []
+        return partial
     return [f"there are no backups of {service.spec.name} until the job {backup.by} exists"]
 
 
@@ -80,7 +82,7 @@ def _order_warnings(view: View, service: Service) -> list[str]:
     wanted = constraints(spec.task_template)
     nodes = sum(is_ready(node) and constraint.fits(wanted, node) for node in view.find(Node))
     replicas = nodes if spec.mode.name == "global" else defaults.replicas(spec)
-    if not 0 < nodes * most <= replicas:
+    if not 0 < nodes * most <= replicas and not (most == 1 and homes.stays(view, service)):
         return []
     return [
         f"update order start-first: an update of {spec.name} will find no node for a new task "

@@ -78,7 +78,7 @@ class VolumeHomes:
         def write(tx: Tx) -> None:
             records, services = _concerned(tx, volume, source)
             for home in records:
-                tx.put(replace(home, node_id="", is_new=False, left={}))
+                tx.put(replace(home, node_id="", is_new=False, is_lost=False, left={}))
             for service in services:
                 tasks = _users(tx, service, volume)
                 for node in filter(None, (tx.get(Node, task.node_id) for task in tasks)):
@@ -104,7 +104,11 @@ def _set(tx: Tx, volume: str, new: Node, source: str) -> list[str]:
             f"copy the files there, run: shoal volume move {volume} {name_of(new)}"
         )
     for home in records:
-        tx.put(replace(home, node_id=new.id, hostname=name_of(new), is_new=False, left={}))
+        tx.put(
+            replace(
+                home, node_id=new.id, hostname=name_of(new), is_new=False, is_lost=False, left={}
+            )
+        )
     others: list[str] = []
     for service in services:
         for text in constraints(service.spec.task_template):

@@ -9,8 +9,10 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import VolumeHome
-from manager.specs import constraint, homes, local_volumes
+from manager.orchestrator.rebalance import is_busy
+from manager.specs import constraint, defaults, homes, local_volumes
 from manager.specs.homes import Location, name_of
+from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
 
@@ -33,8 +35,9 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
     known = [location for location in found if location.node_id]
     text = homes.waiting_reason(view, found, task.spec) or task.status.err
     for location in found:
-        if location.doubt or (location.copies and not known):
-            return Finding(text, _choose(location))
+        in_the_way = [c for c in location.copies if not known or c.id == known[0].node_id]
+        if location.doubt or in_the_way:
+            return Finding(text, _choose(service, location))
     if len({location.node_id for location in known}) > 1:
         first, other = known[0], next(k for k in known if k.node_id != known[0].node_id)
         return Finding(text, f"shoal volume move {other.volume} {first.hostname}")
@@ -43,12 +46,14 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
     return _kept_by_constraints(view, service, task)
 
 
-def _choose(location: Location) -> str:
+def _choose(service: Service, location: Location) -> str:
     volume = location.volume
     ways = [f"shoal volume set-home {volume} {name_of(node)}" for node in location.copies]
     use = f"use the files of one node: {', or '.join(ways)}; or " if ways else ""
     if not location.doubt:
         return f"{use}delete them there: shoal volume rm {volume}"
+    if extension_labels.BACKUP_BY in service.spec.labels:
+        use += f"from a backup: shoal volume restore {service.spec.name} --to NODE; or "
     return f"{use}start empty: shoal volume forget {volume}"
 
 
@@ -63,6 +68,9 @@ def _reach_home(view: View, service: Service, task: Task, known: list[Location])
             return f"shoal node activate {home}; or {move}"
         if not constraint.fits(constraints(task.spec), node):
             return f"let {home} meet the constraint again, or remove the constraint; or {move}"
+        if defaults.update_rules(service.spec.update_config).start_first and is_busy(service):
+            update = f"shoal service update --update-order stop-first {service.spec.name}"
+            return f"let the old task stop first: {update}"
         return f"make room for it on {home}; or {move}"
     ways = [f"start {home}"] if node is not None else []
     if extension_labels.BACKUP_BY in service.spec.labels:
@@ -135,8 +143,14 @@ def _left(volume: str, now: str, left: list[str]) -> Finding:
 
 
 def without_backups(service: Service) -> Finding | None:
-    """Return why a service gets no backups, if an earlier release accepted its spec."""
+    """Return which volumes of a service with backups are not in them."""
     if extension_labels.BACKUP not in service.spec.labels:
         return None
-    why = local_volumes.backup_obstacle(service)
-    return Finding("gets no backups", "change the service", (why,)) if why else None
+    scratch = {v.name for v in local_volumes.volumes_of(service, 1) if v.scope is Scope.TASK}
+    left_out = local_volumes.not_in_backups(service)
+    if not local_volumes.backup_obstacle(service):
+        left_out = {name: why for name, why in left_out.items() if name not in scratch}
+    if not left_out:
+        return None
+    text = f"gets no backups of {', '.join(left_out)}"
+    return Finding(text, "change the service", tuple(left_out.values()))

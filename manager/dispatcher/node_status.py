@@ -17,6 +17,7 @@ from common.protocol.dispatcher import Hello, Manager
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
 from manager.dispatcher import attachments
 from manager.orchestrator.node_return import keep_tasks
+from manager.specs import homes
 from manager.store.store import Tx, View
 
 HEARTBEAT_FAILURE = "heartbeat failure"
@@ -72,6 +73,7 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
             volumes=hello.volumes,
         )
         tx.put(told)
+        homes.note_changes(tx, node, hello.volumes, was_connected=False)
         if node.index and node.status.state is NodeState.DOWN:
             keep_tasks(tx, replace(told, status=node.status))
 

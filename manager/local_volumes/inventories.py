@@ -5,8 +5,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from common.model.node import Node, VolumeInventory
-from common.model.volume import VolumeHome
 from manager.dispatcher.volume_requests import VolumeRequests
+from manager.specs import homes
 from manager.store.store import Store, Tx
 
 
@@ -25,20 +25,7 @@ class Inventories:
 
 
 def store_inventory(node_id: str, inventory: VolumeInventory | None, tx: Tx) -> None:
-    """Store a change that a node reports while it is connected.
-
-    If a volume is gone, a user has deleted it, so its next task may create it again. That is not so
-    for a volume that is missing when the node connects, as after the loss of a disk.
-    """
-    if (node := tx.get(Node, node_id)) is None:
-        return
-    tx.put(replace(node, volumes=inventory))
-    if node.volumes is None or inventory is None:
-        return
-    before, after = set(node.volumes.plain), set(inventory.plain)
-    for name in sorted(before - after):
-        # Moves and restores rename a volume, and keep its name in front.
-        if not any(new.startswith(f"{name}.") for new in after - before):
-            for home in tx.find(VolumeHome, volume=name):
-                if home.node_id == node_id:
-                    tx.put(replace(home, is_new=True))
+    """Store a change that a node reports while it is connected."""
+    if (node := tx.get(Node, node_id)) is not None:
+        tx.put(replace(node, volumes=inventory))
+        homes.note_changes(tx, node, inventory, was_connected=True)

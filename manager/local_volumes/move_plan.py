@@ -78,6 +78,7 @@ def services_of(view: View, volume: str, source: Node) -> list[Service]:
         and (
             pins(service.spec, source)
             or source.id in _nodes(view, service, volume, source)
+            or _home_id(view, service, volume) == source.id
             or any(
                 (found.volume, found.node_id) == (volume, source.id)
                 for found in homes.locate_all(view, service, slot)
@@ -97,10 +98,19 @@ def load_of(view: View, volume: str, source: Node) -> Load:
             is_whole = _moves_whole(service, (name,), source)
             is_of_one_slot &= not is_whole
             for other in _companions(service, name, source, is_whole=is_whole):
-                if other.name != volume and other.name not in found:
+                is_elsewhere = _home_id(view, service, other.name) not in (None, source.id)
+                if other.name != volume and other.name not in found and not is_elsewhere:
                     found[other.name] = other
                     names += [other.name] if can_go(other) else []
     return Load(tuple(found.values()), tuple(services.values()), is_of_one_slot and bool(services))
+
+
+def _home_id(view: View, service: Service, volume: str) -> str | None:
+    """Return the node of a volume's stored home: "" if it was forgotten, None if there is none."""
+    home, slot = homes.home_of(view, service, volume), slot_with(service, volume)
+    if home is None or slot is None or volume not in local_volumes.with_homes(service, slot):
+        return None
+    return home.node_id
 
 
 def can_go(volume: NamedVolume) -> bool:
@@ -322,7 +332,7 @@ def rebind(tx: Tx, services: Iterable[Service], move: VolumeMove, now: dt.dateti
         for home in tx.find(VolumeHome, volume=name):  # also those of jobs and removed services
             if home.node_id == move.source:
                 new = replace(home, node_id=destination.id, hostname=name_of(destination))
-                tx.put(replace(new, is_new=False))
+                tx.put(replace(new, is_new=False, is_lost=False))
     for service in services:
         for name in move.volumes if homes.are_stored(tx) else ():
             slot = slot_with(service, name, source)

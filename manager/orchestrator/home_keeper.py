@@ -47,9 +47,10 @@ class HomeKeeper:
     def observe(self, event: Event) -> None:
         match event.object, event.old:
             case Task() as task, _:
-                # The scheduler has written the homes of new tasks, so only ends matter.
-                ends = event.action == "remove" or not task.desired_state.to_run
-                if ends and any(local_volumes.volume_mounts(task.spec)):
+                # The scheduler has written the homes of new tasks. Only the replica that is left
+                # after scaling down may have none, and only for a volume that replicas share.
+                sources = (mount.source for mount in local_volumes.volume_mounts(task.spec))
+                if not task.desired_state.to_run and any(".Slot" not in each for each in sources):
                     self._services[task.service_id] = None
             case Service() as service, old:
                 self._note(service)
@@ -112,11 +113,7 @@ def _check_tasks(tx: Tx, service: Service) -> bool:
             if node is None or (home is not None and not home.node_id):
                 continue
             is_elsewhere = home is not None and location.node_id not in ("", node.id)
-            if (
-                is_elsewhere
-                and homes.policy(tx, service) == local_volumes.HOME
-                and not homes.obstacle(tx, location.node_id, task.spec)
-            ):
+            if is_elsewhere and homes.policy(tx, service) == local_volumes.HOME:
                 tx.put(replace(task, desired_state=TaskState.SHUTDOWN))
                 break
             # While tasks on several nodes have the volume, it is open which of them will stay.

@@ -14,11 +14,12 @@ nodes may use one name for different volumes.
 from collections.abc import Iterable
 
 import msgspec
+from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model import extension_labels
 from common.model.cluster import Cluster
-from common.model.node import Availability, Node, NodeState
+from common.model.node import Availability, Node, NodeState, VolumeInventory
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import VolumeHome
@@ -86,10 +87,12 @@ def home_of(view: View, service: Service, volume: str) -> VolumeHome | None:
 
 
 def is_at_home(view: View, service: Service, task: Task) -> bool:
-    """Whether no volume of `task` has a home on another node than the task's, or was given up."""
+    """Whether no volume of `task` has a home on another node than the task's, or is gone."""
     names = local_volumes.with_homes(service, task.slot, task.spec)
     found = (home_of(view, service, name) for name in names)
-    return all(home is None or home.node_id == task.node_id for home in found)
+    return all(
+        home is None or (home.node_id == task.node_id and not home.is_lost) for home in found
+    )
 
 
 def has_files(node: Node | None, volume: str) -> bool:
@@ -133,13 +136,7 @@ def locate(view: View, service: Service, slot: int, volume: str, spec: TaskSpec)
     """
     own = home_of(view, service, volume)
     if own is not None and not is_void(view, own):
-        node = view.get(Node, own.node_id)
-        found = _at(view, volume, own.node_id, own.hostname)
-        is_lost = not own.is_new and lacks(node, volume) and policy(view, service) == HOME
-        if found is not None and found.node_id and is_lost:
-            copies = tuple(holders(view, volume))
-            return Location(volume=volume, doubt=f"is gone from {found.hostname}", copies=copies)
-        return found
+        return _at_home(view, service, own)
     if own is None and (last := _last_user(view, service, slot, volume)) is not None:
         return _at(view, volume, last.node_id, last.node_id)
 
@@ -157,7 +154,7 @@ def locate(view: View, service: Service, slot: int, volume: str, spec: TaskSpec)
     ]
     shared = [home for home in shared if _owner(view, home) is not None] or shared
     if len({home.node_id for home in shared}) == 1:
-        return _at(view, volume, shared[0].node_id, shared[0].hostname)
+        return _at_home(view, service, shared[0])
     if any(node.volumes and volume in node.volumes.mounted for node in view.all(Node)):
         return None
     copies = tuple(filter(fits, holders(view, volume)))
@@ -170,6 +167,16 @@ def locate(view: View, service: Service, slot: int, volume: str, spec: TaskSpec)
     else:
         doubt = f"is on {names_of(copies)}"
     return Location(volume=volume, doubt=doubt, copies=copies)
+
+
+def _at_home(view: View, service: Service, home: VolumeHome) -> Location | None:
+    volume = home.volume
+    found = _at(view, volume, home.node_id, home.hostname)
+    is_missing = home.is_lost or (not home.is_new and lacks(view.get(Node, home.node_id), volume))
+    if found is None or found.doubt or not is_missing or policy(view, service) != HOME:
+        return found
+    copies = tuple(holders(view, volume))
+    return Location(volume=volume, doubt=f"is gone from {found.hostname}", copies=copies)
 
 
 def _at(view: View, volume: str, node_id: str, hostname: str) -> Location | None:
@@ -192,15 +199,36 @@ def is_void(view: View, home: VolumeHome) -> bool:
     """
     if not home.node_id:
         return True
-    node, owner = view.get(Node, home.node_id), _owner(view, home)
-    if not lacks(node, home.volume) or gave_away(node, home.volume):
-        return False
-    if owner is not None and not home.is_new:
+    node = view.get(Node, home.node_id)
+    if not home.is_new or not lacks(node, home.volume) or gave_away(node, home.volume):
         return False
     return not any(
         task.node_id == home.node_id and task.status.state is not TaskState.REJECTED
         for task in view.find(Task, service_id=home.service_id)
     )
+
+
+def note_changes(tx: Tx, node: Node, now: VolumeInventory | None, *, was_connected: bool) -> None:
+    """Record in the homes on `node` which volumes it no longer has, according to `now`.
+
+    If the node was connected, a user has deleted them, and the next task may create them again.
+    Otherwise its disk may be lost. That has to be stored, because any container that mounts such a
+    volume creates an empty one.
+    """
+    if node.volumes is None or now is None or now == node.volumes:
+        return
+    before, after = set(node.volumes.plain), set(now.plain)
+    for name in sorted(before ^ after):
+        # Moves and restores rename a volume, and keep its name in front.
+        if any(new.startswith(f"{name}.") for new in after - before):
+            continue
+        for home in tx.find(VolumeHome, volume=name):
+            if home.node_id != node.id:
+                continue
+            if not was_connected:  # if the volume is back, so is its disk
+                tx.put(replace(home, is_lost=name in before and not home.is_new))
+            elif name in before and not home.is_lost:
+                tx.put(replace(home, is_new=True))
 
 
 def _owner(view: View, home: VolumeHome) -> Service | None:
@@ -296,6 +324,14 @@ def record(tx: Tx, service: Service, task: Task, location: Location, node: Node)
     left.pop(node.id, None)
     is_new = old.is_new if old is not None and stays else not has_files(node, location.volume)
     put_home(tx, service, location.volume, node, is_new=is_new, left=left)
+    # Services that share the volume keep sharing it, unless they wait for the old home.
+    if location.node_id not in ("", node.id) and obstacle(tx, location.node_id, TaskSpec()):
+        for home in tx.find(VolumeHome, volume=location.volume):
+            other = _owner(tx, home)
+            if home.node_id != location.node_id or other is None or policy(tx, other) == HOME:
+                continue
+            if constraint.fits(constraints(other.spec.task_template), node):
+                put_home(tx, other, location.volume, node, is_new=is_new, left=left)
 
 
 def put_home(
@@ -312,12 +348,13 @@ def put_home(
     home = tx.get(VolumeHome, empty.id) or empty
     tx.delete(VolumeHome, _id(NOBODY, volume))
     tx.put(
-        msgspec.structs.replace(
+        replace(
             home,
             service_id=service.id,
             node_id=node.id,
             hostname=name_of(node),
             is_new=is_new,
+            is_lost=False,
             left=left,
         )
     )

@@ -107,24 +107,32 @@ def slot_with(service: Service, volume: str, node: Node | None = None) -> int | 
     return None
 
 
-def backup_obstacle(service: Service) -> str:
-    """Return why a backup job could not find the volumes of `service`, or "" if it can."""
+def not_in_backups(service: Service) -> dict[str, str]:
+    """Return the volumes of the first slot that a backup job cannot find, each with the reason."""
     spec, slots = service.spec.task_template, slots_of(service)
-    for mount in volume_mounts(spec):
-        if "{{" in mount.source and ".Node.Labels" in mount.source:
-            return f"the name of volume {mount.source} depends on labels of its node"
     keys = (text.partition("==")[0].strip().lower() for text in constraints(spec))
     is_on_one_node = any(key in ("node.id", "node.hostname") for key in keys)
     is_one = len(slots) == 1 and extensions.parse_stored(service.spec).autoscale is None
+    found = {}
     for volume in volumes_of(service, slots[0]):
+        name = volume.name
         if volume.scope is Scope.TASK:
-            return f"each task has a new volume {volume.name}; give it a name that stays"
-        if volume.scope is Scope.SLOT and not (is_one or is_on_one_node):
-            return (
-                f"each replica has its own volume, such as {volume.name}, and a restore needs all "
-                "on one node; use one service for each replica, or a constraint node.hostname==NODE"
+            found[name] = f"each task has a new volume {name}; give it a name that stays"
+        elif ".Node.Labels" in name:
+            found[name] = f"the name of volume {name} depends on labels of its node"
+        elif volume.scope is Scope.SLOT and not (is_one or is_on_one_node):
+            found[name] = (
+                f"each replica has its own volume, such as {name}, and a restore needs all on one "
+                "node; use one service for each replica, or a constraint node.hostname==NODE"
             )
-    return ""
+    return found
+
+
+def backup_obstacle(service: Service) -> str:
+    """Return why a backup job would find none of the volumes of `service`, or ""."""
+    reasons = list(not_in_backups(service).values())
+    is_empty = len(reasons) == len(volumes_of(service, slots_of(service)[0]))
+    return reasons[0] if reasons and is_empty else ""
 
 
 def shared_at_update(service: Service) -> list[str]:
@@ -169,7 +177,9 @@ def _name(source: str, service: Service, slot: int, node: Node | None) -> tuple[
         name = filled()
         if name != filled(id="other"):
             return source, Scope.TASK
-        if name != filled(node=_OTHER) or ".Node.Labels" in source:
+        if ".Node.Labels" in source:
+            return source, Scope.NODE
+        if name != filled(node=_OTHER):
             return (name if node is not None else source), Scope.NODE
         neighbours = [other for other in (slot - 1, slot + 1) if slot and other]
         is_own = bool(neighbours) and all(filled(other) != name for other in neighbours)

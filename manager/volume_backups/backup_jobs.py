@@ -125,8 +125,10 @@ class BackupJobs:
             if job is not None:
                 tx.put(replace(job, pending_delete=True))
             return
-        # An earlier release accepted such a spec, and made empty backups. `shoal why` reports it.
-        if local_volumes.backup_obstacle(service):
+        # The job would create an empty volume, and make that the newest backup. `shoal why` reports
+        # both cases.
+        stored = (homes.home_of(tx, service, volume) for volume in volumes_of(service))
+        if local_volumes.backup_obstacle(service) or any(home and home.is_lost for home in stored):
             if job is not None:
                 tx.put(replace(job, pending_delete=True))
             return
@@ -167,8 +169,9 @@ def job_of(view: View, service: str, name: str) -> Service | None:
 
 def _nodes(view: View, service: Service) -> set[str]:
     """Return the ids of the nodes that have the volumes of `service`."""
-    found = homes.locate_all(view, service, local_volumes.slots_of(service)[0])
-    if at_home := {location.node_id for location in found if location.node_id}:
+    with_homes = local_volumes.with_homes(service, local_volumes.slots_of(service)[0])
+    stored = (homes.home_of(view, service, volume) for volume in with_homes)
+    if at_home := {home.node_id for home in stored if home is not None and home.node_id}:
         return at_home
     tasks = view.find(Task, service_id=service.id)
     return {t.node_id for t in tasks if t.node_id and t.desired_state.to_run}

@@ -36,11 +36,15 @@ def volumes_of(service: Service, node: Node = _ANY_NODE) -> tuple[str, ...]:
 
     Without `node`, names that depend on the node stay templates, which the job's tasks fill in.
     """
-    slots = local_volumes.slots_of(service)
-    if all(v.scope is not Scope.SLOT for v in local_volumes.volumes_of(service, slots[0])):
-        slots = slots[:1]
-    found = (v for slot in slots for v in local_volumes.volumes_of(service, slot, node=node))
-    return tuple(dict.fromkeys(v.name for v in found if v.scope is not Scope.TASK))
+    slots, left_out = local_volumes.slots_of(service), local_volumes.not_in_backups(service)
+    first = local_volumes.volumes_of(service, slots[0])
+    has_slots = any(v.scope is Scope.SLOT and v.name not in left_out for v in first)
+    found = (
+        volume.name
+        for slot in (slots if has_slots else slots[:1])
+        for volume in local_volumes.volumes_of(service, slot, node=node)
+    )
+    return tuple(name for name in dict.fromkeys(found) if name not in left_out)
 
 
 def backup_job(of: Service, template: ServiceSpec, nodes: Iterable[str]) -> ServiceSpec:

@@ -176,6 +176,8 @@ def _nodes(view: View, service: Service, to: str) -> tuple[Node, Node]:
     found = homes.locate_all(view, service, local_volumes.slots_of(service)[0])
     tasks = [task for task in view.find(Task, service_id=service.id) if task.node_id]
     places = [each.node_id for each in found] if found else [t.node_id for t in reversed(tasks)]
+    stored = (homes.home_of(view, service, each.volume) for each in found if each.doubt)
+    places += [home.node_id for home in stored if home is not None]
     old_id, name = next(filter(None, places), ""), service.spec.name
     if not to and not old_id:
         raise Conflict(f"the volumes of service {name} are on no node; choose one with --to NODE")

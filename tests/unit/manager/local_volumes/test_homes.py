@@ -15,8 +15,10 @@ from common.model.node import Availability, Node, NodeState, VolumeInventory
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, TaskState
 from common.model.volume import VolumeHome
+from common.protocol.dispatcher import Hello
 from common.protocol.local_volumes import SWAP
 from manager.api.rebalance import Rebalancing
+from manager.dispatcher.node_status import set_ready
 from manager.dry_run.planner import Planner
 from manager.history.timeline import Timeline
 from manager.local_volumes.node_volumes import services_with
@@ -287,16 +289,88 @@ async def test_a_deleted_volume_is_created_again_but_a_lost_one_is_not(disks: Di
     await disks.delete(home)
     await disks.update(db, replicas=1)
     [home] = disks.where(db)
-    await disks.node(home, state=DOWN)
-    await disks.update(db)
-    node = disks.world.store.view().get(Node, home)
-    await disks.world.put(replace(node, volumes=VolumeInventory()))  # its hello, with a new disk
-    await disks.node(home, state=READY)
+    await lose_disk(disks, home)
     assert disks.where(db) == []
     assert disks.why(db).endswith(f"is gone from {home} | start empty: shoal volume forget data")
+    await disks.remove(db)
+    await disks.put_files(home)  # some container mounts the name
+    db = await disks.create()
+    assert f"is gone from {home}" in disks.why(db)
     await disks.homes.forget("data")
     await disks.rest()
     assert len(disks.where(db)) == 1
+
+
+async def lose_disk(disks: Disks, node_id: str) -> None:
+    """Let a node go down, and return without its volumes or its containers."""
+    await disks.node(node_id, state=DOWN)
+    disks.on[node_id].clear()
+    described = disks.world.store.view().get(Node, node_id).description
+    hello = Hello(description=described, address="", volumes=VolumeInventory())
+    await disks.world.store.update(lambda tx: set_ready(tx, node_id, hello))
+    await disks.rest()
+
+
+async def test_a_lost_volume_gets_no_backups_until_it_is_restored(disks: Disks) -> None:
+    db = await with_backups(disks, constraints=["node.hostname==n1"])
+    await lose_disk(disks, "n1")
+    assert "shoal volume restore db --to NODE" in disks.why(db)
+    assert not disks.world.store.view().find(Service, name="db-backup")
+    await disks.restore("n2")
+    assert disks.where(db) == ["n2"]
+    assert disks.world.services.get("db-backup")
+
+
+async def test_services_that_share_a_volume_leave_its_home_together(disks: Disks) -> None:
+    await upgraded(disks)
+    db, dump = await disks.create(), await disks.create("dump")
+    [home] = disks.where(db)
+    await disks.update(dump, replicas=0)
+    await disks.node(home, state=DOWN)
+    await disks.node(home, state=READY)
+    await disks.update(dump, replicas=1)
+    assert disks.where(dump) == disks.where(db) != [home]
+    await disks.homes.set("data", home)
+    await disks.rest()
+    assert disks.where(dump) == disks.where(db) == [home]
+
+
+async def test_scaling_down_does_not_give_the_home_away(disks: Disks) -> None:
+    db = await disks.create()
+    [home] = disks.where(db)
+    await disks.update(db, replicas=2)
+    await disks.node(home, state=DOWN)
+    await disks.update(db, replicas=1)
+    assert disks.why(db).startswith(f"waits for {home}, which is down")
+    await disks.node(home, state=READY)
+    assert disks.where(db) == [home]
+
+
+async def test_a_forgotten_volume_does_not_move_with_another_one(disks: Disks) -> None:
+    db = await disks.create("db", "data", "cache")
+    [home] = disks.where(db)
+    await disks.update(db, replicas=0)
+    await disks.homes.forget("cache")
+    await disks.update(db, replicas=1)
+    assert disks.why(db).endswith("delete them there: shoal volume rm cache")
+    await disks.move("data", other(home))
+    assert (disks.where(db), "cache" in disks.on[home]) == ([other(home)], True)
+
+
+async def test_backups_go_on_without_the_volumes_that_they_cannot_find(disks: Disks) -> None:
+    db = await with_backups(disks, "data", "tmp-{{.Task.ID}}", BY_SLOT, replicas=2)
+    mounts = disks.world.services.get("db-backup").spec.task_template.container_spec.mounts
+    assert [mount.source for mount in mounts] == ["/keys", "data"]
+    assert len(disks.world.services.warnings(db.id)) == 2
+    assert disks.why(db).startswith("gets no backups of d-1 |")
+
+
+async def test_an_update_that_its_own_task_blocks_has_a_remedy(disks: Disks) -> None:
+    db = await disks.create(cpus=3, update=UpdateConfig(order="start-first"))
+    await disks.update(db)
+    assert disks.why(db).endswith("shoal service update --update-order stop-first db")
+    await disks.update(db, update_config=UpdateConfig(order="stop-first"))
+    assert (disks.why(db), disks.world.images(db) != ["db:1"]) == ("", True)
 
 
 async def test_forgotten_files_are_not_used_when_their_node_returns(disks: Disks) -> None:
@@ -426,7 +500,7 @@ async def test_backups_use_the_names_that_the_tasks_have(disks: Disks) -> None:
     assert (await disks.restore())[-1].endswith(f"rm d-1.before-restore db-{home}.before-restore")
     assert disks.where(db) == [home]
     with pytest.raises(Conflict, match="cannot be backed up: each replica has its own volume"):
-        await disks.update(db, replicas=2)
+        await disks.create("ring", "r-{{.Task.Slot}}", replicas=2, labels=HOURLY)
 
 
 async def test_a_restore_that_cannot_swap_gives_the_old_volumes_back(disks: Disks) -> None:
