@@ -363,6 +363,7 @@ class ClusterMembership:
         """
         while self.trust.role == MANAGER and not await run_as_task(self._manage_once()):
             await self._forget_log()
+            self.trust.renew_soon()
 
     async def _manage_once(self) -> bool:
         """Run the manager until it ends. Return False if it was removed from the Raft group."""

@@ -35,7 +35,7 @@ RENEWAL_RETRY_S = 60.0  # wait this long after a failed renewal
 # expired certificate can only be renewed, and is useless otherwise.
 EXPIRED_RETRY_S = 5.0
 ROTATION_RETRY_S = 5.0  # wait this long after a failed change of the trusted roots
-CLOCK_LOOK_S = 3600.0  # check at least this often whether to renew, because wall clocks can jump
+CLOCK_LOOK_S = 60.0  # check this often whether to renew: wall clocks jump, and see `renew_soon`
 
 
 def renewal_moment(certificate: Certificate, rng: random.Random) -> dt.datetime:
@@ -100,6 +100,7 @@ class SecurityConfig:
         # Set if a manager refuses a regular renewal, because this node was removed from the cluster
         self.removed: NodeRemoved | None = None
         self._received: TrustUpdate | None = None
+        self._outdated: Certificate | None = None  # see `renew_soon`
         self._news = asyncio.Event()
         self._changing = asyncio.Lock()
 
@@ -261,6 +262,13 @@ class SecurityConfig:
         except OSError as error:
             raise Unavailable(f"cannot save the certificate: {error}") from error
 
+    def renew_soon(self) -> None:
+        """Let `renew_in_time` replace the present certificate, and try until that has worked.
+
+        Nodes that have heard of a manager's demotion accept only a newer certificate from it.
+        """
+        self._outdated = self.certificate
+
     async def renew_in_time(self) -> None:
         """Renew the certificate whenever it is due, until cancelled."""
         while True:
@@ -268,7 +276,7 @@ class SecurityConfig:
             moment = renewal_moment(current, self._rng)
             while self.certificate is current:
                 left_s = (moment - self._clock.now()).total_seconds()
-                if left_s > 0:
+                if left_s > 0 and self._outdated is not current:
                     await asyncio.sleep(min(left_s, CLOCK_LOOK_S))
                 else:
                     await self._renew_or_wait()

@@ -359,8 +359,8 @@ class Swarm(LocalNodeState):
                     self._deps, state, before.trust.credentials, recovered=True
                 )
                 self._run(member)
+            member.trust.renew_soon()  # in case one of the next two steps fails
             await self._wait_leader(member)
-            # Nodes that have heard of a demotion of this manager accept only a newer certificate.
             try:
                 await member.trust.renew()
             except ShoalError as error:

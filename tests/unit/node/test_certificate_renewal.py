@@ -1,6 +1,7 @@
 """Tests when a node tries to renew its certificate."""
 
 import asyncio
+import copy
 import datetime as dt
 import itertools
 import random
@@ -39,3 +40,31 @@ async def test_a_failed_renewal_is_repeated_after_a_minute(
     await trust.close()
     waits = {round(after - before) for before, after in itertools.pairwise(tries)}
     assert waits == {RENEWAL_RETRY_S}
+
+
+async def test_an_outdated_certificate_is_renewed_until_that_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, life = LoopClock(), dt.timedelta(days=90)
+    certificate = Certificate(
+        identity=Identity("n", "manager", "c"), not_before=clock.now(), not_after=clock.now() + life
+    )
+    monkeypatch.setattr("node.membership.security_config._inspect", lambda _: certificate)
+    trust = SecurityConfig(HELD, IdentityFiles(tmp_path), list, clock, random.Random(1))
+    tries = []
+
+    async def renew() -> None:
+        tries.append(trust.certificate)
+        if len(tries) < 3:
+            raise Unavailable("no manager answers")
+        trust.certificate = copy.copy(certificate)
+
+    monkeypatch.setattr(trust, "renew", renew)
+    renewing = asyncio.get_running_loop().create_task(trust.renew_in_time())
+    await asyncio.sleep(600)
+    assert tries == []
+    trust.renew_soon()
+    await asyncio.sleep(600)
+    renewing.cancel()
+    await trust.close()
+    assert tries == [certificate] * 3
