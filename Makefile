@@ -83,7 +83,7 @@ lab-tests:
 
 .PHONY: other-tests
 other-tests:
-	@{ set -x; $(BIN)/pytest -q -rsfE -n auto $(OTHER_TESTS); } >$(LOG) 2>&1
+	@{ set -x; $(BIN)/pytest -q -rsfE -n auto --dist worksteal $(OTHER_TESTS); } >$(LOG) 2>&1
 
 .PHONY: upgrade-test
 upgrade-test: packages setup ## upgrade clusters of the released version in every order, while a service is used (root)

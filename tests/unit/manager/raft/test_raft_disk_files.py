@@ -3,9 +3,11 @@
 Confirmed entries are found again after a restart, or the damage is reported.
 """
 
+import os
 import random
 import stat
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -47,6 +49,14 @@ TINY = 4096  # size of a segment in bytes, for tests that try each byte of a log
 # These tests run with the real disk code, and with the simulated disk.
 
 Reopen = Callable[[], Storage]
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path) -> Iterator[Path]:
+    """Use a directory in memory, because ext4 flushes each of the many files that are replaced."""
+    memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else tmp_path
+    with tempfile.TemporaryDirectory(dir=memory) as directory:
+        yield Path(directory)
 
 
 @pytest.fixture(params=["files", "fake"])
