@@ -51,7 +51,7 @@ if [ "${1:-}" != base ]; then
     need tini tini
     need prometheus prometheus
     need chromium chromium
-    need docker docker.io
+    [ -x /usr/bin/docker ] || missing+=(docker.io) # Debian's old one, even if the PATH has another
     need dbus-daemon dbus-daemon
     need systemctl systemd
     need mkfs.ext4 e2fsprogs
@@ -79,7 +79,7 @@ echo "Installing ${missing[*]} …"
 export DEBIAN_FRONTEND=noninteractive
 apt-get update -qq
 # Since Debian 13, the docker command has its own package.
-if apt-cache show docker-cli >/dev/null 2>&1; then
+if [ -n "$(apt-cache show docker-cli 2>/dev/null)" ]; then # a package that is only named has no text
     missing=("${missing[@]/#docker.io/docker-cli}")
 fi
 # Keep Debian from starting these programs as services.
