@@ -20,6 +20,9 @@ def test_running_containers_get_the_rules(upgrade: Upgrade, tmp_path: Path) -> N
     assert {leak.how for leak in Walk(world).leaks} == ways
     for node in world.nodes:
         upgrade.change(node, PRESENT)
+        # Connections from before the upgrade go on, and the last walk has left some.
+        for each in world.nodes:
+            each.exec("conntrack", "--flush")
         walk = Walk(world)
     assert not walk.leaks, "\n".join(map(str, walk.leaks))
     upgrade.change(world.nodes[1], "0.2.0")
