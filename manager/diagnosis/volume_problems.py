@@ -31,6 +31,8 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
         return None
     if service.volume_move is not None and task.status.err == service.volume_move.waiting_reason:
         return None
+    if moved := homes.moved_out_of_reach(view, service, task.slot, task.spec):
+        return Finding(homes.waiting_reason(view, [moved], task.spec), homes.ways_to_reach(moved))
     found = homes.locate_all(view, service, task.slot, task.spec)
     known = [location for location in found if location.node_id]
     text = homes.waiting_reason(view, found, task.spec) or task.status.err
@@ -107,12 +109,14 @@ def _kept_by_constraints(view: View, service: Service, task: Task) -> Finding | 
 
 
 def left_behind(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Finding]:
-    """Yield a finding for each volume whose files `service` had to leave on another node."""
+    """Yield a finding for each volume whose files `service` has lost, or had to leave behind."""
     for home in view.find(VolumeHome, service_id=service.id):
         slot = local_volumes.slot_with(service, home.volume)
-        if not home.left or slot is None:
+        if slot is None or home.volume not in local_volumes.with_homes(service, slot):
             continue
-        if home.volume in local_volumes.with_homes(service, slot):
+        if home.is_lost and homes.policy(view, service) != local_volumes.HOME:
+            yield _lost(service, home)
+        if home.left:
             yield _left(home.volume, home.hostname, list(home.left.values()))
     if not homes.are_stored(view):
         yield from _left_by_tasks(view, service, tasks)
@@ -129,6 +133,20 @@ def _left_by_tasks(view: View, service: Service, tasks: Sequence[Task]) -> Itera
                 found = _left(volume, name_of(node), left)
                 remedy = f"first: shoal swarm update --upgrade finish; then {found.remedy}"
                 yield Finding(found.text, remedy, found.reasons)
+
+
+def _lost(service: Service, home: VolumeHome) -> Finding:
+    has_backups = extension_labels.BACKUP_BY in service.spec.labels
+    restore = f"from a backup: shoal volume restore {service.spec.name}; or " * has_backups
+    return Finding(
+        text=f"has lost the files of its volume {home.volume}, and starts with an empty one",
+        reasons=(
+            "the volume was missing when its node returned, and the policy for volumes is anywhere",
+            *["it gets no backups meanwhile, because they would replace good ones"] * has_backups,
+        ),
+        remedy=f"{restore}keep the present files: shoal volume set-home {home.volume} "
+        f"{home.hostname}",
+    )
 
 
 def _left(volume: str, now: str, left: list[str]) -> Finding:

@@ -28,6 +28,8 @@ def place_with_data(
     """
     if reason := _waits_for_move(tx, service, task):
         return "", reason
+    if moved := homes.moved_out_of_reach(tx, service, task.slot, task.spec):
+        return "", homes.waiting_reason(tx, [moved], task.spec)
     found = homes.locate_all(tx, service, task.slot, task.spec)
     if not found:
         last = _last_node(tx, nodes, task, now)

@@ -155,14 +155,17 @@ def locate(view: View, service: Service, slot: int, volume: str, spec: TaskSpec)
     shared = [home for home in shared if _owner(view, home) is not None] or shared
     if len({home.node_id for home in shared}) == 1:
         return _at_home(view, service, shared[0])
-    if any(node.volumes and volume in node.volumes.mounted for node in view.all(Node)):
-        return None
     copies = tuple(filter(fits, holders(view, volume)))
+    mounted = [n for n in view.all(Node) if n.volumes and volume in n.volumes.mounted and fits(n)]
+    if mounted and not copies:
+        return None
     if not copies or (not shared and any(not home.node_id for home in void)):
         return Location(volume=volume, copies=copies)
     if void and not shared:
         doubt = f"is gone from {void[0].hostname}, and may be older on {names_of(copies)}"
-    elif len(copies) == 1 or _is_on_each_node(view, volume):
+    elif mounted:
+        doubt = f"is on {names_of(copies)}, and has options or a driver on {names_of(mounted)}"
+    elif len(copies) == 1:
         return _at(view, volume, copies[0].id, "")
     else:
         doubt = f"is on {names_of(copies)}"
@@ -268,13 +271,36 @@ def uses(service: Service, task: Task, volume: str) -> bool:
     return any(v.name == volume for v in local_volumes.volumes_of(service, task.slot, task.spec))
 
 
-def _is_on_each_node(view: View, volume: str) -> bool:
-    """Whether a service with tasks on several nodes has created a volume of this name on each."""
-    return any(
-        not other.pending_delete
-        and not other.spec.mode.is_job
-        and volume not in local_volumes.with_homes(other, local_volumes.slots_of(other)[0])
-        for other in view.find(Service, volume=volume)
+def moved_out_of_reach(view: View, service: Service, slot: int, spec: TaskSpec) -> Location | None:
+    """Return a volume without a home that was moved from a node that `spec` allows to another.
+
+    The constraints of `spec` are then older than the move, and its task would start empty.
+    """
+    if not constraints(spec) or not local_volumes.has_local_data(spec):
+        return None
+    with_homes = local_volumes.with_homes(service, slot, spec)
+    for volume in local_volumes.volumes_of(service, slot, spec):
+        if not volume.is_plain or volume.name in with_homes:
+            continue
+        copies = tuple(holders(view, volume.name))
+        if not copies or any(constraint.fits(constraints(spec), node) for node in copies):
+            continue
+        for node in view.find(Node):
+            if constraint.fits(constraints(spec), node) and gave_away(node, volume.name):
+                doubt = f"was moved from {name_of(node)} to {names_of(copies)}"
+                return Location(
+                    volume=volume.name, hostname=name_of(node), doubt=doubt, copies=copies
+                )
+    return None
+
+
+def ways_to_reach(moved: Location) -> str:
+    """Return the remedy for a result of `moved_out_of_reach`."""
+    there, volume = name_of(moved.copies[0]), moved.volume
+    return (
+        f"change the constraint so that it allows {there}; or move the files back: shoal volume "
+        f"move --from {there} {volume} {moved.hostname}; or, to start empty, run on "
+        f"{moved.hostname}: shoal volume create {volume}"
     )
 
 
@@ -323,7 +349,9 @@ def record(tx: Tx, service: Service, task: Task, location: Location, node: Node)
         left |= {copy.id: name_of(copy) for copy in location.copies}
     left.pop(node.id, None)
     is_new = old.is_new if old is not None and stays else not has_files(node, location.volume)
-    put_home(tx, service, location.volume, node, is_new=is_new, left=left)
+    # Only the user can say that the loss is dealt with. Until then, `shoal why` reports it.
+    is_lost = old is not None and old.is_lost
+    put_home(tx, service, location.volume, node, is_new=is_new, left=left, is_lost=is_lost)
     # Services that share the volume keep sharing it, unless they wait for the old home.
     if location.node_id not in ("", node.id) and obstacle(tx, location.node_id, TaskSpec()):
         for home in tx.find(VolumeHome, volume=location.volume):
@@ -335,7 +363,14 @@ def record(tx: Tx, service: Service, task: Task, location: Location, node: Node)
 
 
 def put_home(
-    tx: Tx, service: Service, volume: str, node: Node, *, is_new: bool, left: dict[str, str]
+    tx: Tx,
+    service: Service,
+    volume: str,
+    node: Node,
+    *,
+    is_new: bool,
+    left: dict[str, str],
+    is_lost: bool = False,
 ) -> None:
     """Make `node` the home of a service's volume. Writes nothing if nothing changes."""
     empty = VolumeHome(
@@ -354,7 +389,7 @@ def put_home(
             node_id=node.id,
             hostname=name_of(node),
             is_new=is_new,
-            is_lost=False,
+            is_lost=is_lost,
             left=left,
         )
     )
@@ -374,6 +409,11 @@ def check_constraints(view: View, service: Service) -> None:
     replicated = service.spec.mode.replicated
     if not constraints(spec) or (replicated is not None and replicated.replicas == 0):
         return
+    if moved := moved_out_of_reach(view, service, local_volumes.slots_of(service)[0], spec):
+        raise Conflict(
+            f"service {service.spec.name}: its volume {moved.volume} {moved.doubt}, which its "
+            f"constraints exclude; {ways_to_reach(moved)}"
+        )
     for node, volume, text in excluded_homes(view, service):
         allowed = (n for n in view.all(Node) if constraint.fits(constraints(spec), n))
         if policy(view, service) == HOME or any(gave_away(n, volume) for n in allowed):

@@ -426,6 +426,54 @@ async def test_the_constraint_from_before_a_move_never_starts_it_empty(
         await disks.create(constraints=["node.hostname==n1"])
 
 
+async def test_replicas_do_not_return_to_the_node_from_which_their_volume_was_moved(
+    disks: Disks,
+) -> None:
+    web = await disks.create("web", replicas=2, constraints=["node.hostname==n1"])
+    await disks.move("data", "n2")
+    with pytest.raises(Conflict, match="its volume data was moved from n1 to n2"):
+        await disks.update(web, constraints=["node.hostname==n1"])
+    await disks.update(web, constraints=["node.labels.web==yes"])
+    n1 = disks.world.store.view().get(Node, "n1")
+    await disks.world.put(replace(n1, spec=replace(n1.spec, labels={"web": "yes"})))
+    await disks.rest()
+    assert "n1" not in disks.where(web)
+    assert "was moved from n1 to n2 | change the constraint" in disks.why(web)
+    await disks.update(web, constraints=["node.hostname==n2"])
+    assert (disks.where(web), disks.stale) == (["n2", "n2"], [])
+
+
+async def test_a_task_that_starts_on_a_lost_disk_says_so(disks: Disks) -> None:
+    await upgraded(disks)
+    db = await disks.create(constraints=["node.hostname==n1"])
+    await lose_disk(disks, "n1")
+    await disks.update(db)
+    assert disks.where(db) == ["n1"]
+    assert disks.why(db).startswith("has lost the files of its volume data")
+    await disks.homes.set("data", "n1")
+    await disks.rest()
+    assert (disks.where(db), disks.why(db)) == (["n1"], "")
+
+
+async def test_copies_that_other_replicas_made_do_not_hide_the_one_with_the_files(
+    disks: Disks,
+) -> None:
+    await disks.put_files("n3")
+    await disks.create("scanner", replicas=3)
+    assert "its volume data is on n1 and n2 and n3" in disks.why(await disks.create())
+
+
+async def test_a_file_server_on_one_node_does_not_hide_the_files_on_another(disks: Disks) -> None:
+    n1 = disks.world.store.view().get(Node, "n1")
+    await disks.world.put(replace(n1, volumes=VolumeInventory(mounted=("data",))))
+    await disks.put_files("n3")
+    db = await disks.create()
+    assert "is on n3, and has options or a driver on n1" in disks.why(db)
+    await disks.homes.set("data", "n3")
+    await disks.rest()
+    assert (disks.where(db), disks.stale) == (["n3"], [])
+
+
 async def test_a_home_from_before_a_move_is_not_trusted(disks: Disks) -> None:
     """The restore of the cluster from a backup brings such a home back."""
     db = await disks.create()
