@@ -10,6 +10,7 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
 from node.host.disk_watch import DiskWatch
+from node.host.machine_watch import MachineWatch
 from node.host.node_description import boot_id
 from worker.background_tasks import BackgroundTasks
 from worker.builder.build_service import Builds
@@ -39,6 +40,7 @@ class Worker:
             raise Invalid(f"runtime = {config.runtime!r}: {error}") from error
         self._config = config
         self._rng = rng
+        self.machine = MachineWatch()
         self.networks = NetworkController(
             config,
             clock,
@@ -80,6 +82,7 @@ class Worker:
             stack.push_async_callback(background.close)
             background.start(self.cleaner.run(), "removing old images")
             background.start(self.disk.run(), "watching the disk")
+            background.start(self.machine.run(), "watching the machine")
             yield
 
     def _prepare(self) -> None:

@@ -22,6 +22,7 @@ class Interface(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...]
     has_default_route: bool = False
     is_bridge: bool = False
+    mtu: int = 0
 
     @property
     def leads_out(self) -> bool:
@@ -163,6 +164,7 @@ def machine_interfaces() -> list[Interface]:
             tuple(str(found.interface.ip) for found in addresses if found.index == link.index),
             link.index in default,
             link.kind == "bridge",
+            link.mtu,
         )
         for link in links
         if link.up and link.kind != "vxlan" and not link.name.startswith("shoal")

@@ -27,6 +27,7 @@ _REMOVALS = (rtnl.DELLINK, rtnl.DELADDR, rtnl.DELROUTE, rtnl.DELNEIGH, rtnl.DELR
 # offsets in a notification: its type, and the number of the socket that requested the change
 _KIND, _SENDER = 4, 12
 _FLAGS = 24  # offset of the flags in a message about a link
+_PREFIX_LENGTH = 17  # offset of the length of the destination in a message about a route
 _MESSAGES_MAX = 1000  # notifications read at once; if there are more, a change is assumed
 
 # instructions of linux/filter.h
@@ -62,15 +63,7 @@ class Notifications:
             raise
 
     def _subscribe(self, family: int, groups: Sequence[int], steps: Sequence[_Step]) -> None:
-        kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-        sock = socket.socket(socket.AF_NETLINK, kind, family)
-        self.sockets.append(sock)
-        code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in steps))
-        program = struct.pack("@HP", len(steps), ctypes.addressof(code))
-        sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
-        sock.bind((0, 0))
-        for group in groups:
-            sock.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
+        self.sockets.append(_open(family, groups, steps))
 
     def close(self) -> None:
         for sock in self.sockets:
@@ -97,6 +90,51 @@ class Notifications:
             else:
                 found = True
         return found
+
+
+def _open(family: int, groups: Sequence[int], steps: Sequence[_Step]) -> socket.socket:
+    kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
+    sock = socket.socket(socket.AF_NETLINK, kind, family)
+    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in steps))
+    program = struct.pack("@HP", len(steps), ctypes.addressof(code))
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
+        sock.bind((0, 0))
+        for group in groups:
+            sock.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+def interface_changes() -> socket.socket:
+    """Return a socket for notifications about links, IPv4 addresses and IPv4 default routes.
+
+    Raises OSError.
+    """
+    steps = [
+        _Step(_LOAD_HALF, 0, 0, _KIND),
+        _Step(_JUMP_EQUAL, 1, 0, socket.htons(rtnl.NEWROUTE)),
+        _Step(_JUMP_EQUAL, 0, 2, socket.htons(rtnl.DELROUTE)),
+        _Step(_LOAD_BYTE, 0, 0, _PREFIX_LENGTH),
+        _Step(_JUMP_EQUAL, 0, 1, 0),
+        _Step(_RETURN, 0, 0, 0xFFFFFFFF),
+        _Step(_RETURN, 0, 0, 0),
+    ]
+    return _open(ROUTE, (1, 5, 7), steps)
+
+
+def drain(sock: socket.socket) -> bool:
+    """Discard the notifications that wait in `sock`. Return whether there were any."""
+    for count in range(_MESSAGES_MAX):
+        try:
+            sock.recv(1)
+        except BlockingIOError:
+            return count > 0
+        except OSError:  # ENOBUFS: some notifications were lost
+            continue
+    return True
 
 
 def is_relevant(message: Message, links: Collection[int], mesh: int) -> bool:

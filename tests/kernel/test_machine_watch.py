@@ -1,0 +1,82 @@
+"""The daemon notices changes of its machine, here of a thread's own namespaces."""
+
+import asyncio
+import ctypes
+import os
+import socket
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from node.host import machine_watch
+from node.host.machine_watch import Fact, MachineWatch
+from worker.network.netlink import rtnl
+from worker.network.netlink.codec import decode
+from worker.network.netlink.notifications import interface_changes
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+NEW_NET, NEW_UTS = 0x40000000, 0x04000000
+
+
+def ip(command: str) -> None:
+    subprocess.run(["ip", *command.split()], check=True)
+
+
+def new_machine() -> None:
+    assert ctypes.CDLL(None).unshare(NEW_NET | NEW_UTS) == 0
+    ip("link add eth0 up type veth peer name other")
+    ip("link set other up")
+    ip("address add 192.0.2.1/24 dev eth0")
+
+
+def test_each_change_is_told_to_its_subscribers_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(machine_watch, "POLL_S", 0.02)
+    monkeypatch.setattr(machine_watch, "SETTLE_S", 0.0)
+    resolv_conf, real = tmp_path / "resolv.conf", time.time
+    steps = [
+        (Fact.ADDRESSES, partial(ip, "address add 192.0.2.2/24 dev eth0")),
+        (Fact.MTU, partial(ip, "link set eth0 mtu 1400")),
+        (Fact.ADDRESSES, partial(ip, "route add default via 192.0.2.9")),
+        (Fact.HOSTNAME, partial(socket.sethostname, "renamed")),
+        (Fact.NAME_SERVERS, partial(resolv_conf.write_text, "nameserver 192.0.2.9\n")),
+        (Fact.CLOCK, partial(monkeypatch.setattr, time, "time", lambda: real() - 3600)),
+    ]
+
+    async def watch() -> None:
+        machine, told = MachineWatch(resolv_conf), asyncio.Queue[Fact | None]()
+        running = asyncio.get_running_loop().create_task(machine.run())
+        with machine.subscribe(partial(told.put_nowait, Fact.HOSTNAME), Fact.HOSTNAME):
+            await told.get()
+        for fact, change in steps:
+            others = set(Fact) - {fact}
+            with (
+                machine.subscribe(partial(told.put_nowait, fact), fact),
+                machine.subscribe(partial(told.put_nowait, None), *others),
+            ):
+                change()
+                assert await told.get() is fact
+                assert told.empty()
+        assert [one.mtu for one in machine.facts.interfaces] == [1400]
+        running.cancel()
+
+    with ThreadPoolExecutor(1, initializer=new_machine) as thread:
+        thread.submit(asyncio.run, asyncio.wait_for(watch(), 60)).result()
+
+
+def test_only_default_routes_wake_the_daemon() -> None:
+    def first_route() -> int:
+        with interface_changes() as sock:
+            ip("route add 198.51.100.0/24 via 192.0.2.9")
+            ip("route add default via 192.0.2.9")
+            while (message := sock.recv(4096))[4] != rtnl.NEWROUTE:
+                pass  # the link's carrier may come late
+            return rtnl.parse_route(next(iter(decode(message)))).destination.prefixlen
+
+    with ThreadPoolExecutor(1, initializer=new_machine) as thread:
+        assert thread.submit(first_route).result() == 0
