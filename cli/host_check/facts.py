@@ -39,6 +39,7 @@ class Kernel(NamedTuple):
     sysctls: dict[str, str]  # existing kernel parameters by name
     # On a Raspberry Pi, the file that sets the kernel's command line; elsewhere ""
     arguments: str = ""
+    lacks_netdev: bool = False  # whether it is known to be built without CONFIG_NF_TABLES_NETDEV
 
 
 class Cgroups(NamedTuple):

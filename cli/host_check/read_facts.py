@@ -89,7 +89,13 @@ def _kernel() -> Kernel:
         modules=modules,
         sysctls={name: value for name, value in values.items() if value},
         arguments=next((path for path in _ARGUMENTS if os.path.exists(path)), ""),
+        lacks_netdev=lacks_option("CONFIG_NF_TABLES_NETDEV", config),
     )
+
+
+def lacks_option(option: str, config: str) -> bool:
+    """Whether the kernel's build options `config` are known, and `option` is off. Does no I/O."""
+    return bool(config) and f"{option}=y" not in config.splitlines()
 
 
 def _own_config() -> str:

@@ -82,6 +82,13 @@ def _kernel(facts: Facts) -> Iterator[Problem]:
     for name in lost:
         if name in _OPTIONAL:
             yield "warning", f"the kernel lacks {name}: {_OPTIONAL[name]}", _more_modules(facts)
+    if kernel.lacks_netdev:
+        yield (
+            "warning",
+            "the kernel lacks CONFIG_NF_TABLES_NETDEV: containers of this node reach each other "
+            "without a shared network; install a kernel with this option, such as Debian's",
+            (),
+        )
 
 
 def _version(release: str) -> tuple[int, ...]:

@@ -23,6 +23,7 @@ from cli.host_check.facts import (
     Port,
     Settings,
 )
+from cli.host_check.read_facts import lacks_option
 from cli.host_check.rules import Finding, findings
 from common import forwarding_rules
 
@@ -68,6 +69,7 @@ def test_a_good_machine_has_a_line_for_each_subject() -> None:
         ({"kernel": KERNEL._replace(modules={"vxlan": "missing"}), "system": {"ubuntu"}},
          "error", "lacks vxlan", "apt install linux-modules-extra-$(uname -r)"),
         ({"kernel": KERNEL._replace(modules={"wireguard": "missing"})}, "warning", "encrypted", ""),
+        ({"kernel": KERNEL._replace(lacks_netdev=True)}, "warning", "CONFIG_NF_TABLES_NETDEV", ""),
         ({"kernel": KERNEL._replace(sysctls={"user.max_net_namespaces": "0"})},
          "error", "forbids namespaces", "sysctl --system"),
         ({"kernel": KERNEL._replace(sysctls={"net.ipv4.conf.all.rp_filter": "1"})},
@@ -219,3 +221,9 @@ def test_check_uses_the_settings_file_if_readable(
     assert check_command.settings_in(None).data_path_port == 4790
     monkeypatch.setattr(os, "access", lambda *_: False)  # only root can read the file
     assert check_command.settings_in(None) == Settings(file=str(file))
+
+
+def test_an_option_of_the_kernel_is_missing_only_if_its_configuration_says_so() -> None:
+    assert lacks_option("CONFIG_A", "CONFIG_AB=y\n# CONFIG_A is not set\n")
+    assert not lacks_option("CONFIG_A", "CONFIG_AB=y\nCONFIG_A=y\n")
+    assert not lacks_option("CONFIG_A", "")
