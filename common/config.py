@@ -142,6 +142,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     advertise_addr: str = ""
     data_path_addr: str = ""
     data_path_port: int = 4789  # UDP port for VXLAN, the same on all nodes
+    # Addresses or CIDRs from which overlay packets are accepted, besides those of the nodes
+    data_path_sources: tuple[str, ...] = ()
     mtu: int = 0  # MTU between nodes; 0: that of the node's network interface
     node_pool: str = "10.192.0.0/10"  # divided into one /22 for each node, for its containers
     # Subnets of overlay networks come from this pool, unless `swarm init` sets another pool.
@@ -187,6 +189,13 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
                 ipaddress.IPv4Network(getattr(self, name))
             except ValueError as error:
                 raise ValueError(f"{name}: {error}; write it as in 10.0.0.0/8") from error
+        for source in self.data_path_sources:
+            try:
+                ipaddress.IPv4Network(source)
+            except ValueError as error:
+                raise ValueError(
+                    f"data_path_sources: {error}; write it as in 192.0.2.1 or 192.0.2.0/28"
+                ) from error
         for server in self.dns:
             try:
                 ipaddress.ip_address(server)

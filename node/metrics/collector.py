@@ -45,7 +45,8 @@ class Collector:
             yield metric
         for metric in engine_metrics.container_metrics(await daemon.engine.usages()):
             yield metric
-        for metric in engine_metrics.network_metrics(daemon.networks):
+        refused = await daemon.networks.refused_packets()
+        for metric in engine_metrics.network_metrics(daemon.networks, refused):
             yield metric
         for metric in self._membership():
             yield metric

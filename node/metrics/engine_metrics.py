@@ -145,8 +145,16 @@ def container_metrics(usages: Sequence[ContainerUsage]) -> Iterator[Metric]:
         )
 
 
-def network_metrics(networks: NetworkController) -> Iterator[Metric]:
-    """Yield the numbers of checks, differences and repairs of this machine's network state."""
+def network_metrics(networks: NetworkController, refused: int) -> Iterator[Metric]:
+    """Yield the numbers of checks, differences and repairs of this machine's network state.
+
+    `refused`: see `NetworkController.refused_packets`.
+    """
+    yield counter(
+        "shoal_overlay_refused_packets_total",
+        "Packets for overlay networks that were dropped, because their source is no node.",
+        refused,
+    )
     counts = networks.counts
     parts = dict.fromkeys((*_PARTS, *counts.differences))
     yield Metric(

@@ -74,6 +74,7 @@ def test_a_settings_file_can_have_any_line_ends_and_tabs(tmp_path: Path, text: b
         (b"stop_grace_s = -1", "stop_grace_s is -1; use 0 or more"),
         (b"stop_grace_s = nan", "stop_grace_s is nan; use 0 or more"),
         (b'dns = ["resolver"]', "dns: 'resolver' does not appear to be an IPv4 or IPv6 address"),
+        (b'data_path_sources = ["router"]', "write it as in 192.0.2.1 or 192.0.2.0/28"),
         (b"mtu = 150", "mtu is 150; use 576 to 65535, or 0"),
         (b'cgroup_parent = "a/../.."', "cgroup_parent: 'a/../..' must not contain .."),
         (b'insecure_registries = ["http://a"]', "'http://a': write HOST[:PORT] or a CIDR"),

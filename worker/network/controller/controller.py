@@ -155,6 +155,7 @@ class NetworkController:
             self._owner,
             self._config.mtu,
             self._rng,
+            self._config.data_path_sources,
         )
         self._auditor = Auditor(
             self._helper,
@@ -492,6 +493,10 @@ class NetworkController:
     def counts(self) -> Counts:
         """Return the numbers of comparisons with the kernel, of differences and of repairs."""
         return self._counts
+
+    async def refused_packets(self) -> int:
+        """Return the number of overlay packets that were dropped, because no node sent them."""
+        return (await self._helper.run(self._machine.refused)).packets if self._opened else 0
 
     async def audit(self) -> list[Drift]:
         """Compare the kernel with the endpoint table, and repair the kernel's state if needed."""

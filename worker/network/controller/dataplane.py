@@ -31,7 +31,7 @@ from worker.network.host_settings import HostSettings
 from worker.network.ingress.firewalld import Firewalld
 from worker.network.ingress.guards import Names
 from worker.network.ingress.host_firewall import Firewall
-from worker.network.ingress.nat_table import NatTable
+from worker.network.ingress.nat_table import NatTable, Refused
 from worker.network.ingress.port_allocator import Ports
 from worker.network.ingress.port_publisher import PortPublisher, all_ports
 from worker.network.ipam import Address, node_subnet
@@ -68,7 +68,9 @@ class DataPlane:
         owner: str,
         mtu: int,
         rng: random.Random,
+        sources: Sequence[str] = (),
     ) -> None:
+        self._sources = [IPv4Network(source) for source in sources]
         self._helper = helper
         self._journal = journal
         self._netns = run_dir / "netns"
@@ -109,7 +111,7 @@ class DataPlane:
         self._bridge = NodeBridge.open(self._home, self._helper.home, self._owner, self._settings)
         name, link = self._bridge.name, self._bridge.link
         self._names = Names(table=name, bridge=link, mesh=f"{name}-ing", closed=self._bridge.closed)
-        self._table = NatTable(self._filter, self._names, self.flows)
+        self._table = NatTable(self._filter, self._names, self.flows, self._sources)
         names6 = Names(nft.Ip6(name), link, self._names.mesh, ipv6_forwarding.serves_loopback())
         self._table6 = NatTable(self._filter, names6, self.flows)
         self.sandboxes.open(Isolator(self._bridge), self._table, self._table6)
@@ -493,6 +495,13 @@ class DataPlane:
         ipv6 = map(rtnl.parse_address, self._home.dump(rtnl.get_addresses(AF_INET6)))
         routes = map(rtnl.parse_route, self._home.dump(rtnl.get_routes()))
         return surroundings(routes, own, [item for item in ipv6 if item.index not in bridges])
+
+    def refused(self) -> Refused:
+        """Return the overlay packets that this node has dropped, because no node sent them."""
+        try:
+            return self._table.refused()
+        except OSError:  # another program removed the table; the next repair restores it
+            return Refused()
 
     def retry_ports(self, table: Table) -> None:
         """Publish ports that were in use on this node, but are free now.

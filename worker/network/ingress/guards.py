@@ -17,6 +17,8 @@ from worker.network.netlink.codec import Message
 MESH_VNI = 1  # VNI for published ports; smaller than those that managers assign to overlays
 
 _ACCEPT, _DROP = nft.verdict(nft.ACCEPT), nft.verdict(nft.DROP)
+# The set `refused` has this many senders at most, each for this many seconds after its last packet.
+_REFUSED_MAX, _REFUSED_S = 16, 30
 _LOOPBACK = IPv4Network("127.0.0.0/8")
 _LINK_LOCAL6 = IPv6Network("fe80::/10")
 
@@ -107,8 +109,10 @@ def forged(link: str, subnets: Sequence[Range], *, ipv6: bool) -> list[bytes]:
     return [*nft.incoming(link), *elsewhere, *nft.answer_misses(link)]
 
 
-def overlay_port(names: Names, port: int) -> list[Message]:
+def overlay_port(names: Names, port: int, sources: Sequence[IPv4Network] = ()) -> list[Message]:
     """Return the rules for the UDP port of the overlays: only nodes may use the VNIs in `vnis`.
+
+    Packets from `sources` count as those of nodes: a router between them may replace addresses.
 
     These packets are excluded from conntrack: each connection inside an overlay has its own outer
     source port, and would need one more entry on both nodes. So no container's packet to this port
@@ -117,15 +121,24 @@ def overlay_port(names: Names, port: int) -> list[Message]:
     """
     table, packet = names.table, nft.to_port("udp", port)
     from_node = nft.ip_source(0), nft.lookup("vteps", 0, 0)
+    admitted = [nft.from_subnet(source) for source in sources]
+    ours = nft.vni(0), nft.lookup_set("vnis", 0)
     return [
         nft.add_chain(table, "vxlan"),
+        nft.add_recent_set(table, "refused", [(nft.IPV4_ADDR, 4)], _REFUSED_S, _REFUSED_MAX),
         nft.add_rule(table, "vxlan", *from_node, _ACCEPT),
         nft.add_rule(table, "vxlan", *nft.incoming(names.bridge), _DROP),
         # The machine may be a router for others, and may share the port with Docker.
         nft.add_rule(table, "vxlan", *nft.to_other_machine(), _ACCEPT),
-        nft.add_rule(table, "vxlan", nft.vni(0), nft.lookup_set("vnis", 0), _DROP),
+        *(nft.add_rule(table, "vxlan", *source, _ACCEPT) for source in admitted),
+        # This is a rule of its own, because it ends early if the set is full.
+        nft.add_rule(table, "vxlan", *ours, nft.ip_source(0), nft.note_recent("refused", 0)),
+        nft.add_rule(table, "vxlan", *ours, nft.counter(), _DROP),
         nft.add_rule(table, "guard", *packet, nft.notrack(), nft.goto("vxlan")),
-        nft.add_rule(table, "first", *nft.from_udp_port(port), *from_node, _DROP),
+        *(
+            nft.add_rule(table, "first", *nft.from_udp_port(port), *source, _DROP)
+            for source in (from_node, *admitted)
+        ),
         nft.add_base_chain(table, "going", "filter", nft.OUTPUT, nft.RAW),
         nft.add_rule(table, "going", *packet, nft.notrack()),
     ]

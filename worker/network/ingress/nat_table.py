@@ -16,7 +16,7 @@ import logging
 import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from socket import AF_INET, AF_INET6
 from typing import NamedTuple
 
@@ -65,6 +65,13 @@ class HostTarget(NamedTuple):
     target: int
 
 
+class Refused(NamedTuple):
+    """Overlay packets that were dropped, because their source is no node."""
+
+    packets: int = 0  # since the table was last replaced
+    senders: tuple[str, ...] = ()  # some source addresses of the last half minute
+
+
 def mark(index: int) -> int:
     """Return the packet mark for connections that entered the cluster at node `index`."""
     return _MARK_BASE + index
@@ -91,12 +98,13 @@ def ruleset(
     *,
     pool: Range | None = None,
     zones: bool = True,
+    sources: Sequence[IPv4Network] = (),
 ) -> list[Message]:
     """Return netlink messages that create the nftables table, without published ports and nodes.
 
     `vxlan`: the UDP port of the overlays; 0 outside a cluster, and for IPv6. `narrow`: ports that
     answer only at some addresses. `pool`: the address range of all nodes' subnets. `zones`: whether
-    the kernel supports conntrack zones.
+    the kernel supports conntrack zones. `sources`: see `guards.overlay_port`.
     """
     table, shape = names.table, names.shape
     address = shape.backend[0]
@@ -115,7 +123,7 @@ def ruleset(
         *guards.keep_out(names, subnets, pool),
         *guards.hide_gateways(names, subnets, pool),
         *guards.wrong_addresses(names, subnets),
-        *(guards.overlay_port(names, vxlan) if vxlan else ()),
+        *(guards.overlay_port(names, vxlan, sources) if vxlan else ()),
         *_steer(names),
         nft.add_base_chain(table, "pre", "nat", nft.PREROUTING, nft.DSTNAT),
         *_pass_by(names, "pre", narrow),
@@ -267,7 +275,10 @@ class NatTable:
     subnet, or a port that is published for a single container (`HostTarget`).
     """
 
-    def __init__(self, channel: Channel, names: Names, flows: StaleFlows) -> None:
+    def __init__(
+        self, channel: Channel, names: Names, flows: StaleFlows, sources: Sequence[IPv4Network] = ()
+    ) -> None:
+        self._sources = sources
         self._channel = channel
         self._flows = flows
         self._names = names
@@ -364,7 +375,17 @@ class NatTable:
             self._narrow,
             pool=self._pool,
             zones=self._has_zones,
+            sources=self._sources,
         )
+
+    def refused(self) -> Refused:
+        """Return what the table has dropped at the port of the overlays. Raises NetlinkError."""
+        if not self._vxlan:
+            return Refused()
+        table = self._names.table
+        senders = nft.parse_elements(self._channel.dump(nft.get_elements(table, "refused")))
+        count = nft.counted(self._channel, table, "vxlan")
+        return Refused(count, tuple(str(IPv4Address(key)) for key in sorted(senders)))
 
     def narrow(self, ports: Narrow) -> None:
         """Set which published ports answer only at some addresses. Call this before `publish`."""

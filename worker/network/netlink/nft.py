@@ -172,14 +172,16 @@ def add_dynamic_set(table: str, name: str, key: Sequence[tuple[int, int]]) -> Me
 
 
 def add_recent_set(
-    table: str, name: str, key: Sequence[tuple[int, int]], timeout_s: int
+    table: str, name: str, key: Sequence[tuple[int, int]], timeout_s: int, size: int = 0
 ) -> Message:
     """Return the netlink message that adds a set whose elements expire.
 
-    add set ip TABLE NAME { type KEY; flags dynamic,timeout; timeout TIMEOUT; }
+    add set ip TABLE NAME { type KEY; flags dynamic,timeout; timeout TIMEOUT; [size SIZE;] }
     """
-    timeout_ms = struct.pack("!Q", timeout_s * 1000)
-    return _new_set(table, name, key, _SET_TIMEOUT | _SET_DYNAMIC, {11: timeout_ms})
+    more = {11: struct.pack("!Q", timeout_s * 1000)}
+    if size:
+        more[9] = attributes({1: be32(size)})
+    return _new_set(table, name, key, _SET_TIMEOUT | _SET_DYNAMIC, more)
 
 
 def _new_set(
@@ -346,6 +348,19 @@ def refuses_the_rest(channel: Channel, chain: BaseChain) -> bool:
     # Old kernels ignore the chain's name in the request, and list the rules of all chains.
     rules = [rule for rule in rules if rule.get(2) == text(chain.name)]
     return bool(rules) and _is_refusal(rules[-1].get(4, b""))
+
+
+def counted(channel: Channel, table: str, chain: str) -> int:
+    """Return the number of packets that the `counter` expressions of a chain have seen."""
+    request = _message(_GETRULE, 0, {1: text(table), 2: text(chain)}, family(table))
+    rules = (parse(answer.body, 4) for answer in channel.dump(request))
+    return sum(
+        int.from_bytes(parse(expression[2])[2], "big")
+        for rule in rules
+        if rule.get(2) == text(chain)
+        for expression in map(parse, parse_list(rule.get(4, b"")))
+        if expression.get(1) == text("counter")
+    )
 
 
 def _is_refusal(expressions: bytes) -> bool:
@@ -641,6 +656,11 @@ def dnat(address: int, port_register: int | None = None, *, ipv6: bool = False) 
     if port_register is not None:
         values[5] = be32(_REGISTER + port_register)
     return _expression("nat", values)
+
+
+def counter() -> bytes:
+    """Return the expression `counter`, which counts the packets that reach it."""
+    return _expression("counter", {})
 
 
 def notrack() -> bytes:

@@ -83,7 +83,8 @@ async def test_metrics_include_nodes_tasks_and_services_of_the_cluster(daemon):
 def test_differences_in_all_parts_of_the_network_state_are_reported(part):
     counts = Counts()
     counts.note([Drift(part, "", ("up", "shoal0"), missing=True)])
-    found = values(render(network_metrics(SimpleNamespace(counts=counts))))
+    found = values(render(network_metrics(SimpleNamespace(counts=counts), 7)))
+    assert found["shoal_overlay_refused_packets_total"] == 7
     assert found[f'shoal_network_differences_total{{part="{part}"}}'] == 1
     assert found['shoal_network_differences_total{part="tunnel"}'] == 0
 
