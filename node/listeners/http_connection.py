@@ -10,11 +10,14 @@ can pause for hours. So their handlers treat such a client as disconnected (`is_
 import asyncio
 import socket
 import ssl
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from aiohttp import web
 
 from node.listeners.api_sockets import BACKLOG
+from node.listeners.capped import Capped, new_cap
 from node.listeners.tls_transport import TlsServerProtocol
 
 # Seconds that aiohttp gets to read a request after the client has stopped sending. If the request
@@ -66,7 +69,15 @@ async def serve(
     def connect() -> asyncio.Protocol:
         return Connection(server, loop=loop, **server._kwargs)
 
-    make = connect if tls is None else lambda: TlsServerProtocol(tls, connect)
+    def secure(leave: Callable[[], None]) -> asyncio.Protocol:
+        def trusted() -> asyncio.Protocol:
+            leave()
+            return connect()
+
+        assert tls is not None
+        return TlsServerProtocol(tls, trusted)
+
+    make = connect if tls is None else partial(Capped, new_cap(), secure)
     return await loop.create_server(make, sock=listening, backlog=BACKLOG)
 
 

@@ -9,6 +9,7 @@ from aiohttp import web
 from common.errors import NotLeader
 from node.api.server.backend import Backend
 from node.host.address import bind, split_port
+from node.listeners.capped import Capped, new_cap
 from node.metrics import engine_metrics
 from node.metrics.prometheus_text import CONTENT_TYPE, Metric, gauge, render
 
@@ -102,7 +103,12 @@ async def serving(daemon: Backend, address: str) -> AsyncIterator[None]:
     await runner.setup()
     try:
         listening = await asyncio.to_thread(bind, host, port)
-        await web.SockSite(runner, listening).start()
-        yield
+        server, cap = runner.server, new_cap()
+        assert server is not None, "the runner has been set up"
+        accepting = await asyncio.get_running_loop().create_server(
+            lambda: Capped(cap, lambda _: server()), sock=listening
+        )
+        with contextlib.closing(accepting):
+            yield
     finally:
         await runner.cleanup()

@@ -20,9 +20,12 @@ from common.tls import public_client_context
 from node.api.server.hijack import attach_stream
 from node.listeners import tls_transport
 from node.listeners.http_connection import serve
+from node.listeners.strangers import connections_max
 from tests.support.certificates import Authority
 
 pytestmark = pytest.mark.real_time
+
+CAP = connections_max() // 8  # of one address
 
 
 class Echo:
@@ -101,6 +104,25 @@ async def test_large_requests_and_half_closed_streams_work_over_tls(
         return data
 
     assert await asyncio.to_thread(attach) == b"z" * 1_000_000
+
+
+async def test_silent_strangers_are_capped_and_leave_room_for_clients(
+    authority: Authority, tmp_path: Path, port: int, monkeypatch
+) -> None:
+    monkeypatch.setattr(tls_transport, "HANDSHAKE_S", 1000)
+    context = client_context(*files(authority.issue(tmp_path / "me", "me")))
+    client = Client(f"tcp://127.0.0.1:{port}", tls=context)
+    raw, _ = await asyncio.to_thread(client.hijack, "/attach", None)
+    with raw:
+        flood = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CAP + 1)]
+        assert await flood[0][0].read() == b""
+        assert (await asyncio.to_thread(client.post, "/info", ""))["size"] == 2
+        raw.sendall(b"still open")
+        raw.shutdown(socket.SHUT_WR)
+        assert await asyncio.to_thread(raw.recv, 100) == b"still open"
+    for _, writer in flood:
+        writer.close()
+        await writer.wait_closed()
 
 
 async def test_clients_without_a_trusted_certificate_are_refused(

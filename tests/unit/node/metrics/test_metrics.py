@@ -12,6 +12,7 @@ from aiohttp import ClientSession
 
 from common.histogram import Histogram
 from common.model.task import TaskState
+from node.listeners.strangers import connections_max
 from node.metrics.collector import Collector, serving
 from node.metrics.engine_metrics import network_metrics
 from node.metrics.prometheus_text import Metric, gauge, render
@@ -98,6 +99,14 @@ async def test_the_metrics_address_serves_only_the_metrics(daemon):
         assert "swarm_manager_leader 1\n" in await answer.text()
         assert (await client.get("/containers/json")).status == 404
         assert (await client.post("/metrics")).status == 405
+        host, port = address.split(":")
+        flood = [await asyncio.open_connection(host, port) for _ in range(connections_max() // 4)]
+        assert await flood[0][0].read() == b""
+        async with ClientSession(f"http://{address}") as later:
+            assert (await later.get("/metrics")).status == 200
+        for _, writer in flood:
+            writer.close()
+            await writer.wait_closed()
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is missing: install prometheus")
