@@ -5,6 +5,8 @@ its addresses until its state is final, or until it is deleted. Before that, a p
 answer at these addresses.
 """
 
+import contextlib
+from collections import Counter
 from collections.abc import Callable, Collection, Generator, Hashable, Iterator
 from functools import partial
 from itertools import zip_longest
@@ -12,6 +14,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from common.log import limited_logger
 from common.model.attachment import ContainerAttachment
 from common.model.cluster import NODE_POOL, Cluster, node_numbers
 from common.model.network import IPAM, ON_EVERY_NODE, Network
@@ -38,6 +41,8 @@ from manager.allocator.port_allocator import Ports, PortTaken
 from manager.allocator.vni import node_indexes, requested_vni, vnis
 from manager.control.chunked import for_each_in_chunks
 from manager.store.view import View
+
+log = limited_logger(__name__)
 
 T = TypeVar("T")
 
@@ -192,16 +197,25 @@ class AllocationState:
         return self._beside(near, partial(plan_ipam, network, self.subnets))
 
     def _beside(self, near: Collection[HostRange], take: Callable[[set[str]], T]) -> T:
-        """Call `take` with the ranges to avoid. If it finds no subnet, allow large routes."""
+        """Call `take` with the ranges to avoid. If it finds no subnet, allow large routes.
+
+        If that is not enough, allow what a single worker reports: it must not stop the others.
+        """
         try:
             return take({str(item.range) for item in near})
         except BadSubnet:
             size = self.subnets.ipv4.size
             hard = [item for item in near if not item.routed or item.range.prefixlen >= size]
-        try:
+        with contextlib.suppress(PoolFull):
             return take({str(item.range) for item in hard})
+        reporters = Counter(range for range, _ in {(item.range, item.node) for item in hard})
+        hard = [item for item in hard if not item.of_worker or reporters[item.range] > 1]
+        try:
+            taken = take({str(item.range) for item in hard})
         except PoolFull as error:
             raise BadSubnet(f"{error}{widest(hard, self.subnets.ipv4.ranges)}") from error
+        log.warning("the address pool is full, so an overlay network overlaps with a worker's own")
+        return taken
 
     def grow(self, network: Network, near: Collection[HostRange]) -> Network:
         """Return `network` with one more IPv4 subnet from the pool. Raises BadSubnet.

@@ -5,7 +5,7 @@ Routes are treated less strictly, because a route often leads to a large range t
 unused. So a user can choose a subnet within such a range, but not one that covers all of it.
 
 An attacker may control a worker. So its networks count fully only up to `WORKER_ADDRESSES_MAX`
-addresses, and otherwise as routes.
+addresses, and otherwise as routes. If they leave no subnet free, they do not count at all.
 """
 
 import ipaddress
@@ -31,6 +31,7 @@ class HostRange(NamedTuple):
     range: ipaddress.IPv4Network
     node: str  # hostname of the node, or its id if it has none
     routed: bool = False  # True: the node reaches the range through a gateway or a tunnel
+    of_worker: bool = False  # True: nothing but a worker's report says that the range is in use
 
     def collides(self, subnet: ipaddress.IPv4Network | ipaddress.IPv6Network) -> bool:
         """Whether `subnet` collides with `range`, so that no overlay network can use `subnet`.
@@ -55,7 +56,7 @@ def host_networks(view: View) -> Iterator[HostRange]:
             yield HostRange(range, name)
         for range in _ranges(node.description.routes):
             if range.prefixlen >= PREFIX_MIN:
-                yield HostRange(range, name, routed=True)
+                yield HostRange(range, name, routed=True, of_worker=node.role is Role.WORKER)
 
 
 def _networks(node: Node) -> Iterator[HostRange]:
@@ -70,7 +71,7 @@ def _networks(node: Node) -> Iterator[HostRange]:
                 extra={"reported_by": name, "network": range},
             )
         if range.prefixlen >= PREFIX_MIN:
-            yield HostRange(range, name, routed=is_too_much)
+            yield HostRange(range, name, routed=is_too_much, of_worker=node.role is Role.WORKER)
 
 
 def widest(

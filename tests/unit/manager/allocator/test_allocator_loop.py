@@ -11,7 +11,7 @@ from common.model.attachment import ContainerAttachment
 from common.model.base import Object
 from common.model.cluster import NODE_POOL, node_room
 from common.model.network import Network
-from common.model.node import Node, NodeStatus
+from common.model.node import Node, NodeStatus, Role
 from common.model.service import EndpointSpec, Service
 from common.model.task import Task, TaskState, TaskStatus
 from manager.allocator.allocator import Allocator
@@ -171,7 +171,7 @@ async def test_new_subnets_avoid_the_networks_and_routes_of_the_nodes(
 
     An overlay waits until a node has removed a network with its subnet.
     """
-    node = build.node("a")
+    node = replace(build.node("a"), role=Role.MANAGER)
     said = replace(
         node.description, networks=("10.0.0.0/23", "nonsense"), routes=("10.0.2.0/24", "0.0.0.0/0")
     )
@@ -204,6 +204,16 @@ async def test_what_one_worker_reports_does_not_stop_new_networks(
     assert world.network("network-a").ipam.config[0].subnet
     wish = ipaddress.IPv4Network("10.200.0.0/24")
     assert not any(item.collides(wish) for item in host_networks(world.store.view()))
+
+
+@pytest.mark.parametrize("reporters", ["a", "ab"])
+async def test_one_worker_cannot_block_a_small_pool_but_two_can(world: World, reporters) -> None:
+    await world.put(build.cluster(default_addr_pool=("10.9.0.0/22",), subnet_size=24))
+    for node in map(build.node, reporters):
+        said = replace(node.description, networks=("10.9.0.0/22",), hostname=node.id)
+        await world.put(replace(node, description=said))
+    await world.put(build.network("a"))
+    assert bool(world.network("network-a").allocation_error) == (reporters == "ab")
 
 
 async def test_a_service_gets_a_vip_and_each_task_gets_an_address(world: World) -> None:
