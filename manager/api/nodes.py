@@ -30,7 +30,14 @@ class Nodes:
 
     def list(self, filters: Filters) -> Sequence[Node]:
         """Return the nodes that pass the filters. Raises Invalid for an unknown filter or value."""
-        nodes = select(self._store.view().find(Node), filters, _TESTS)
+        return self.shown(self.select(filters))
+
+    def select(self, filters: Filters) -> Sequence[Node]:
+        """Like `list`, but return the nodes as they are stored. Can run in a thread."""
+        return select(self._store.view().find(Node), filters, _TESTS)
+
+    def shown(self, nodes: Sequence[Node]) -> Sequence[Node]:
+        """Return stored nodes as clients see them."""
         return [self._shown(node) for node in nodes]
 
     def get(self, ref: str) -> Node:

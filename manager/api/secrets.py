@@ -73,7 +73,7 @@ class SecretsAndConfigs(Generic[K, S]):
         self._store = store
         self._ids = ids
         self._clock = clock
-        self._kind: type[K] = kind
+        self.kind: type[K] = kind
         self._what = kind.__name__.lower()
         self._made: Callable[[str, S], K] = made
         self._most = most
@@ -83,7 +83,7 @@ class SecretsAndConfigs(Generic[K, S]):
 
         Raises Invalid for an unknown filter.
         """
-        present = [item for item in self._store.view().find(self._kind) if not item.needed_by]
+        present = [item for item in self._store.view().find(self.kind) if not item.needed_by]
         return select(present, filters, _TESTS)
 
     def get(self, ref: str) -> K:
@@ -101,7 +101,7 @@ class SecretsAndConfigs(Generic[K, S]):
         """
         self.check(spec)
         made = await self._store.update(lambda tx: self.put(tx, None, spec))
-        found = self._store.view().get(self._kind, made.id)
+        found = self._store.view().get(self.kind, made.id)
         if found is None:  # another client removed the object just after its creation
             raise NotFound(f"{self._what} {made.id} not found")
         return found
@@ -160,7 +160,8 @@ class SecretsAndConfigs(Generic[K, S]):
         if old is not None and _content(old.spec) == _content(spec):
             tx.put(replace(old, spec=replace(old.spec, labels=spec.labels)))
             return Renewed(id=old.id, data_version=old.data_version)
-        known = [item.data_version for item in tx.find(self._kind) if item.spec.name == spec.name]
+        versions = tx.find(self.kind, versions_of=spec.name)
+        known = [item.data_version for item in versions]
         number = max(known, default=0) + 1
         new = replace(self._made(self._ids.new(), spec), data_version=number)
         if old is None:
@@ -176,7 +177,7 @@ class SecretsAndConfigs(Generic[K, S]):
         """
         view = self._store.view()
         name = self._find(view, ref).spec.name
-        found = [item for item in view.find(self._kind) if item.spec.name == name]
+        found = [item for item in view.find(self.kind) if item.spec.name == name]
         users = [
             (service.spec.name, secret_versions.references(service.spec))
             for service in view.find(Service)
@@ -213,7 +214,7 @@ class SecretsAndConfigs(Generic[K, S]):
                     f"{', '.join(users)}"
                 )
             _check_volumes(tx, found)
-            tx.delete(self._kind, found.id)
+            tx.delete(self.kind, found.id)
 
         await self._store.update(write)
 
@@ -225,7 +226,7 @@ class SecretsAndConfigs(Generic[K, S]):
         return resolve(
             self._what,
             ref,
-            view.find(self._kind),
+            view.find(self.kind),
             lambda item: () if item.needed_by else (item.spec.name,),
         )
 

@@ -99,13 +99,13 @@ class Services:
         """
         return revisions.history(self.get(ref))
 
-    def statuses(self) -> dict[str, ServiceStatus]:
-        """Return the task counts of all services, by service id."""
+    def statuses(self, services: Iterable[Service] | None = None) -> dict[str, ServiceStatus]:
+        """Return the task counts of `services`, or of all services, by service id."""
         view = self._store.view()
         down = {node.id for node in view.find(Node) if node.status.state is NodeState.DOWN}
         return {
             service.id: status_of(service, view.find(Task, service_id=service.id), down)
-            for service in _live(view)
+            for service in (_live(view) if services is None else services)
         }
 
     async def create(self, spec: ServiceSpec, auth: RegistryAuth | None = None) -> Service:
@@ -224,6 +224,8 @@ def find_service(view: View, ref: str) -> Service:
 
     Raises NotFound, Invalid.
     """
+    if (found := view.get(Service, ref)) is not None and not found.pending_delete:
+        return found
     return resolve("service", ref, _live(view), lambda service: (service.spec.name,))
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from common.apart import STEPS_ON_LOOP, calculate
 from common.clock import Clock
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
@@ -35,6 +36,8 @@ from manager.store.store import Store, Tx, View
 
 PartSpec = ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec
 Outcome = tuple[StackPart, ...]
+
+_STEPS_A_PART = 50  # what it costs to check and write one object, in the steps of `calculate`
 
 
 class StackSummary(Model, frozen=True, kw_only=True):
@@ -100,7 +103,18 @@ class Stacks:
         object), or Conflict (such as a port that is in use outside the stack). After each of these
         errors, nothing has changed.
         """
-        return await self._store.update(self.deployment(spec, prune=prune))
+        given = sum(map(len, (spec.services, spec.networks, spec.secrets, spec.configs)))
+        write = await calculate(given * _STEPS_A_PART, lambda: self.deployment(spec, prune=prune))
+        return await self._write(write, spec.name, given)
+
+    async def _write(self, write: Callable[[Tx], Outcome], stack: str, given: int) -> Outcome:
+        """Run a transaction that changes a stack, apart from the event loop if that is large."""
+        view = self._store.view()
+        label = extension_labels.STACK
+        stored = sum(p.spec.labels.get(label) == stack for kind in KINDS for p in view.all(kind))
+        if max(given, stored) * _STEPS_A_PART > STEPS_ON_LOOP:
+            return await self._store.update_apart(write)
+        return await self._store.update(write)
 
     def deployment(self, spec: StackSpec, *, prune: bool = True) -> Callable[[Tx], Outcome]:
         """Return the transaction that deploys a stack.
@@ -151,7 +165,7 @@ class Stacks:
                 tx.delete(Stack, stack.id)
             return tuple(parts)
 
-        return await self._store.update(write)
+        return await self._write(write, name, 0)
 
     def _check(self, spec: StackSpec) -> None:
         validate.name("stack", spec.name)
@@ -271,12 +285,11 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
 
     Services that are being removed do not count.
     """
-    users = [
-        f"service {service.spec.name}"
-        for service in living(view, Service)
-        if part.id in secret_versions.references(service.spec)
-        or any(part.id == each.target for each in service.spec.task_template.networks)
-    ]
+    if isinstance(part, Network):
+        found = view.find(Service, network=part.id)
+    else:
+        found = secret_versions.users_of(view, part)
+    users = [f"service {service.spec.name}" for service in found if not service.pending_delete]
     if isinstance(part, Secret):
         volumes = cluster_volumes.volumes_with(view, part.spec.name)
         users += [f"volume {name}" for name in volumes]

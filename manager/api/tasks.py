@@ -14,6 +14,7 @@ from manager.api import ingress
 from manager.api.list_filters import Filters, Test, one_of, passing, select
 from manager.api.nodes import find_node
 from manager.api.services import find_service
+from manager.control.chunked import by_age
 from manager.specs.lookup import resolve
 from manager.specs.task_dirty import is_dirty
 from manager.store.store import Store, View
@@ -37,7 +38,13 @@ class Tasks:
         service or node.
         """
         view = self._store.view()
-        return select(view.find(Task), _by_id(view, filters), _tests(view))
+        others = dict(_by_id(view, filters))
+        # Clients name each of their services, so comparing all tasks with all of them is too slow.
+        if ids := set(others.pop("service")):
+            tasks = sorted((t for id in ids for t in view.find(Task, service_id=id)), key=by_age)
+        else:
+            tasks = view.find(Task)
+        return select(tasks, others, _tests(view))
 
     def page(self, filters: Filters, limit: int, after: str = "") -> Sequence[Task]:
         """Return the next page of the tasks that pass the filters, sorted by their id.
@@ -54,7 +61,8 @@ class Tasks:
         filters = _by_id(view, filters)
         if not after or not self._ids:
             self._ids = sorted(task.id for task in view.all(Task))
-        ids = itertools.islice(self._ids, bisect.bisect_right(self._ids, after), None)
+        known = self._ids  # another thread may replace it
+        ids = itertools.islice(known, bisect.bisect_right(known, after), None)
         there = (task for id in ids if (task := view.get(Task, id)) is not None)
         return list(itertools.islice(passing(there, filters, _tests(view)), limit))
 

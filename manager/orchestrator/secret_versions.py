@@ -91,7 +91,7 @@ def succeed(tx: Tx, old: K, new: K, now: dt.datetime) -> list[Service]:
     Return these services as they were before the change. Jobs are not started again. Their next
     tasks get the new data.
     """
-    users = [service for service in _living(tx) if old.id in references(service.spec)]
+    users = users_of(tx, old)
     retire(tx, old)
     tx.put(new)
     cause = f"{type(new).__name__.lower()} {new.spec.name}, version {new.data_version}"
@@ -113,7 +113,7 @@ def retire(tx: Tx, file: Secret | Config) -> None:
     If services may still need the data, `file` stays as an old version. Its name becomes free in
     both cases.
     """
-    users = {service.id: None for service in _living(tx) if _refers(service, file.id)}
+    users = {service.id: None for service in _living(tx, file)}
     users |= {task.service_id: None for task in tx.all(Task) if _may_start(task, file.id)}
     if users:
         tx.put(replace(file, needed_by=tuple(users)))
@@ -145,5 +145,11 @@ def _may_start(task: Task, id: str) -> bool:
     return not task.status.state.has_ended and id in _of_task(task.spec)
 
 
-def _living(view: View) -> Iterable[Service]:
-    return [service for service in view.find(Service) if not service.pending_delete]
+def users_of(view: View, file: Secret | Config) -> list[Service]:
+    """Return the services whose present spec refers to `file`."""
+    return [service for service in _living(view, file) if file.id in references(service.spec)]
+
+
+def _living(view: View, file: Secret | Config) -> Iterable[Service]:
+    """Return the services that refer to `file`, or would do so after a rollback."""
+    return [service for service in view.find(Service, file=file.id) if not service.pending_delete]

@@ -9,7 +9,9 @@ leader any more.
 """
 
 import asyncio
+import contextlib
 from collections import deque
+from collections.abc import AsyncIterator
 from typing import Protocol
 
 from common.errors import Invalid, NotLeader, ProposalUncertain, ShoalError
@@ -128,6 +130,17 @@ class Pipeline:
         """
         async with self._entrance:
             await self._has_room.wait()
+
+    @contextlib.asynccontextmanager
+    async def alone(self) -> AsyncIterator[None]:
+        """Keep other transactions from beginning, and enter when all earlier ones are committed.
+
+        So nothing changes the newest state meanwhile, not even the versions of its objects. Raises
+        the errors of `settled`.
+        """
+        async with self._entrance:
+            await self.settled()
+            yield
 
     def newest(self) -> Tables:
         """Return the state that the next transaction should see."""

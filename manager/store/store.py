@@ -148,8 +148,8 @@ class Store:
         """Run `fn` on the newest state, commit its changes, and return its result.
 
         `fn` is called once, and must not wait. This happens immediately, unless too many earlier
-        writes are waiting for the log. If `fn` raises an error or changes nothing, nothing is
-        written.
+        writes are waiting for the log, or `update_apart` runs. If `fn` raises an error or changes
+        nothing, nothing is written.
 
         `update` returns the result, or raises the error of `fn`, only when the changes, and all
         earlier writes that `fn` could see, are committed and applied here. So the caller never sees
@@ -163,9 +163,7 @@ class Store:
             await pipeline.wait_room()
         if pipeline is None or pipeline.stopped:
             raise Pipeline.not_leader()
-        self._provisional += 1
-        newest = pipeline.newest().fork()
-        tx = Tx(newest, self._version, self._clock.now(), self._provisional)
+        tx = self._begin(pipeline)
         try:
             result = fn(tx)
         except Exception:
@@ -173,6 +171,26 @@ class Store:
             raise
         await pipeline.commit(tx)
         return result
+
+    async def update_apart(self, fn: Callable[[Tx], T]) -> T:
+        """Like `update`, but run `fn` in a thread, because it may take seconds.
+
+        Other writes wait meanwhile. Reads, heartbeats and Raft's messages do not.
+        """
+        pipeline = self._pipeline
+        if pipeline is None:
+            raise Pipeline.not_leader()
+        async with pipeline.alone():
+            tx = self._begin(pipeline)
+            result = await asyncio.to_thread(fn, tx)
+            if pipeline.stopped:
+                raise Pipeline.not_leader()
+        await pipeline.commit(tx)
+        return result
+
+    def _begin(self, pipeline: Pipeline) -> Tx:
+        self._provisional += 1
+        return Tx(pipeline.newest().fork(), self._version, self._clock.now(), self._provisional)
 
     # State machine of the Raft log
 

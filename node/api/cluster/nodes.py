@@ -4,11 +4,12 @@ from aiohttp import web
 
 from common.errors import Invalid
 from common.model.base import Annotations, to_builtins
-from common.model.node import Availability, NodeSpec, Role
+from common.model.node import Availability, Node, NodeSpec, Role
+from node.api.cluster.listing import filtered
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route, json_response
+from node.api.server.route import Route, json_list, json_response
 
 
 class NodeUpdate(Annotations, frozen=True, kw_only=True):
@@ -50,8 +51,9 @@ class NodeRoutes:
         ]
 
     async def index(self, request: web.Request) -> web.StreamResponse:
-        nodes = leading_manager(self._daemon).api.nodes.list(params.filters(request))
-        return json_response([to_builtins(node) for node in nodes])
+        here = leading_manager(self._daemon)
+        nodes = await filtered(here.store, Node, params.filters(request), here.api.nodes.select)
+        return await json_list(nodes, lambda some: to_builtins(here.api.nodes.shown(some)))
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         node = leading_manager(self._daemon).api.nodes.get(request.match_info["id"])

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from common.model.base import to_builtins
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
+from node.api.cluster.listing import filtered
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -55,7 +56,8 @@ class FileRoutes(Generic[K, S]):
         return self._pick(leading_manager(self._daemon).api)
 
     async def index(self, request: web.Request) -> web.StreamResponse:
-        found = self._files.list(params.filters(request))
+        files, store = self._files, leading_manager(self._daemon).store
+        found = await filtered(store, files.kind, params.filters(request), files.list)
         return await json_list(found, lambda some: [self._shown(item) for item in some])
 
     async def create(self, request: web.Request) -> web.StreamResponse:

@@ -6,10 +6,13 @@ from typing import TYPE_CHECKING, Any
 from aiohttp import web
 from msgspec.structs import replace
 
+from common.apart import calculate
 from common.errors import Unavailable
 from common.model.base import to_builtins
 from common.model.service import Service, ServiceSpec
+from common.model.task import Task
 from node.api.cluster import log_options
+from node.api.cluster.listing import filtered
 from node.api.containers.logs import cluster_logs
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -36,9 +39,13 @@ class ServiceRoutes:
         ]
 
     async def index(self, request: web.Request) -> web.StreamResponse:
-        api = leading_manager(self._daemon).api.services
-        services = api.list(params.filters(request))
-        statuses = api.statuses() if params.strict_flag(request, "status") else None
+        here = leading_manager(self._daemon)
+        api, statuses = here.api.services, None
+        services = await filtered(here.store, Service, params.filters(request), api.list)
+        if params.strict_flag(request, "status"):
+            statuses = await calculate(
+                here.store.view().count(Task), lambda: api.statuses(services)
+            )
 
         def rows(some: Sequence[Service]) -> list[dict[str, Any]]:
             found = [_shown(api.shown(service)) for service in some]

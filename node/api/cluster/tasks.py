@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from aiohttp import web
@@ -10,6 +11,7 @@ from common.model.base import to_builtins
 from common.model.network import OVERLAY, VNI_OPTION, Network
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from node.api.cluster.listing import filtered
 from node.api.cluster.services import leading_manager
 from node.api.containers.logs import cluster_logs
 from node.api.server import params
@@ -37,13 +39,14 @@ class TaskRoutes:
         With `limit`, return at most this many tasks, sorted by id. For the next page, the client
         sends the last id as `after`.
         """
-        api, filters = leading_manager(self._daemon).api.tasks, params.filters(request)
-        limit = params.number(request, "limit")
+        here, filters = leading_manager(self._daemon), params.filters(request)
+        api, limit = here.api.tasks, params.number(request, "limit")
         if limit is None:
-            tasks = api.list(filters)
             self._note_proxy(request, filters.get("service", ()))
+            tasks = await filtered(here.store, Task, filters, api.list)
         else:
-            tasks = api.page(filters, limit, request.query.get("after", ""))
+            page = partial(api.page, limit=limit, after=request.query.get("after", ""))
+            tasks = await filtered(here.store, Task, filters, page)
         return await json_list(tasks, self._shown)
 
     def _note_proxy(self, request: web.Request, service_ids: Iterable[str]) -> None:

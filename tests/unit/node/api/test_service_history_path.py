@@ -30,8 +30,8 @@ async def services() -> AsyncIterator[Services]:
 
 
 def routes(services: Services) -> ServiceRoutes:
-    api = SimpleNamespace(services=services)
-    return ServiceRoutes(SimpleNamespace(manager=SimpleNamespace(api=api)))  # type: ignore[arg-type]
+    manager = SimpleNamespace(api=SimpleNamespace(services=services), store=services._store)
+    return ServiceRoutes(SimpleNamespace(manager=manager))  # type: ignore[arg-type]
 
 
 async def answer(handler: Any, query: str = "", body: object = None) -> Any:

@@ -31,7 +31,9 @@ async def test_only_traefik_delays_stops_and_only_of_its_services(
     manager = SimpleNamespace(
         is_leader=leads,
         api=SimpleNamespace(tasks=SimpleNamespace(list=lambda _: [], networks=lambda _: [])),
-        store=SimpleNamespace(view=lambda: SimpleNamespace(get=lambda *_: service)),
+        store=SimpleNamespace(
+            view=lambda: SimpleNamespace(count=lambda _: 0, get=lambda *_: service)
+        ),
         dispatcher=SimpleNamespace(polled=lambda id, _: polls.append(id)),
     )
     daemon: Any = SimpleNamespace(manager=manager)
