@@ -56,7 +56,7 @@ from worker.dockerfile import shell_lexer
 from worker.engine.config import container_settings, devices, mount_points
 from worker.images import auth, manifest, registry_client, tar_reader
 from worker.network.dns import message as dns
-from worker.network.dns.upstream import parse_resolv_conf
+from worker.network.dns.resolv_conf import parse_resolv_conf
 from worker.runtime import user_lookup
 from worker.runtime.seccomp import profile
 from worker.volumes import options as volume_options

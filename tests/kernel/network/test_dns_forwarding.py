@@ -78,3 +78,13 @@ async def test_only_servers_on_an_internal_network_get_its_queries(make_lab: Mak
         own = await dns_server(stack, routed.netns, outside)
         assert await resolve(routed.netns, NAME) == FOUND
         assert (server.asked, own.asked) == (1, 1)
+
+
+async def test_a_server_on_the_node_answers_at_each_of_its_addresses(make_lab: MakeLab) -> None:
+    (node,) = (await make_lab(1)).nodes
+    bridge = (await node.networks.open_sandbox(SandboxSpec(id="first"))).node_gateway
+    async with AsyncExitStack() as stack:
+        await dns_server(stack, f"/run/netns/{node.netns}", "0.0.0.0")
+        for address in (node.address, bridge):
+            box = await node.networks.open_sandbox(SandboxSpec(id=address, dns_servers=(address,)))
+            assert await resolve(box.netns, NAME) == FOUND

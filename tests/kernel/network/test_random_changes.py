@@ -24,7 +24,7 @@ from common.protocol.endpoint_table import (
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import NETWORK, POOL, Lab, Node, mac_of, sh, six, spec
 from tests.kernel.network.test_ipv6 import DUAL
-from worker.network.dns.names import lookup
+from worker.network.dns.names import Scope, lookup
 from worker.network.model import HostPort
 
 pytestmark = pytest.mark.root
@@ -175,7 +175,7 @@ class Series:
             assert vips(netns) == self.vips()
         table = node.networks._table
         for service in SERVICES:
-            answer = lookup(table, NETWORK.id, f"tasks.{service}")
+            answer = lookup(table, [Scope(NETWORK.id, "")], f"tasks.{service}")
             known = ("service", f"svc-{service}") in self.table
             active = self.active(f"svc-{service}")
             both = active | set(map(six, active))

@@ -31,7 +31,8 @@ from worker.network.controller.dataplane import DataPlane, default_subnet, subne
 from worker.network.controller.endpoint_planner import Planner, Settings, check
 from worker.network.controller.flow_sweeper import FlowSweeper
 from worker.network.controller.resolvers import Resolvers
-from worker.network.dns.upstream import MachineSettings, Upstream
+from worker.network.dns.resolv_conf import MachineSettings
+from worker.network.dns.upstream import Upstream
 from worker.network.drift import Counts, Drift
 from worker.network.endpoint_table import Table
 from worker.network.host_networks import HostNetworks
@@ -543,7 +544,7 @@ class NetworkController:
         record = None
         try:
             hosts = _read(_HOSTS) if spec.mode == "host" else ""
-            machine = Settings(self._settings.text, self._settings.search, hosts)
+            machine = Settings(self._settings.text, hosts)
             record = self._planner.open(spec, ports, machine)
             empty = None if spec.mode == "host" else await self._empty_namespace(spec)
             if empty is not None:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from common.driver_opts import ENDPOINT_SYSCTLS
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
+from worker.network.dns import resolv_conf
 from worker.network.endpoint_table import Table
 from worker.network.ipam import Ipam, derived_mac
 from worker.network.local import api_view
@@ -37,7 +38,6 @@ class Settings(NamedTuple):
     """DNS settings and the hosts file of this machine."""
 
     resolv_conf: str
-    search: Sequence[str]
     hosts: str
 
 
@@ -87,17 +87,21 @@ class Planner:
 
         Raises Invalid, Forbidden, NotFound, Unavailable. After an error, no address stays reserved.
         """
+        text = self.resolv_conf(spec, machine.resolv_conf)
         if spec.mode != "private":
-            text = sandbox.machines_resolv_conf(spec, machine.resolv_conf)
             hosts = machine.hosts if spec.mode == "host" else sandbox.hosts(spec.whole_name, ())
             gateway = "" if spec.mode == "host" else str(self.node.gateway)
             made = Sandbox(
                 id=spec.id, netns="", resolv_conf=text, hosts=hosts, node_gateway=gateway
             )
             return SandboxRecord(spec=spec, sandbox=made)
-        text = sandbox.resolv_conf(spec, machine.search)
         empty = Sandbox(id=spec.id, netns="", host_ports=ports, resolv_conf=text)
         return self.connected(SandboxRecord(spec=spec, sandbox=empty), spec)
+
+    def resolv_conf(self, spec: SandboxSpec, machine: str) -> str:
+        """Return a sandbox's resolv.conf. `machine`: the text of the machine's file."""
+        has_names = any(item.links or not self.is_bridge(item) for item in spec.attachments)
+        return resolv_conf.for_sandbox(spec, machine, has_names=has_names)
 
     def connected(self, record: SandboxRecord, spec: SandboxSpec) -> SandboxRecord:
         """Return `record` with the networks of `spec`.

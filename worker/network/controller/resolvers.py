@@ -46,7 +46,7 @@ class Resolvers:
         forwarder = Forwarder(
             self._upstream,
             functools.partial(self._sockets.open, Path(record.sandbox.netns)),
-            routed=any(endpoint.gateway for endpoint in record.legs),
+            gateway=next((endpoint.gateway for endpoint in record.legs if endpoint.gateway), ""),
             routed6=any(endpoint.gateway6 for endpoint in record.legs),
         )
         resolver = Resolver(

@@ -22,12 +22,12 @@ from worker.network.sandbox.rules import RESOLVER
 class Forwarder:
     """Forwards the queries of one sandbox.
 
-    `routed`, `routed6`: whether the sandbox has a default route for IPv4, and for IPv6.
+    `gateway`: of its default route for IPv4, or "". `routed6`: whether it has one for IPv6.
     """
 
-    def __init__(self, node: Upstream, opener: OpenSocket, *, routed: bool, routed6: bool) -> None:
-        self._node = node if routed or routed6 else None
-        self._inside = node.through(opener)
+    def __init__(self, node: Upstream, opener: OpenSocket, *, gateway: str, routed6: bool) -> None:
+        self._node = node if gateway or routed6 else None
+        self._inside = node.through(opener, gateway)
         self._routed6 = routed6
 
     async def ask(

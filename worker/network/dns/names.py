@@ -2,6 +2,7 @@
 
 A sandbox can resolve the names on its own networks. If several networks have a name, the first one
 counts, in the order of the sandbox's attachments. NAME.NETWORK means NAME on this one NETWORK.
+But for a task of a stack, a service of that stack comes before all others that have the name.
 
 Names of inactive tasks are skipped. If nothing else has the name, the answer is that it does not
 exist, and other DNS servers are not asked.
@@ -29,6 +30,7 @@ class Scope(NamedTuple):
 
     network_id: str
     network_name: str
+    address: str = ""  # the sandbox's own, by which its service is found
 
 
 class Directory(Protocol):
@@ -37,6 +39,7 @@ class Directory(Protocol):
     def network(self, network_id: str) -> OverlayNetwork | None: ...
     def named(self, network_id: str, name: str) -> list[NetworkItem]: ...
     def at(self, network_id: str, address: str) -> list[NetworkItem]: ...
+    def service(self, service_id: str) -> ServiceEntry | None: ...
     def active(self, network_id: str, service_id: str) -> list[str]: ...
 
 
@@ -56,7 +59,7 @@ def resolve(
     """Return the answer to a query of type `kind` for `name` (in lower case)."""
     if kind == message.PTR:
         return _pointer(table, scopes, message.reverse_address(name))
-    found = _anywhere(table, scopes, name)
+    found = lookup(table, scopes, name)
     if found is None:
         return None
     if not found.exists:
@@ -80,7 +83,7 @@ class Found(NamedTuple):
     exists: bool = True
 
 
-def _anywhere(table: Directory, scopes: Sequence[Scope], name: str) -> Found | None:
+def lookup(table: Directory, scopes: Sequence[Scope], name: str) -> Found | None:
     """Return the addresses of `name`, or None if no network knows the name.
 
     The addresses are those on the first network where a service or an active task has the name. If
@@ -91,37 +94,68 @@ def _anywhere(table: Directory, scopes: Sequence[Scope], name: str) -> Found | N
         suffix = "." + scope.network_name.lower()
         if name.endswith(suffix):
             asked.append((scope.network_id, name.removesuffix(suffix)))
-    known = None
-    for network_id, part in asked:
-        found = lookup(table, network_id, part)
-        if found is not None and found.exists:
-            return found
-        known = known or found
-    return known
+    matches = [match for at, part in asked if (match := _match(table, at, part)).items]
+    if len(matches) > 1 or (matches and len(matches[0].items) > 1):
+        matches = _in_stacks(matches, _own_stacks(table, scopes)) or matches
+    found = None
+    for match in matches:
+        found = _found(table, match)
+        if found.exists:
+            break
+    return found
 
 
-def lookup(table: Directory, network_id: str, name: str) -> Found | None:
-    """Return the addresses of `name` on one network; None if the name is unknown there."""
+class _Match(NamedTuple):
+    """What has a name on one network. `tasks`: whether the name is tasks.SERVICE."""
+
+    network_id: str
+    items: Sequence[NetworkItem]
+    tasks: bool = False
+
+
+def _match(table: Directory, network_id: str, name: str) -> _Match:
     if name.startswith(_TASKS):
-        services = [
-            item
-            for item in table.named(network_id, name.removeprefix(_TASKS))
-            if isinstance(item, ServiceEntry)
-        ]
-        if services:
-            return Found(
-                [
-                    address
-                    for item in services
-                    for address in table.active(network_id, item.service_id)
-                ]
-            )
-    items = table.named(network_id, name)
-    if not items:
-        return None
+        named = table.named(network_id, name.removeprefix(_TASKS))
+        if services := [item for item in named if isinstance(item, ServiceEntry)]:
+            return _Match(network_id, services, tasks=True)
+    return _Match(network_id, table.named(network_id, name))
+
+
+def _stacks(item: NetworkItem | None) -> set[str]:
+    """Return the stack of a service, as a set that is empty for everything else.
+
+    The endpoint table has no labels. But `stack deploy`, also Docker's, calls each service
+    STACK_NAME and gives it the alias NAME.
+    """
+    if not isinstance(item, ServiceEntry):
+        return set()
+    endings = {f"_{alias}" for aliases in item.aliases.values() for alias in aliases}
+    return {item.name.removesuffix(ending) for ending in endings if item.name.endswith(ending)}
+
+
+def _own_stacks(table: Directory, scopes: Sequence[Scope]) -> set[str]:
+    for scope in scopes:
+        for item in table.at(scope.network_id, scope.address):
+            if isinstance(item, OverlayEndpoint):
+                return _stacks(table.service(item.service_id))
+    return set()
+
+
+def _in_stacks(matches: Sequence[_Match], stacks: set[str]) -> list[_Match]:
+    return [
+        match._replace(items=own)
+        for match in matches
+        if stacks and (own := [item for item in match.items if _stacks(item) & stacks])
+    ]
+
+
+def _found(table: Directory, match: _Match) -> Found:
+    network_id, items, tasks = match
+    services = [item for item in items if isinstance(item, ServiceEntry)]
+    if tasks:
+        return Found([at for item in services for at in table.active(network_id, item.service_id)])
     found = [address for item in items for address in _addresses(table, network_id, item)]
-    exists = bool(found) or any(isinstance(item, ServiceEntry) for item in items)
-    return Found(list(dict.fromkeys(found)), exists)
+    return Found(list(dict.fromkeys(found)), bool(found or services))
 
 
 def _addresses(table: Directory, network_id: str, item: NetworkItem) -> list[str]:

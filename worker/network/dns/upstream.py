@@ -1,8 +1,8 @@
 """Forwards DNS queries for names that Shoal does not know to other DNS servers.
 
-If a server fails, refuses, or does not answer for a moment, the next one is asked, too. The first
-good answer counts. Servers that recently gave no answer are asked last, so that a dead server does
-not delay each query.
+As in Docker, the servers are asked in their order, and the next one only if one fails: a company's
+server knows names that the public one after it denies. Unlike in Docker, a server that has gone
+silent delays queries only for a moment.
 """
 
 import asyncio
@@ -10,25 +10,25 @@ import random
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from ipaddress import ip_address
-from pathlib import Path
 from typing import Any
 
 from worker.network.dns import message, tcp
 
 _PORT = 53
-_ANSWER_S = 2.0  # seconds to wait for the answer of one DNS server
-_NEXT_S = 0.4  # seconds to wait before the next DNS server is asked, too
-_DISTRUST_S = 30.0  # a DNS server that did not answer is asked last for this many seconds
+_ANSWER_S = 4.0  # seconds to wait for the answer of one DNS server
+_REPEAT_S = 1.5  # a query by UDP is sent again, so that a lost packet is no failure of the server
+_NEXT_S = 0.4  # seconds to wait for a silent server before the next one is asked, too
+_SILENT_S = 30.0  # this often, one query waits in full for a silent server, which may be just slow
 # maximum number of unanswered queries of the node; further queries get an error at once
 _MOST_AT_ONCE = 512
-_TRIES = 2
 _BIGGEST = 65535
+_IP_RECVERR = 11  # from linux/in.h
 # good result codes: NOERROR and NXDOMAIN; other codes mean that the server has no result
 _GOOD = (0, 3)
 _MOST_STRAYS = 16  # datagrams that are no answer, after which a server counts as failed
 
 OpenSocket = Callable[[int, int], Awaitable[socket.socket]]  # takes the family and the type
+_Queries = Sequence[asyncio.Task[bytes | None]]
 
 
 async def _open_here(family: int, kind: int) -> socket.socket:
@@ -45,20 +45,26 @@ class Upstream:
         self._rng = rng
         self._port = port
         self._busy = 0
-        self._failed_at: dict[str, float] = {}
+        # servers that did not answer their last query -> when a query last waited in full for them
+        self._silent: dict[str, float] = {}
         self._open: OpenSocket = _open_here
+        self._gateway = ""
         self._node = self  # counts the unanswered queries of all namespaces
 
-    def through(self, opener: OpenSocket) -> "Upstream":
-        """Return an Upstream for another namespace, in which `opener` opens sockets."""
+    def through(self, opener: OpenSocket, gateway: str) -> "Upstream":
+        """Return an Upstream for another namespace, in which `opener` opens sockets.
+
+        Answers may also come from its IPv4 `gateway`: a simple server on the node that listens at
+        all addresses answers from that one, whichever was asked.
+        """
         other = Upstream(tuple, self._rng, port=self._port)
-        other._open, other._node = opener, self
+        other._open, other._gateway, other._node = opener, gateway, self
         return other
 
     async def ask(
         self, question: bytes, servers: Sequence[str] = (), *, stream: bool = False
     ) -> bytes | None:
-        """Return the first good answer of a DNS server. If there is none, return any answer.
+        """Return the answer of the first DNS server that has a good one, or else any answer.
 
         Return None if no server answered, or if too many queries are waiting. If `servers` is
         empty, this node's DNS servers are asked.
@@ -67,40 +73,37 @@ class Upstream:
             return None
         self._node._busy += 1
         try:
-            return await self._first(question, self._order(servers or self._servers()), stream)
+            return await self._first(question, servers or self._servers(), stream)
         finally:
             self._node._busy -= 1
 
-    def _order(self, servers: Sequence[str]) -> list[str]:
+    def _patience_s(self, server: str) -> float | None:
+        """Return after how long the server after `server` is asked; None: when `server` fails."""
+        if server not in self._silent:
+            return None
         now = asyncio.get_running_loop().time()
-        self._failed_at = {
-            server: at for server, at in self._failed_at.items() if now - at < _DISTRUST_S
-        }
-        return sorted(dict.fromkeys(servers), key=self._failed_at.__contains__) * _TRIES
+        if now - self._silent[server] < _SILENT_S:
+            return _NEXT_S
+        self._silent[server] = now
+        return None
 
-    async def _first(self, question: bytes, servers: list[str], stream: bool) -> bytes | None:
+    async def _first(self, question: bytes, servers: Sequence[str], stream: bool) -> bytes | None:
         loop = asyncio.get_running_loop()
-        asking: set[asyncio.Task[bytes | None]] = set()
-        poor = None
+        asked: list[asyncio.Task[bytes | None]] = []
         try:
-            while servers or asking:
-                if servers:
-                    work = self._ask_one(servers.pop(0), question, stream)
-                    asking.add(loop.create_task(work))
-                done, asking = await asyncio.wait(
-                    asking,
-                    timeout=_NEXT_S if servers else None,
-                    return_when=asyncio.FIRST_COMPLETED,
-                )
-                for answer in (task.result() for task in done):
-                    if answer is not None and answer[3] & 15 in _GOOD:
-                        return answer
-                    poor = answer or poor
-            return poor
+            for server in dict.fromkeys(servers):
+                asked.append(loop.create_task(self._ask_one(server, question, stream)))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._patience_s(server)):
+                        await _wait(asked, until=asked[-1:])
+                if good := _good(asked):
+                    return good
+            await _wait(asked, until=asked)
+            return _good(asked) or next(filter(None, (task.result() for task in asked)), None)
         finally:
-            for task in asking:
+            for task in asked:
                 task.cancel()
-            await asyncio.gather(*asking, return_exceptions=True)
+            await asyncio.gather(*asked, return_exceptions=True)
 
     async def _ask_one(self, server: str, question: bytes, stream: bool) -> bytes | None:
         try:
@@ -108,9 +111,9 @@ class Upstream:
                 ask = self._over_tcp if stream else self._over_udp
                 answer = await ask(server, question)
         except (OSError, TimeoutError):
-            self._failed_at[server] = asyncio.get_running_loop().time()
+            self._silent[server] = asyncio.get_running_loop().time()
             return None
-        self._failed_at.pop(server, None)
+        self._silent.pop(server, None)
         return answer
 
     async def _over_udp(self, server: str, question: bytes) -> bytes:
@@ -118,15 +121,20 @@ class Upstream:
 
         Each query has a random id and a new source port, so that it is hard to forge an answer.
         """
-        loop = asyncio.get_running_loop()
         asked = self._rng.getrandbits(16).to_bytes(2, "big") + question[2:]
         family, address = self._address(server)
         with await self._open(family, socket.SOCK_DGRAM) as sock:
-            sock.connect(address)
-            await loop.sock_sendall(sock, asked)
+            if self._gateway and family == socket.AF_INET:
+                # Without this, only a connected socket learns that the port is closed.
+                sock.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
+            else:
+                sock.connect(address)
+            senders = (address[:2], (self._gateway, self._port))
+            sock.sendto(asked, address)
             for _ in range(_MOST_STRAYS):
-                answer = await loop.sock_recv(sock, _BIGGEST)
-                if message.is_answer(answer, asked):
+                answer, sender = await _receive(sock, lambda: sock.sendto(asked, address))
+                expected = family != socket.AF_INET or sender in senders
+                if expected and message.is_answer(answer, asked):
                     return question[:2] + answer[2:]
         raise ConnectionError("not an answer to what was asked")
 
@@ -149,50 +157,31 @@ class Upstream:
         return family, address
 
 
-class MachineSettings:
-    """The DNS settings of this machine, from its resolv.conf.
-
-    The file is read again when it changes. `override`: servers to use instead of those in the file.
-    """
-
-    def __init__(self, path: Path, override: Sequence[str] = ()) -> None:
-        self._path = path
-        self._override = tuple(override)
-        self._stamp = -1
-        self._text = ""
-
-    @property
-    def text(self) -> str:
-        """Return the content of resolv.conf; "" if it cannot be read."""
-        try:
-            stamp = self._path.stat().st_mtime_ns
-            if stamp != self._stamp:
-                self._text = self._path.read_text(errors="replace")
-                self._stamp = stamp
-        except OSError:
-            self._text, self._stamp = "", -1
-        return self._text
-
-    @property
-    def servers(self) -> tuple[str, ...]:
-        """Return the addresses of the DNS servers to ask."""
-        return self._override or parse_resolv_conf(self.text)[0]
-
-    @property
-    def search(self) -> tuple[str, ...]:
-        """Return the search domains for short names."""
-        return parse_resolv_conf(self.text)[1]
+async def _receive(sock: socket.socket, repeat: Callable[[], object]) -> tuple[bytes, Any]:
+    """Return the next datagram and its sender, and call `repeat` now and then until it comes."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock, readable.set)  # uvloop has no `sock_recvfrom`
+    try:
+        while True:
+            try:
+                async with asyncio.timeout(_REPEAT_S):
+                    await readable.wait()
+            except TimeoutError:
+                repeat()
+            readable.clear()
+            with suppress(BlockingIOError):
+                return sock.recvfrom(_BIGGEST)
+    finally:
+        loop.remove_reader(sock)
 
 
-def parse_resolv_conf(text: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the DNS servers and the search domains in a resolv.conf."""
-    servers: list[str] = []
-    search: tuple[str, ...] = ()
-    for line in text.splitlines():
-        words = line.split()
-        if words[:1] == ["nameserver"] and len(words) > 1:
-            with suppress(ValueError):
-                servers.append(str(ip_address(words[1])))
-        elif words[:1] in (["search"], ["domain"]):
-            search = tuple(words[1:])
-    return tuple(servers), search
+def _good(asked: _Queries) -> bytes | None:
+    answers = (task.result() for task in asked if task.done())
+    return next((answer for answer in answers if answer and answer[3] & 15 in _GOOD), None)
+
+
+async def _wait(asked: _Queries, until: _Queries) -> None:
+    """Wait until one of `asked` has a good answer, or all of `until` have ended."""
+    while not _good(asked) and not all(task.done() for task in until):
+        waiting = [task for task in asked if not task.done()]
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)

@@ -16,6 +16,7 @@ from common.protocol.endpoint_table import (
     NetworkItem,
     OverlayEndpoint,
     OverlayNetwork,
+    ServiceEntry,
     Subnet,
     key,
 )
@@ -258,6 +259,9 @@ class Directory:
     def at(self, network_id: str, address: str) -> list[NetworkItem]:
         return self._table(network_id).at(network_id, address)
 
+    def service(self, service_id: str) -> ServiceEntry | None:
+        return self._cluster.service(service_id)
+
     def active(self, network_id: str, service_id: str) -> list[str]:
         return self._table(network_id).active(network_id, service_id)
 
@@ -268,7 +272,7 @@ def scopes(record: SandboxRecord, bridge: str) -> list[Scope]:
     The node's own bridge is included only if the user linked containers on it (`--link`).
     """
     return [
-        Scope(item.network_id, item.network_name)
+        Scope(item.network_id, item.network_name, item.address.partition("/")[0])
         for item in record.spec.attachments
         if item.network_id != bridge or item.links
     ]

@@ -624,34 +624,6 @@ def network_sysctls(wanted: dict[str, str]) -> dict[str, str]:
     return {name: value for name, value in wanted.items() if name.startswith("net.")}
 
 
-def resolv_conf(spec: SandboxSpec, search: Sequence[str]) -> str:
-    """Return /etc/resolv.conf for a private sandbox. `search`: the machine's search domains."""
-    domains = spec.dns_search or tuple(search)
-    lines = [f"nameserver {RESOLVER}"]
-    if domains and domains != (".",):
-        lines.append("search " + " ".join(domains))
-    options = spec.dns_options or ("ndots:0",)
-    lines.append("options " + " ".join(options))
-    return "\n".join(lines) + "\n"
-
-
-def machines_resolv_conf(spec: SandboxSpec, text: str) -> str:
-    """Return `text`, the machine's resolv.conf, with the container's own settings in it."""
-    own = {
-        "nameserver": spec.dns_servers,
-        "search": (" ".join(spec.dns_search),) if spec.dns_search else (),
-        "options": (" ".join(spec.dns_options),) if spec.dns_options else (),
-    }
-    replaced = {word for word, values in own.items() if values}
-    if not replaced:
-        return text
-    if "search" in replaced:
-        replaced.add("domain")
-    lines = [line for line in text.splitlines() if not replaced.intersection(line.split()[:1])]
-    lines += [f"{word} {value}" for word, values in own.items() for value in values if value != "."]
-    return "\n".join(lines) + "\n"
-
-
 def hosts(hostname: str, addresses: Sequence[str]) -> str:
     """Return /etc/hosts for a sandbox."""
     lines = [

@@ -37,7 +37,7 @@ from common.protocol.endpoint_table import (
 )
 from manager.dispatcher.assignments import Assignments
 from tests.support import build
-from worker.network.dns.names import Found, lookup
+from worker.network.dns.names import Found, Scope, lookup
 from worker.network.endpoint_table import Table
 
 S = TaskState
@@ -434,8 +434,8 @@ def test_an_alias_of_a_service_resolves_to_its_vip_like_its_name(assignments: As
     table = Table()
     table.apply(NetworkChange(puts=tuple(connect(assignments, 1).items.values())))
     for name in ("web", "www"):
-        assert lookup(table, "a", name) == Found(["10.0.1.2"])
-        assert lookup(table, "a", f"tasks.{name}") == Found(["10.0.1.11"])
+        assert lookup(table, [Scope("a", "")], name) == Found(["10.0.1.2"])
+        assert lookup(table, [Scope("a", "")], f"tasks.{name}") == Found(["10.0.1.11"])
 
 
 def test_a_plain_containers_endpoint_is_inactive_after_a_reboot_of_its_node() -> None:

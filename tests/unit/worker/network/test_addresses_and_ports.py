@@ -14,10 +14,10 @@ from worker.network.endpoint_table import Remote
 from worker.network.ingress import nat_table, port_allocator
 from worker.network.ingress.port_allocator import Ports
 from worker.network.ipam import Ipam, node_subnet
-from worker.network.model import HostPort, SandboxSpec
+from worker.network.model import HostPort
 from worker.network.overlay import overlay
 from worker.network.overlay.overlay import Forwarding, OverlayRecord
-from worker.network.sandbox.sandbox import hosts, network_sysctls, resolv_conf
+from worker.network.sandbox.sandbox import hosts, network_sysctls
 from worker.network.state_files import Journal
 
 
@@ -203,11 +203,7 @@ def test_a_stored_record_can_be_loaded_until_it_is_removed(tmp_path: Path) -> No
     assert journal.get("overlays", "a", OverlayRecord) is None
 
 
-def test_a_sandbox_gets_resolv_conf_hosts_and_sysctls_of_its_spec() -> None:
-    spec = SandboxSpec(id="x", dns_options=("timeout:1",))
-    assert resolv_conf(spec, ("a.test",)) == (
-        "nameserver 127.0.0.11\nsearch a.test\noptions timeout:1\n"
-    )
+def test_a_sandbox_gets_hosts_and_sysctls_of_its_spec() -> None:
     assert "10.0.1.5\thost.example host\n" in hosts("host.example", ["10.0.1.5"])
     assert network_sysctls({"net.core.somaxconn": "9", "kernel.shmmax": "1"}) == {
         "net.core.somaxconn": "9"

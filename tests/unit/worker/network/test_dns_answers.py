@@ -19,7 +19,6 @@ from common.protocol.endpoint_table import (
 from worker.network.dns import message, names
 from worker.network.dns.message import AAAA, PTR, A, Malformed
 from worker.network.dns.names import Answer, Scope
-from worker.network.dns.upstream import parse_resolv_conf
 from worker.network.endpoint_table import Table
 
 
@@ -206,9 +205,3 @@ def test_names_that_dns_forbids_are_not_sent(name: str) -> None:
     with pytest.raises(message.Malformed):
         message.encode_name(name)
     assert message.encode_name(".".join(["web"] * 63)).endswith(b"\x03web\0")
-
-
-def test_nameservers_and_search_domains_are_read_from_resolv_conf() -> None:
-    text = "# x\nnameserver 192.0.2.1\nnameserver fd00::1\nnameserver host\n"
-    text += "search a.test b.test\noptions x\n"
-    assert parse_resolv_conf(text) == (("192.0.2.1", "fd00::1"), ("a.test", "b.test"))

@@ -171,7 +171,7 @@ class World:
         published = tuple(HostPort(protocol="tcp", published=80, target=80) for _ in range(ports))
         spec = SandboxSpec(id=name * 16, name=name, hostname=f"{name}-host", attachments=items,
                            host_ports=published)  # fmt: skip
-        return self.planner.open(spec, published, Settings("", (), ""))
+        return self.planner.open(spec, published, Settings("", ""))
 
 
 @pytest.fixture
@@ -234,7 +234,7 @@ def test_every_network_has_an_address_for_host_gateway(
 def test_dns_options_of_a_container_replace_the_settings_of_the_machine(
     world: World, mode: str
 ) -> None:
-    machine = Settings("domain a.test\nnameserver 192.0.2.1\noptions rotate\n", (), "")
+    machine = Settings("domain a.test\nnameserver 192.0.2.1\noptions rotate\n", "")
 
     def text(**asked: tuple[str, ...]) -> str:
         spec = SandboxSpec(id="box", mode=mode, **asked)  # type: ignore[arg-type]
@@ -242,7 +242,7 @@ def test_dns_options_of_a_container_replace_the_settings_of_the_machine(
 
     assert text() == machine.resolv_conf
     assert text(dns_servers=("192.0.2.7", "192.0.2.8")) == (
-        "domain a.test\noptions rotate\nnameserver 192.0.2.7\nnameserver 192.0.2.8\n"
+        "nameserver 192.0.2.7\nnameserver 192.0.2.8\nsearch a.test\noptions rotate\n"
     )
     assert text(dns_search=("b.test", "c.test"), dns_options=("ndots:2",)) == (
         "nameserver 192.0.2.1\nsearch b.test c.test\noptions ndots:2\n"

@@ -5,14 +5,14 @@ import random
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 
 from worker.network.dns import message, upstream
 from worker.network.dns.message import A
-from worker.network.dns.upstream import MachineSettings, Upstream
+from worker.network.dns.upstream import Upstream
 
 pytestmark = pytest.mark.real_time
 
@@ -80,32 +80,13 @@ async def servers(
         yield Upstream(lambda: names, random.Random(1), port=port), made
 
 
-@pytest.fixture(autouse=True)
-def ask_the_next_server_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upstream, "_NEXT_S", 0.02)
-
-
-async def test_a_dns_server_that_did_not_answer_is_asked_last(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async with servers(silent, good) as (asking, _):
-        assert await asking.ask(QUESTION) == good(QUESTION)[0]
-    monkeypatch.setattr(upstream, "_NEXT_S", 60)  # even a slow answer comes before this timeout
+async def test_a_lost_query_is_repeated_to_the_same_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upstream, "_REPEAT_S", 0.02)
     monkeypatch.setattr(upstream, "_ANSWER_S", 60)
-    async with servers(silent, good) as (asking, (dead, alive)):
-        asking._failed_at["127.0.0.1"] = asyncio.get_running_loop().time()
-        for _ in range(5):
-            assert await asking.ask(QUESTION) == good(QUESTION)[0]
-        assert (dead.asked, alive.asked) == (0, 5)
-
-
-async def test_a_dns_server_that_times_out_is_recorded_as_failed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(upstream, "_ANSWER_S", 0.1)
-    async with servers(silent) as (asking, _):
-        assert await asking.ask(QUESTION) is None
-        assert "127.0.0.1" in asking._failed_at
+    replies = iter([silent])
+    async with servers(lambda data: next(replies, good)(data), good) as (asking, (_, second)):
+        assert await asking.ask(QUESTION) == good(QUESTION)[0]
+        assert second.asked == 0
 
 
 async def test_the_error_of_a_dns_server_is_returned_only_if_all_fail() -> None:
@@ -127,10 +108,18 @@ async def test_there_is_no_answer_without_a_reachable_dns_server() -> None:
         assert await asking.ask(QUESTION, ["127.0.0.9"]) is None
 
 
-def test_resolv_conf_may_contain_bytes_that_are_not_utf_8(tmp_path: Path) -> None:
-    path = tmp_path / "resolv.conf"
-    path.write_bytes(b"# Z\xfcrich\nnameserver 192.0.2.53\n")
-    assert MachineSettings(path).servers == ("192.0.2.53",)
+def test_a_closed_port_fails_at_once_on_the_daemons_event_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(upstream, "_ANSWER_S", 3600)
+    monkeypatch.setattr(upstream, "_REPEAT_S", 3600)
+
+    async def ask() -> None:
+        async with servers(forged) as (node, _), asyncio.timeout(60):
+            for asking in (node, node.through(upstream._open_here, "127.0.0.8")):
+                assert await asking.ask(QUESTION, ["127.0.0.9", "127.0.0.1"]) == good(QUESTION)[0]
+
+    uvloop.run(ask())
 
 
 async def test_a_link_local_server_is_asked_on_its_interface(
