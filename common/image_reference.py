@@ -6,6 +6,7 @@ The grammar is that of the OCI distribution specification, with Docker's default
 
 import functools
 import re
+from collections.abc import Iterable
 
 import msgspec
 
@@ -132,6 +133,21 @@ def registry_of(address: str) -> str:
     host = host.partition("/")[0]
     hub = ("", "index.docker.io", "registry-1.docker.io")
     return DEFAULT_HOST if host in hub else host
+
+
+def server_key(host: str) -> str:
+    """Return the key under which the docker command stores and sends the login to `host`."""
+    return "https://index.docker.io/v1/" if host == DEFAULT_HOST else host
+
+
+def login_keys(keys: Iterable[str], host: str) -> list[str]:
+    """Return those `keys` of logins that name the registry `host`, the preferred key first.
+
+    Older docker commands also stored logins under https://HOST/v1/. A login by browser stores
+    tokens, which are no passwords, under further paths of Docker Hub.
+    """
+    found = [key for key in keys if registry_of(key) == host]
+    return sorted(found, key=lambda key: key != server_key(host))
 
 
 def is_digest(text: str) -> bool:

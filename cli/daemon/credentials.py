@@ -16,9 +16,8 @@ import click
 from cli.daemon.errors import CliError
 from common import files
 from common.errors import Invalid
-from common.image_reference import DEFAULT_HOST, parse, registry_of
+from common.image_reference import login_keys, parse, registry_of, server_key
 
-_HUB_KEY = "https://index.docker.io/v1/"  # key of the login to Docker Hub in config.json
 _HELPER_S = 30.0
 
 
@@ -65,15 +64,6 @@ def _found(host: str) -> dict[str, str]:
         raise CliError(f"the login to {host} in {_file()} is damaged: log in again") from error
 
 
-def _keys(logins: dict[str, Any], host: str) -> list[str]:
-    """Return the keys of `logins` for a registry, the preferred key first.
-
-    Older docker commands also stored logins under https://HOST/v1/.
-    """
-    keys = [server for server in logins if registry_of(server) == host]
-    return sorted(keys, key=lambda server: server != server_key(host))
-
-
 def _known(config: dict[str, Any], host: str) -> dict[str, str]:
     if helper := _helper(config, host):
         answer = _ask(helper, "get", server_key(host))
@@ -82,7 +72,7 @@ def _known(config: dict[str, Any], host: str) -> dict[str, str]:
         kept = json.loads(answer)
         return _either(kept["Username"], kept["Secret"])
     logins = config.get("auths") or {}
-    login: dict[str, str] = next((logins[key] for key in _keys(logins, host)), {})
+    login: dict[str, str] = next((logins[key] for key in login_keys(logins, host)), {})
     if login.get("identitytoken"):
         return {"identitytoken": login["identitytoken"]}
     name, _, password = base64.b64decode(login.get("auth", "")).decode().partition(":")
@@ -106,7 +96,7 @@ def forget_login(host: str) -> None:
     if helper := _helper(config, host):
         _ask(helper, "erase", server_key(host))
     logins = config.get("auths") or {}
-    keys = _keys(logins, host)
+    keys = login_keys(logins, host)
     if not keys and not helper:
         raise CliError(f"not logged in to {host}")
     for key in keys:
@@ -167,11 +157,6 @@ def _ask(helper: str, verb: str, text: str) -> str:
     if "credentials not found" not in why:
         click.echo(f"Warning: `{program} {verb}` failed: {why}", err=True)
     return ""
-
-
-def server_key(host: str) -> str:
-    """Return the key of the login to `host` in config.json."""
-    return _HUB_KEY if host == DEFAULT_HOST else host
 
 
 def _file() -> Path:

@@ -6,7 +6,7 @@ from typing import Protocol
 
 import msgspec
 
-from common.image_reference import Reference, registry_of
+from common.image_reference import Reference, login_keys
 from common.model.container import HostConfig
 from common.model.image import RegistryAuth
 
@@ -47,11 +47,11 @@ class ClientWithLogins:
         session: BuildSession | None = None,
     ) -> None:
         """Create a client with the logins `auth`, by registry."""
-        self._auth = {registry_of(name): one for name, one in (auth or {}).items()}
+        self._auth = auth or {}
         self._session = session
 
     async def credentials(self, reference: Reference) -> RegistryAuth | None:
-        return self._auth.get(reference.host)
+        return next((self._auth[key] for key in login_keys(self._auth, reference.host)), None)
 
     async def secret(self, id: str) -> bytes | None:
         return await self._session.secret(id) if self._session is not None else None
