@@ -27,6 +27,7 @@ from worker.engine.filesystem.tar_pipe import run_in_thread
 
 _LONGEST = 250  # maximum number of characters in the name of a cache mount's folder
 _NEW = ".new"  # name of a cache mount's folder while it is being created
+_DEFAULTS = {"uid": "0", "gid": "0", "mode": "0755"}  # of a cache mount's folder
 SCRIPT = "/dev/pipes/script"  # where the container finds the script of a here-document
 # A function that returns the descriptor of a folder with the files of a stage, an image or a build
 # context.
@@ -68,7 +69,7 @@ class _FolderUsers:
 
 
 class Caches:
-    """The folders for `RUN --mount=type=cache`, one for each id. Later builds use them, too."""
+    """The folders for `RUN --mount=type=cache`, which later builds use, too."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -88,7 +89,7 @@ class Caches:
         new folder.
         """
         options = mount.options
-        name = folder_name(_id(mount))
+        name = folder_name(mount)
         users = self._users.setdefault(name, _FolderUsers())
         # Keep a reference to `users` in `stack`. As long as `users` exists, the folder counts as in
         # use.
@@ -107,13 +108,17 @@ def _is_locked(mount: Mount) -> bool:
     return mount.options.get("sharing", "shared") != "shared"
 
 
-def _id(mount: Mount) -> str:
-    return mount.options.get("id") or mount.options["target"]
+def folder_name(mount: Mount) -> str:
+    """Return a readable name for the folder of a cache mount, at most `_LONGEST` long.
 
-
-def folder_name(text: str) -> str:
-    """Return a readable folder name for the cache with id `text`, at most `_LONGEST` long."""
-    name = f"mount-{quote(text, safe='')}"
+    As in BuildKit, mounts with the same id but another owner or mode have separate folders.
+    """
+    options = mount.options
+    name = f"mount-{quote(options.get('id') or options['target'], safe='')}"
+    for option, default in _DEFAULTS.items():
+        value = (options.get(option) or default).lstrip("0")
+        if value != default.lstrip("0"):
+            name += f",{option}={value or 0}"
     if len(name) <= _LONGEST:
         return name
     return f"{name[: _LONGEST - 65]}-{hashlib.sha256(name.encode()).hexdigest()}"
@@ -128,7 +133,7 @@ def _make(path: Path, options: dict[str, str], content: Callable[[], Path] | Non
     shutil.rmtree(new, ignore_errors=True)  # a crash may have left this folder
     if content is None:
         new.mkdir(parents=True)
-        options = {"uid": "0", "gid": "0", "mode": "0755"} | options
+        options = _DEFAULTS | {name: value for name, value in options.items() if value}
     else:
         new.parent.mkdir(parents=True, exist_ok=True)
         source = content()
@@ -217,7 +222,7 @@ class RunMounts:
         # shared mount of a folder, it takes the locked one first. Otherwise, two RUNs could wait
         # for each other forever.
         for mount, fd, source in sorted(
-            self._mounts, key=lambda one: (_id(one[0]), not _is_locked(one[0]))
+            self._mounts, key=lambda one: (folder_name(one[0]), not _is_locked(one[0]))
         ):
             target, read_only = mount.options["target"], mount.is_read_only
             if mount.kind == "tmpfs":

@@ -28,8 +28,8 @@ async def test_stages_that_need_a_new_cache_folder_at_once_share_it(
             return os.stat(await caches.enter(mount, stack)).st_mode & 0o7777
 
         assert await asyncio.gather(*(mode() for _ in range(4))) == [0o700] * 4
-        assert caches.in_use() == {"mount-%2Froot"}
-    assert os.listdir(tmp_path) == ["mount-%2Froot"]
+        assert caches.in_use() == {"mount-%2Froot,mode=700"}
+    assert os.listdir(tmp_path) == ["mount-%2Froot,mode=700"]
 
 
 async def test_a_locked_cache_mount_is_not_used_by_two_stages_at_once(tmp_path: Path) -> None:
@@ -77,6 +77,20 @@ async def test_a_new_cache_folder_can_start_with_files(tmp_path: Path) -> None:
 
 
 def test_folder_names_of_long_cache_ids_stay_different() -> None:
-    one, other = (folder_name("/a" * 200 + end) for end in "12")
+    one, other = (folder_name(Mount("cache", {"id": "/a" * 200 + end})) for end in "12")
     assert one != other
     assert len(one) == len(other) <= 255
+
+
+async def test_cache_mounts_with_another_owner_or_mode_have_their_own_folder(
+    tmp_path: Path,
+) -> None:
+    async def folder(**options: str) -> Path:
+        async with contextlib.AsyncExitStack() as stack:
+            return await Caches(tmp_path).enter(Mount("cache", {"target": "/c", **options}), stack)
+
+    made = [await folder(uid="7"), await folder(gid="8"), await folder(mode="0700"), await folder()]
+    found = [(info.st_uid, info.st_gid, info.st_mode & 0o777) for info in map(os.stat, made)]
+    assert found == [(7, 0, 0o755), (0, 8, 0o755), (0, 0, 0o700), (0, 0, 0o755)]
+    assert await folder(mode="700", uid="0") == made[2]
+    assert made[3].name == "mount-%2Fc"  # as in earlier releases, whose caches stay in use
