@@ -2,16 +2,16 @@
 
 import asyncio
 import os
-import posixpath
 import tarfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import IO
 
 from common.config import Proxies
 from common.dockerignore import DockerIgnore, names
 from common.errors import Invalid
-from worker.builder.file_tree import read_file
+from worker.builder.context_paths import Used, clean, fixed_directory, is_pattern
+from worker.builder.file_tree import opened, read_file
 from worker.builder.git_source import check_out, repository
 from worker.builder.http_source import download
 from worker.builder.layer_writer import is_archive
@@ -21,7 +21,7 @@ from worker.builder.workspace import Workspace
 from worker.dockerfile.parser import MAX_SIZE, decoded
 from worker.engine.filesystem.rootfs import FOLDER, open_inside
 from worker.engine.filesystem.tar_extractor import Owner, unpack
-from worker.engine.filesystem.tar_pipe import stream_to_thread
+from worker.engine.filesystem.tar_pipe import run_in_thread, stream_to_thread
 
 DEFAULT = "Dockerfile"
 _ALL = frozenset({"."})
@@ -78,14 +78,23 @@ class Context:
         self.folders[root], self._roots[_ALL] = folder, root
         return root
 
-    async def root(self, paths: Iterable[str], say: Callable[[str], Awaitable[None]]) -> int:
+    async def root(
+        self, paths: Sequence[str], say: Callable[[str], Awaitable[None]], used: Used
+    ) -> int:
         """Return the descriptor of a folder with the client's files at `paths`.
 
-        The files are requested from the client, unless all files of the context are already here,
-        or the client has already answered a request for the same `paths`. Raises Invalid,
-        Unavailable.
+        BuildKit asks for all `used` paths at once, so an instruction can depend on files that only
+        another one brings: clients take a name such as `[id].js` for a pattern, and send no
+        directory in which nothing matches. Raises Invalid, Unavailable.
         """
-        wanted = frozenset(posixpath.normpath(f"/{path}").lstrip("/") or "." for path in paths)
+        root = await self._root(paths, say)
+        if root == self._roots.get(_ALL) or await run_in_thread(lambda: _has_all(root, paths)):
+            return root
+        return await self._root([*paths, *await run_in_thread(used)], say)
+
+    async def _root(self, paths: Iterable[str], say: Callable[[str], Awaitable[None]]) -> int:
+        """Request files, unless all files are here, or the client has answered the same request."""
+        wanted = frozenset(clean(path) or "." for path in paths)
         async with self._asking:
             if "." in wanted or _ALL in self._roots:
                 wanted = _ALL
@@ -101,6 +110,17 @@ class Context:
         root = os.open(folder, os.O_PATH | os.O_DIRECTORY)
         self.folders[root] = folder
         return root
+
+
+def _has_all(root: int, paths: Iterable[str]) -> bool:
+    """Whether each of `paths` exists; for a pattern, its directory."""
+    try:
+        for path in map(clean, paths):
+            with opened(root, fixed_directory(path) if is_pattern(path) else path):
+                pass
+    except FileNotFoundError:
+        return False
+    return True
 
 
 def _is_archive(file: Path) -> bool:
@@ -156,8 +176,8 @@ def dockerfile(root: int, name: str) -> str:
 
 
 def _read(root: int, name: str) -> tuple[str, str]:
-    clean = os.path.normpath(f"/{name}").strip("/")
-    tries = (clean, clean.lower()) if clean == DEFAULT else (clean,)
+    path = clean(name)
+    tries = (path, path.lower()) if path == DEFAULT else (path,)
     for one in tries:
         try:
             text = decoded(one, read_file(root, one, MAX_SIZE))

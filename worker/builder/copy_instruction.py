@@ -1,126 +1,31 @@
-"""Finds the files of a COPY or ADD, and writes the layer with them.
+"""Writes the layer of a COPY or ADD.
 
 Its functions block: call them in a thread.
 
 The rules are Docker's:
 
-- If a source is a folder, its content is copied. Only with --parents, the folder itself is copied.
+- If a source is a folder, its content is copied.
 - If the target is a folder or ends with a slash, files are copied into it under their own names.
   Several files need such a target.
 - A folder that already exists below the target gets the mode and owner of the copied folder, or
-  those of --chmod and --chown. The target itself keeps its mode and owner.
+  those of --chmod and --chown. The target itself keeps its mode and owner, and so does a folder
+  that is only on the way to the selected files.
 """
 
 import contextlib
 import posixpath
-import re
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-import msgspec
-
-from common.dockerignore import DockerIgnore
 from common.errors import Invalid
+from worker.builder.copy_sources import Source, entries
 from worker.builder.file_modes import mode_of_parents, read_mode
-from worker.builder.file_tree import digest, matches, matches_below, open_file, opened, walk
-from worker.builder.http_source import is_url
-from worker.builder.image_state import digest_of
+from worker.builder.file_tree import Entry, open_file, opened
 from worker.builder.layer_writer import LayerWriter, is_archive
 from worker.dockerfile.instructions import Copy
 from worker.engine.filesystem.tar_extractor import Owner, owner_of
 from worker.engine.filesystem.tar_writer import tar_stream
-
-_WILD = re.compile(r"(?<!\\)[*?\[]")
-
-
-class Source(msgspec.Struct, frozen=True, kw_only=True):
-    """A file or folder to copy: `path` below the folder with descriptor `root`.
-
-    `keep`: the folders above `path` that --parents copies, too. `packed`: whether to unpack the
-    file if it is an archive.
-    """
-
-    root: int
-    path: str
-    name: str
-    keep: str = ""
-    packed: bool = False
-
-
-def chosen(root: int, do: Copy, more: Sequence[Source] = ()) -> tuple[list[Source], str]:
-    """Return the sources of a COPY or ADD, and a digest of them for the build cache.
-
-    `root`: descriptor of the folder that has the files. `do`: the instruction, with its variables
-    replaced by their values. `more`: downloaded sources, which replace their URLs. Raises Invalid.
-    """
-    here = [text for text in do.sources if not (do.add and is_url(text))]
-    found = [source for text in here for source in _source(root, do, text)]
-    found += more
-    return found, _told(found, do, bool(do.stage))
-
-
-def needed_paths(do: Copy) -> list[str]:
-    """Return the paths that the client has to send for a COPY or ADD.
-
-    With --parents, `**` matches any number of folder levels. Clients do not know this, and take it
-    for one level. So they are asked for the whole folder above the `**`.
-    """
-    return [
-        text.partition("**")[0].rpartition("/")[0] or "." if do.parents and "**" in text else text
-        for text in do.sources
-        if not (do.add and is_url(text))
-    ]
-
-
-def _source(root: int, do: Copy, text: str) -> Iterator[Source]:
-    # As in Docker, `../` at the beginning has no effect.
-    clean = posixpath.normpath(f"/{text}").strip("/")
-    try:
-        if do.parents and "**" in clean:
-            paths = matches_below(root, clean)
-        else:
-            paths = matches(root, clean) if _WILD.search(clean) else [clean.replace("\\", "")]
-    except ValueError as error:
-        raise Invalid(str(error)) from error
-    pivot = posixpath.normpath(f"/{text.partition('/./')[0]}") if "/./" in text else ""
-    for path in paths:
-        above, _, name = path.rpartition("/")
-        yield Source(
-            root=root,
-            path=path,
-            name=name,
-            keep=above.removeprefix(pivot.strip("/")).strip("/") if do.parents else "",
-            packed=do.add and do.unpack is not False,
-        )
-
-
-def _told(found: Sequence[Source], do: Copy, of_image: bool) -> str:
-    """Return a text with a digest of the sources: `file:DIGEST`, `dir:DIGEST` or `multi:DIGEST`.
-
-    Raises Invalid, for example if a source does not exist. A pattern that matches nothing is no
-    error.
-    """
-    parts = []
-    for source in found:
-        try:
-            with opened(source.root, source.path) as top:
-                kind, name = ("dir", "") if top.is_folder else ("file", source.name)
-                total = digest(walk(top, _excluded(do)), of_image)
-        except FileNotFoundError:
-            where = "" if of_image else "file not found in build context or excluded by "
-            where += "" if of_image else ".dockerignore: "
-            raise Invalid(f"{where}stat {source.path}: file does not exist") from None
-        parts.append(f"{kind}:{digest_of(source.keep, name, total)}")
-    parts += [f"file:{digest_of(text.name, text.content)}" for text in do.inline]
-    return parts[0] if len(parts) == 1 else f"multi:{digest_of(*parts)}"
-
-
-def _excluded(do: Copy) -> DockerIgnore | None:
-    try:
-        return DockerIgnore("\n".join(do.exclude)) if do.exclude else None
-    except ValueError as error:
-        raise Invalid(f"--exclude: {error}") from error
 
 
 def write(
@@ -132,25 +37,28 @@ def write(
     """
     owner = owner_for(image, do.owner) if do.owner else None
     with path.open("wb") as out, tar_stream(out) as tar:
-        mode = read_mode(do.mode)
-        writer = LayerWriter(image, tar, now, owner, mode, mode_of_parents(do.mode))
+        writer = LayerWriter(image, tar, now, owner, read_mode(do.mode))
         several = len(found) + len(do.inline) > 1
         if found and not (do.inline or do.parents):
-            _copy_time(writer, found[-1], target)
+            _copy_time(writer, found[-1], do, target)
         for source in found:
             _write_source(writer, source, do, target, several)
         for text in do.inline:
-            into = _is_into(writer, do, target, several)
-            place = (target, text.name) if into else posixpath.split(writer.without_links(target))
-            folder, name = place
-            writer.add_text(text.content.encode(), writer.folder(folder), name)
+            writer.add_text(text.content.encode(), *_place(writer, do, target, several, text.name))
 
 
-def _copy_time(writer: LayerWriter, source: Source, target: str) -> None:
+def _copy_time(writer: LayerWriter, source: Source, do: Copy, target: str) -> None:
     """Give the folder `target` the modification time of `source`, if `source` is a folder."""
     with opened(source.root, source.path) as top:
         if top.is_folder:
-            writer.folder(posixpath.normpath(target), modified=top.info.st_mtime)
+            writer.folder(target, modified=top.info.st_mtime, mode=mode_of_parents(do.mode))
+
+
+def _place(writer: LayerWriter, do: Copy, target: str, several: bool, name: str) -> tuple[str, str]:
+    """Return the folder and the name for the copy of the file `name`, and create the folder."""
+    if not _is_into(writer, do, target, several):
+        target, _, name = writer.resolved(target).rpartition("/")
+    return writer.folder(target, mode=mode_of_parents(do.mode)), name
 
 
 def _is_into(writer: LayerWriter, do: Copy, target: str, several: bool) -> bool:
@@ -183,59 +91,30 @@ def folders(path: Path, image: int, wanted: Sequence[str], owner: str, now: int)
 def _write_source(
     writer: LayerWriter, source: Source, do: Copy, target: str, several: bool
 ) -> None:
-    excluded = _excluded(do)
     with opened(source.root, source.path) as top:
-        if top.is_folder:
-            base = writer.folder(posixpath.normpath(target))
-            if do.parents:
-                above = _make_parents(writer, source, base)
-                base = writer.folder(f"{above}/{source.name}", like=top)
-            places = {"": base}
-            for entry in walk(top, excluded):
-                above, _, name = entry.path.rpartition("/")
-                place = places.get(above)
-                if place is None:  # the folder is excluded, but this file in it is not
-                    place = places[above] = writer.folder(f"{base}/{above}")
-                if not entry.path:
-                    continue
-                if entry.is_folder:
-                    places[entry.path] = writer.folder(f"{place}/{name}", like=entry)
-                else:
-                    writer.add(entry, place, name)
-            return
-        if excluded is not None and source.name in excluded:
-            return
-        if source.packed and stat.S_ISREG(top.info.st_mode):  # opening a pipe would never end
-            with open_file(top.fd) as file:
-                if is_archive(file):
-                    writer.add_archive(file, top.info.st_size, writer.folder(target))
-                    return
-        if _is_into(writer, do, target, several):
-            place = _make_parents(writer, source, writer.folder(posixpath.normpath(target)))
-            writer.add(top, place, source.name)
-        else:
-            folder, name = posixpath.split(writer.without_links(target))
-            writer.add(top, writer.folder(posixpath.normpath(folder)), name)
+        places: dict[str, str] = {}  # where the source's folders are in the image
+        for entry in entries(source, top, do):
+            above, _, name = entry.path.rpartition("/")
+            if not top.is_folder:
+                if not (source.packed and _unpack(writer, top, target)):
+                    writer.add(top, *_place(writer, do, target, several, source.name))
+            elif not entry.path:
+                places[""] = writer.folder(target, mode=mode_of_parents(do.mode))
+            elif entry.is_folder:
+                places[entry.path] = writer.add_folder(entry, places[above], name)
+            else:
+                writer.add(entry, places[above], name)
 
 
-def _make_parents(writer: LayerWriter, source: Source, place: str) -> str:
-    """Create the folders above `source` that --parents copies into the folder `place`.
-
-    Return the path of the last folder, or `place` if no folders are copied.
-    """
-    if not source.keep:
-        return place
-    above = source.path.rpartition("/")[0]
-    before = above.removesuffix(source.keep)
-    parts = source.keep.split("/")
-    for count, name in enumerate(parts, 1):
-        place = f"{place}/{name}"
-        if writer.is_folder(place):
-            place = writer.folder(place)
-            continue
-        with opened(source.root, f"{before}{'/'.join(parts[:count])}") as entry:
-            place = writer.folder(place, like=entry)
-    return place
+def _unpack(writer: LayerWriter, entry: Entry, target: str) -> bool:
+    """Unpack a file into `target` if it is an archive, and return whether it is."""
+    if not stat.S_ISREG(entry.info.st_mode):  # opening a pipe would never end
+        return False
+    with open_file(entry.fd) as file:
+        if not is_archive(file):
+            return False
+        writer.add_archive(file, entry.info.st_size, writer.folder(target))
+    return True
 
 
 def flags(do: Copy) -> str:

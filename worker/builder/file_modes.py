@@ -45,14 +45,14 @@ def read_mode(text: str) -> Change | None:
 def mode_of_parents(text: str) -> int:
     """Return the mode for missing parent folders that a copy with `--chmod` creates.
 
-    BuildKit gives these folders the mode of the files. With a mode such as 644, only root could
-    then open the files. So here, everybody who has read permission for a folder can also enter it.
-    If `text` is not octal, the mode is 755.
+    Docker gives these folders the mode of the files, without special bits, and lets only the owner
+    write. With a mode such as 644, only root could then open the files. So here, everybody who has
+    read permission for a folder can also enter it. If `text` is not octal, the mode is 755.
     """
     if not re.fullmatch(r"[0-7]+", text):
         return 0o755
     mode = int(text, 8)
-    return mode | (mode & 0o444) >> 2
+    return (mode | (mode & 0o444) >> 2) & 0o755
 
 
 def _changed(mode: int, is_executable: bool, who: str, sign: str, letters: str) -> int:

@@ -11,13 +11,12 @@ import contextlib
 import errno
 import hashlib
 import io
-import itertools
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from common.dockerignore import DockerIgnore, deep_glob, glob
+from common.dockerignore import glob
 from common.errors import Invalid
 from worker.engine.filesystem.rootfs import FOLDER, open_inside, reopen, true_path
 from worker.engine.filesystem.tar_writer import header
@@ -30,12 +29,14 @@ _MAX_DEPTH = 400  # maximum depth of folders; each level needs descriptors and a
 class Entry(NamedTuple):
     """A file or folder to copy.
 
-    `path` is relative to the copied folder; "" for this folder itself.
+    `path` is relative to the copied folder; "" for this folder itself. `is_implied`: whether it
+    is a folder that is only copied because of files in it.
     """
 
     path: str
     fd: int
     info: os.stat_result
+    is_implied: bool = False
 
     @property
     def is_folder(self) -> bool:
@@ -59,25 +60,19 @@ def matches(root: int, pattern: str) -> list[str]:
     return found
 
 
-def matches_below(root: int, pattern: str) -> list[str]:
-    """Return the paths that match a pattern with `**`, which stands for any number of folders.
-
-    If a folder matches, the paths below it are left out. Raises ValueError, Invalid.
-    """
-    fits, parts = deep_glob(pattern), pattern.split("/")
-    above = "/".join(itertools.takewhile(lambda part: not set(part) & set("*?[\\"), parts))
-    found: list[str] = []
+def is_directory(root: int, path: str) -> bool:
+    """Whether `path` is a directory, or a link to one."""
     try:
-        with opened(root, above) as top:
-            for entry in walk(top):
-                path = f"{above}/{entry.path}".strip("/")
-                if found and path.startswith(f"{found[-1]}/"):
-                    continue
-                if path and fits.match(path):
-                    found.append(path)
+        with opened(root, path) as found:
+            return found.is_folder
     except FileNotFoundError:
-        return []
-    return found
+        return False
+
+
+def exists(root: int, path: str) -> bool:
+    """Whether something is at `path`, even if it is a link to nothing."""
+    above, _, name = path.rpartition("/")
+    return name in _names(root, above)
 
 
 def _names(root: int, folder: str) -> list[str]:
@@ -114,36 +109,34 @@ def inner_path(root: int, fd: int) -> str:
     return true_path(fd).removeprefix(true_path(root).rstrip("/")).strip("/")
 
 
-def walk(top: Entry, excluded: DockerIgnore | None = None) -> Iterator[Entry]:
-    """Yield `top` and everything below it that is not `excluded`, folders before their content.
+def walk(top: Entry, visit: Callable[[str], bool] = lambda path: True) -> Iterator[Entry]:
+    """Yield `top` and everything below it, folders before their content.
 
-    Whiteouts are left out, too. The descriptor of an entry is only valid until the next entry is
-    requested.
+    Whiteouts are left out, and so are the paths that `visit` refuses, with their content. The
+    descriptor of an entry is only valid until an entry that is not below it is requested.
     """
     yield top
     if top.is_folder:
-        yield from _below(top, excluded, 0)
+        yield from _below(top, visit, 0)
 
 
-def _below(folder: Entry, excluded: DockerIgnore | None, depth: int) -> Iterator[Entry]:
+def _below(folder: Entry, visit: Callable[[str], bool], depth: int) -> Iterator[Entry]:
     if depth > _MAX_DEPTH:
         raise Invalid(f"{folder.path[:80]}… is more than {_MAX_DEPTH} folders deep")
     listing = os.open(".", FOLDER | os.O_CLOEXEC, dir_fd=folder.fd)
     try:
         for name in sorted(os.listdir(listing)):
             path = f"{folder.path}/{name}".lstrip("/")
-            out = excluded is not None and path in excluded
-            if out and not (excluded and excluded.has_exceptions):
+            if not visit(path):
                 continue
             fd = os.open(name, _LOOK, dir_fd=listing)
             try:
                 entry = Entry(path, fd, os.fstat(fd))
                 if _is_whiteout(entry.info):
                     continue
-                if not out:
-                    yield entry
+                yield entry
                 if entry.is_folder:
-                    yield from _below(entry, excluded, depth + 1)
+                    yield from _below(entry, visit, depth + 1)
             finally:
                 os.close(fd)
     finally:
@@ -158,11 +151,18 @@ def _is_whiteout(info: os.stat_result) -> bool:
     return stat.S_ISCHR(info.st_mode) and info.st_rdev == 0
 
 
-def digest(entries: Iterator[Entry], with_owner: bool) -> str:
+def digest(
+    entries: Iterator[Entry],
+    with_owner: bool,
+    inodes: dict[tuple[int, int], str] | None = None,
+    number: int = 0,
+) -> str:
     """Return a digest of the names, attributes and contents of files.
 
-    The times of the files do not count, so that a new git checkout has the same digest.
+    The times of the files do not count, so that a new git checkout has the same digest. Hard links
+    can connect the sources of one layer: their calls share `inodes`, and each has its own `number`.
     """
+    inodes = {} if inodes is None else inodes
     total = hashlib.sha256()
     for entry in entries:
         member = header(entry.fd, entry.info, entry.path)
@@ -172,8 +172,16 @@ def digest(entries: Iterator[Entry], with_owner: bool) -> str:
         mode = member.mode if entry.path or not entry.is_folder else 0
         told = (entry.path, member.type, mode, member.size, member.linkname, owner)
         total.update(f"{told!r}{sorted(member.pax_headers.items())!r}\0".encode("utf-8", "replace"))
-        if member.isreg():
+        if entry.is_implied:
+            total.update(b"implied\0")
+        elif member.ischr() or member.isblk():
+            total.update(f"device {entry.info.st_rdev}\0".encode())
+        elif member.isreg():
             total.update(_content(entry.fd))
+            if entry.info.st_nlink > 1:
+                own = f"{number} {entry.path!a}"
+                first = inodes.setdefault((entry.info.st_dev, entry.info.st_ino), own)
+                total.update(b"" if first == own else f"link {first}\0".encode())
     return total.hexdigest()
 
 

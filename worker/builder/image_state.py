@@ -19,8 +19,8 @@ from worker.images.manifest import MAX_LAYERS, Platform
 from worker.images.manifest import platform as this_platform
 
 Config = dict[str, Any]
-_COPIES = re.compile(r"#\(nop\) (?:COPY|ADD) ")
-_COPY_RULES = "4"  # Increase this number if COPY creates different layers from the same files.
+_WRITES_FILES = re.compile(r"#\(nop\) (?:COPY|ADD|WORKDIR) ")
+_FILE_RULES = "5"  # Increase this number if these steps create other layers from the same files.
 _COMMENT = "buildkit.dockerfile.v0"  # tells other programs the format of `created_by`
 _STEP = "shoal.step"  # field in an image's history that identifies the build step, for --cache-from
 _OF_OTHERS = ("container", "container_config", "id", "parent", "docker_version")
@@ -136,10 +136,9 @@ def after(
     ids = _layers(before)
     if len(ids) >= MAX_LAYERS and layer is not None:
         raise Invalid(f"max depth exceeded: an image can have at most {MAX_LAYERS} layers")
-    # If the image has no history, create one with a line for each layer.
-    history = before.config.get("history") or [{"created": created} for _ in ids]
+    history = _history(before, created)
     shown = told if shown is None else shown
-    line = {"created": created, "created_by": shown, "comment": _COMMENT, _STEP: digest_of(told)}
+    line = {"created": created, "created_by": shown, "comment": _COMMENT, _STEP: _step_id(told)}
     lines = [line if layer is not None else {**line, "empty_layer": True}] if shown else []
     config = {name: value for name, value in before.config.items() if name not in _OF_OTHERS}
     config |= {
@@ -163,10 +162,24 @@ def key(before: State, told: str, depends: Sequence[object] | None = None) -> st
     layer. With `depends`, the key is independent of all other settings of the image. So if a label
     changes, such as the build date, the layers of later steps can still be used.
     """
-    rules = [_COPY_RULES] if _COPIES.search(told) else []
+    rules = _rules(told)
     if depends is None:
         return digest_of(before.id, told, *rules)
     return digest_of(*_layers(before), json.dumps(depends), told, *rules)
+
+
+def _rules(told: str) -> list[str]:
+    return [_FILE_RULES] if _WRITES_FILES.search(told) else []
+
+
+def _step_id(told: str) -> str:
+    """Return the id of a step in an image's history. Like a key, it changes with the rules."""
+    return digest_of(told, *_rules(told))
+
+
+def _history(state: State, created: str = "") -> list[dict[str, Any]]:
+    """Return the history of an image. If it has none, create one with a line for each layer."""
+    return state.config.get("history") or [{"created": created} for _ in _layers(state)]
 
 
 def digest_of(*parts: str) -> str:
@@ -189,13 +202,13 @@ def next_step(source: State, before: State, told: str) -> tuple[str, Layer | Non
     time and its layer (None for a step without a layer). Return None if `source` was built with
     other steps.
     """
-    lines, known = source.config.get("history") or [], before.config.get("history") or []
+    lines, known = _history(source), _history(before)
     ids = _layers(before)
     if len(lines) <= len(known) or _layers(source)[: len(ids)] != ids:
         return None
     same = all(_step_of(a) == _step_of(b) for a, b in zip(known, lines, strict=False))
     line = lines[len(known)]
-    if not same or _step_of(line) != digest_of(told):
+    if not same or _step_of(line) != _step_id(told):
         return None
     if line.get("empty_layer"):
         return line["created"], None

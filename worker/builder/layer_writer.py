@@ -5,6 +5,7 @@ read, to resolve symbolic links and to copy the attributes of folders into the l
 """
 
 import io
+import itertools
 import os
 import posixpath
 import stat
@@ -14,7 +15,6 @@ from typing import IO
 from common.errors import Invalid
 from worker.builder.file_modes import Change
 from worker.builder.file_tree import Entry, inner_path, open_file, opened
-from worker.engine.filesystem.rootfs import open_inside
 from worker.engine.filesystem.tar_extractor import Owner
 from worker.engine.filesystem.tar_writer import FixedLengthReader, header
 from worker.images.tar_reader import ChunkReader, decompressed, members, most_bytes, tar_of
@@ -34,20 +34,18 @@ class LayerWriter:
         now: int,
         owner: Owner | None,
         mode: Change | None,
-        mode_of_parents: int = 0o755,
     ) -> None:
         """Prepare a layer. `image` is the descriptor of the image's root folder.
 
-        `owner` and `mode` replace the owners and modes of the files. `mode_of_parents`: the mode of
-        new folders that are not copied from a source.
+        `owner` and `mode` replace the owners and modes of the files.
         """
         self._image = image
         self._tar = out
         self._now = now
         self._owner = owner
         self._mode = mode
-        self._mode_of_parents = mode_of_parents
-        self._folders: set[str] = {""}  # paths of the folders in the layer
+        # The folders in the layer: path -> the group that new folders inherit, if it is setgid.
+        self._folders: dict[str, int | None] = {"": None}
         self._new: set[str] = set()  # paths of the folders in the layer that are not in the image
         # The files and links in the layer: path -> target of a symbolic link, "" for other files.
         self._files: dict[str, str] = {}
@@ -55,57 +53,47 @@ class LayerWriter:
 
     def is_folder(self, path: str) -> bool:
         """Whether the image or this layer has a folder at `path`, or a link to a folder."""
-        if path.strip("/") in self._new:
-            return True
-        try:
-            with opened(self._image, path) as found:
-                return found.is_folder
-        except OSError:
-            return False
+        path = self.resolved(path)
+        return path in self._folders or self._is_true_folder(path)
 
-    def without_links(self, path: str) -> str:
-        """Return `path` without symbolic links, or unchanged if nothing exists there."""
-        try:
-            with opened(self._image, path) as found:
-                return f"/{inner_path(self._image, found.fd)}"
-        except OSError:
-            return path
+    def resolved(self, path: str) -> str:
+        """Return where `path` leads, even if nothing is there yet. Raises Invalid."""
+        return self._inside("", path, follow_last=True)
 
-    def folder(self, path: str, like: Entry | None = None, modified: float | None = None) -> str:
-        """Return the real path of the folder `path`, and create the folder if it is missing.
+    def folder(self, path: str, modified: float | None = None, mode: int = 0o755) -> str:
+        """Return the real path of the folder `path`, and create the missing folders with `mode`.
 
-        With `like`, the folder gets the mode, owner and time of this entry, unless --chmod or
-        --chown say otherwise. With `modified`, only the folder's time is set, unless the folder is
-        in the layer already. Raises Invalid if `path` leads to a file of the image or the layer.
+        With `modified`, the folder gets this time, unless it is in the layer already. Raises
+        Invalid if `path` leads to a file of the image or the layer.
         """
-        path = path.strip("/")
-        if path in self._folders:
-            if like is not None and path:
-                self._write_folder(path, like)
-            return path
-        above, _, name = path.rpartition("/")
-        if above not in self._new:
-            try:
-                fd = open_inside(self._image, path, os.O_PATH)
-            except FileNotFoundError:
-                pass
-            except OSError as error:
-                raise Invalid(f"cannot copy to /{path}: {os.strerror(error.errno or 0)}") from None
-            else:
-                try:
-                    return self._add_existing_folder(path, fd, like, modified)
-                finally:
-                    os.close(fd)
-        above = self.folder(above)
-        path = f"{above}/{name}".lstrip("/")
+        path = self.resolved(path)
+        for above in itertools.accumulate(path.split("/"), posixpath.join):
+            if above not in self._folders:
+                member = self._from_image(above) or self._new_folder(above, mode)
+                if above == path and modified is not None:
+                    member.mtime = modified
+                self._append(member, None)
+        return path
+
+    def add_folder(self, entry: Entry, folder: str, name: str) -> str:
+        """Add a folder with the attributes of `entry`, and return its real path. Raises Invalid.
+
+        `folder` is a path that the method `folder` has returned.
+        """
+        path = f"{folder}/{name}".lstrip("/")
         if path in self._files:
             raise Invalid(f"cannot copy to non-directory: /{path}")
-        if link := self._link(above, name):  # a link whose target does not exist
-            target = posixpath.normpath(posixpath.join("/", above, link))
-            return self.folder(target, like, modified)
-        if path not in self._folders:
+        path = self.resolved(path)
+        self.folder(posixpath.dirname(path))
+        is_new = path not in self._folders and self._from_image(path) is None
+        if not path or (entry.is_implied and not is_new):
+            return self.folder(path)
+        if is_new:
             self._new.add(path)
-            self._write_folder(path, like, modified)
+        member = header(entry.fd, entry.info, path)
+        assert member is not None
+        member.mode = self._mode_of(member)
+        self._write(member, None)
         return path
 
     def _link(self, folder: str, name: str) -> str:
@@ -119,47 +107,31 @@ class LayerWriter:
         except OSError:
             return ""
 
-    def _add_existing_folder(
-        self, path: str, fd: int, like: Entry | None, modified: float | None
-    ) -> str:
-        """Write a folder that the image already has into the layer, and return its real path.
+    def _from_image(self, path: str) -> tarfile.TarInfo | None:
+        """Return the header of the image's folder at a real path; None if nothing is there.
 
-        `fd` is its descriptor. Raises Invalid if this is not a folder.
+        Raises Invalid if a file is there.
         """
-        if not stat.S_ISDIR(os.fstat(fd).st_mode):
-            raise Invalid(f"cannot copy to non-directory: /{path}")
-        true = inner_path(self._image, fd)
-        self._copy_from_image(true if like is None else true.rpartition("/")[0], modified)
-        if like is not None and true:
-            self._write_folder(true, like)
-        return true
+        if posixpath.dirname(path) in self._new:
+            return None
+        try:
+            with opened(self._image, path) as found:
+                if not found.is_folder:
+                    raise Invalid(f"cannot copy to non-directory: /{path}")
+                return header(found.fd, found.info, path)
+        except FileNotFoundError:
+            return None
 
-    def _copy_from_image(self, path: str, modified: float | None = None) -> None:
-        """Write a folder of the image, and all folders above it, into the layer.
-
-        They keep their attributes. If `modified` is given, the folder itself gets this modification
-        time.
-        """
-        if path in self._folders:
-            return
-        self._copy_from_image(path.rpartition("/")[0])
-        with opened(self._image, path) as found:
-            member = header(found.fd, found.info, path)
-        assert member is not None
-        member.mtime = member.mtime if modified is None else modified
-        self._tar.addfile(member)
-        self._folders.add(path)
-
-    def _write_folder(self, path: str, like: Entry | None, modified: float | None = None) -> None:
-        """Write the folder `path` into the layer, with the attributes of `like` if given."""
+    def _new_folder(self, path: str, mode: int) -> tarfile.TarInfo:
+        """Return the header of a folder as mkdir and then chown would leave it."""
         member = tarfile.TarInfo(path)
-        member.type, member.mode = tarfile.DIRTYPE, self._mode_of_parents
-        member.mtime = self._now if modified is None else modified
-        if like is not None:
-            member = header(like.fd, like.info, path) or member
-            member.mode = self._mode_of(member)
-        self._write(member, None)
-        self._folders.add(path)
+        member.type, member.mode, member.mtime = tarfile.DIRTYPE, mode, self._now
+        if (group := self._folders[posixpath.dirname(path)]) is not None:
+            member.mode, member.gid = mode | stat.S_ISGID, group
+        if self._owner is not None:
+            member.uid, member.gid = self._owner
+        self._new.add(path)
+        return member
 
     def _mode_of(self, member: tarfile.TarInfo) -> int:
         return self._mode(member.mode, member.isdir()) if self._mode else member.mode
@@ -238,7 +210,6 @@ class LayerWriter:
         if member.isdir():
             if not self._is_true_folder(path):
                 self._new.add(path)
-            self._folders.add(path)
             self._write(made, None)
             return
         self._check_no_folder(folder, name)
@@ -259,15 +230,13 @@ class LayerWriter:
                 continue
             here = f"{place}/{name}".lstrip("/")
             if here.count("/") >= MAX_DEPTH:
-                raise Invalid(
-                    f"{path[:80]!r}… in the archive is more than {MAX_DEPTH} folders deep"
-                )
+                raise Invalid(f"{path[:80]!r}… is more than {MAX_DEPTH} folders deep")
             if here in self._folders or not (parts or follow_last):
                 place = here
             elif target := self._link(place, name):
                 links += 1
                 if links > _MAX_LINKS:
-                    raise Invalid(f"{path[:80]!r} in the archive has more than {_MAX_LINKS} links")
+                    raise Invalid(f"{path[:80]!r} has more than {_MAX_LINKS} links")
                 if target.startswith("/"):
                     # If the link already leads to a place in `top`, keep this place.
                     place, target = top, f"{target}/".removeprefix(f"/{top}/")
@@ -294,16 +263,23 @@ class LayerWriter:
     def _write(
         self, member: tarfile.TarInfo, content: IO[bytes] | FixedLengthReader | None
     ) -> None:
+        if self._owner is not None:
+            member.uid, member.gid = self._owner
+        self._append(member, content)
+
+    def _append(
+        self, member: tarfile.TarInfo, content: IO[bytes] | FixedLengthReader | None
+    ) -> None:
         if posixpath.basename(member.name).startswith(WHITEOUT):
             raise Invalid(
                 f"/{member.name} cannot be copied: names that begin with {WHITEOUT} mean removed "
                 "files in images; rename it"
             )
-        if self._owner is not None:
-            member.uid, member.gid = self._owner
         if self._files.pop(member.name, None) is not None:
             self._links.clear()  # no later file may become a hard link to the file replaced here
-        if not member.isdir():
+        if member.isdir():
+            self._folders[member.name] = member.gid if member.mode & stat.S_ISGID else None
+        else:
             self._files[member.name] = member.linkname if member.issym() else ""
         self._tar.addfile(member, content)
         # Empty tarfile's list of members, which would otherwise fill the memory.

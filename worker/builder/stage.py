@@ -14,7 +14,14 @@ import msgspec
 
 from common.errors import Invalid
 from common.printable import printable
-from worker.builder import copy_instruction, entitlements, image_state, run_instruction
+from worker.builder import (
+    context_paths,
+    copy_instruction,
+    copy_sources,
+    entitlements,
+    image_state,
+    run_instruction,
+)
 from worker.builder.build_state import BuildState
 from worker.builder.git_source import check_out, repository
 from worker.builder.http_source import download, is_url
@@ -38,7 +45,6 @@ _SHORT = 12  # number of digits of an id in the output
 _SHOWN = 200  # maximum length of an instruction in an error message
 _NOTHING = "#(nop) "  # Docker's classic builder puts this text before steps that run no command
 Work = Callable[[], Awaitable[Layer | None]]
-Expand = Callable[[str, Mapping[str, str], str], str]
 
 
 class Result(NamedTuple):
@@ -76,6 +82,7 @@ class StageBuilder:
         self._state, self._scope = begin
         self._number = first
         self._own_command = False
+        self._has_triggers = bool(self._state.settings.get("OnBuild"))
         self._step: Step | None = None
         self._variables: Mapping[str, str] = {}  # as they are before `_step`
 
@@ -156,9 +163,14 @@ class StageBuilder:
         """Return the time for new files and for the image's history."""
         return self._shared.built_in.created or self._shared.clock.now()
 
-    def _filled(self, text: str, expand: Expand = shell_lexer.expand) -> str:
+    def _filled(self, text: str) -> str:
         assert self._step is not None
-        return expanded(self._step.line, text, self._variables, self._shared.escape, expand)
+        return expanded(self._step.line, text, self._variables, self._shared.escape)
+
+    def _filled_document(self, text: str) -> str:
+        """As in BuildKit, the directive `escape` does not apply to here-documents."""
+        assert self._step is not None
+        return expanded(self._step.line, text, self._variables, "\\", shell_lexer.expand_document)
 
     async def _declare(self, do: Arg) -> None:
         given = self._scope.given
@@ -211,10 +223,13 @@ class StageBuilder:
         if do.target.endswith(("/", "/.")) or do.target == ".":
             target = f"{target.rstrip('/')}/"
         async with contextlib.AsyncExitStack() as stack:
-            root = await self._root(do.stage, copy_instruction.needed_paths(do), stack)
+            root = await self._root(do.stage, context_paths.needed_paths(do), stack)
             try:
                 more = await self._downloads(do, target, stack)
-                found, files = await run_in_thread(lambda: copy_instruction.chosen(root, do, more))
+                used = partial(self._used, do.stage)
+                found, files = await run_in_thread(
+                    partial(copy_sources.chosen, root, do, more, used)
+                )
             except Invalid as error:
                 raise Invalid(f"{name} failed: {error}") from error
             told = f"{_NOTHING}{name} {copy_instruction.flags(do)}{files} in {target} "
@@ -224,7 +239,7 @@ class StageBuilder:
 
     def _with_variables(self, do: Copy) -> Copy:
         documents = tuple(
-            msgspec.structs.replace(one, text=self._filled(one.text, shell_lexer.expand_document))
+            msgspec.structs.replace(one, text=self._filled_document(one.text))
             if one.expand
             else one
             for one in do.inline
@@ -241,7 +256,7 @@ class StageBuilder:
 
     async def _downloads(
         self, do: Copy, target: str, stack: contextlib.AsyncExitStack
-    ) -> list[copy_instruction.Source]:
+    ) -> list[copy_sources.Source]:
         found, proxies = [], self._shared.images.proxies
         for url in filter(is_url, do.sources if do.add else ()):
             folder, name = self._shared.workspace.new(), ""
@@ -254,9 +269,7 @@ class StageBuilder:
                 name = await download(url, folder, do.checksum, target, proxies, login)
             root = os.open(folder, os.O_PATH | os.O_DIRECTORY)
             stack.callback(os.close, root)
-            found.append(
-                copy_instruction.Source(root=root, path=name, name=name, packed=do.unpack is True)
-            )
+            found.append(copy_sources.Source(root=root, path=name, packed=do.unpack is True))
         return found
 
     async def _root(
@@ -267,15 +280,23 @@ class StageBuilder:
         `source` is the name of a stage, an image or a --build-context. "" means the main build
         context; its folder has at least the files at `paths`.
         """
-        if not source:
-            return await self._shared.context.root(paths, self._output.say)
-        if (folder := self._shared.folders.get(source.lower())) is not None:
-            return await folder.root(paths, self._output.say)
+        context = self._shared.folders.get(source.lower()) if source else self._shared.context
+        if context is not None:
+            return await context.root(paths, self._output.say, partial(self._used, source))
         state = await self._other(source)
         folders = self._shared.images.folders(state.layers)
         root = await run_in_thread(lambda: open_image(folders))
         stack.callback(os.close, root)
         return root
+
+    def _used(self, source: str) -> list[str]:
+        """Return the paths that the whole build reads in `source`; "." for all, or if unknown."""
+        shared, name = self._shared, source.lower()
+        is_local = callable(shared.request.folders.get(name)) if name else not shared.request.remote
+        if not is_local or self._has_triggers:
+            return ["."]
+        steps = (step.do for stage in shared.dockerfile.stages for step in stage.steps)
+        return list(context_paths.used_paths(steps, name))
 
     async def _other(self, source: str) -> State:
         number = self._shared.stage_number(source, self._planned.stage.number)
@@ -283,9 +304,7 @@ class StageBuilder:
             return await self._shared.image(source, self._planned.platform, self._output)
         return (await self._result(number)).state
 
-    async def _write(
-        self, do: Copy, found: list[copy_instruction.Source], target: str
-    ) -> Layer | None:
+    async def _write(self, do: Copy, found: list[copy_sources.Source], target: str) -> Layer | None:
         now = self._now
 
         def write(path: Path) -> Callable[[int], None]:

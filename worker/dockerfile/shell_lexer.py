@@ -108,9 +108,10 @@ def expand_words(text: str, variables: Mapping[str, str], escape: str) -> list[s
 def expand_document(text: str, variables: Mapping[str, str], escape: str) -> str:
     """Return a here-document with its variables replaced by their values. Quotes are kept.
 
-    Raises ValueError.
+    As in BuildKit, and unlike in a shell, `escape` is removed before any character. Raises
+    ValueError.
     """
-    return _Reader(text, variables, escape).document()
+    return "".join(piece for piece, _ in _Reader(text, variables, escape, quotes=False).until(""))
 
 
 class _Reader:
@@ -119,8 +120,11 @@ class _Reader:
     The text is returned in pieces: (piece, whether it was in quotes or escaped).
     """
 
-    def __init__(self, text: str, variables: Mapping[str, str], escape: str) -> None:
+    def __init__(
+        self, text: str, variables: Mapping[str, str], escape: str, quotes: bool = True
+    ) -> None:
         self._text = text
+        self._quotes = quotes  # whether quotes have a meaning
         self._at = 0
         self._variables = variables
         self._budget = budget_of(variables)
@@ -139,9 +143,9 @@ class _Reader:
                 return pieces
             if letter == "$":
                 pieces.append((self._variable(), False))
-            elif letter == "'":
+            elif letter == "'" and self._quotes:
                 pieces.append((self._plain(), True))
-            elif letter == '"':
+            elif letter == '"' and self._quotes:
                 pieces.append((self._quoted(), True))
             elif letter == self._escape:
                 if self._at < len(self._text):
@@ -151,16 +155,6 @@ class _Reader:
         if stop:
             raise ValueError(f"syntax error: missing {stop!r}")
         return pieces
-
-    def document(self) -> str:
-        found = ""
-        while letter := self._run():
-            if letter == "$":
-                letter = self._variable()
-            elif letter == self._escape and self._text[self._at : self._at + 1] in ("$", letter):
-                letter = self._next()
-            found += letter
-        return found
 
     def _next(self) -> str:
         letter = self._text[self._at : self._at + 1]

@@ -46,7 +46,7 @@ async def test_a_build_context_can_be_a_downloaded_archive_or_dockerfile(
     context = Context(Workspace(parent), None)
     root = await context.take_remote(f"{address}/all.tgz", ClientWithLogins())
     assert sorted(os.listdir(f"/proc/self/fd/{root}")) == ["Dockerfile", "dir"]
-    assert await context.root(["dir"], print_nothing) == root
+    assert await context.root(["dir"], print_nothing, list) == root
     packed = Context(Workspace(parent), None)
     root = await packed.take_remote(f"{address}/all.tar.zst", ClientWithLogins())
     assert sorted(os.listdir(f"/proc/self/fd/{root}")) == ["Dockerfile", "dir"]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from common.errors import Invalid, NotSupported
-from worker.builder import context, copy_instruction
+from worker.builder import context, context_paths, copy_instruction, copy_sources
 from worker.builder.file_modes import read_mode
 from worker.dockerfile.instructions import Copy, parse
 from worker.dockerfile.parser import read_one
@@ -35,19 +35,25 @@ class World:
         for fd in self._roots:
             os.close(fd)
 
-    def copy(self, text: str) -> dict[str, tarfile.TarInfo]:
+    def copy(self, text: str, *downloads: str) -> dict[str, tarfile.TarInfo]:
         """Run an instruction, and return the files of the new layer."""
         do = parse(read_one(text), "\\")
         assert isinstance(do, Copy)
-        found, _ = copy_instruction.chosen(self._roots[0], do)
+        more = [copy_sources.Source(root=self._roots[0], path=path) for path in downloads]
+        found, _ = copy_sources.chosen(self._roots[0], do, more)
         copy_instruction.write(self._out, self._roots[1], found, do, do.target, NOW)
+        with tarfile.open(self._out) as tar:
+            return {member.name: member for member in tar}
+
+    def workdir(self, path: str) -> dict[str, tarfile.TarInfo]:
+        copy_instruction.folders(self._out, self._roots[1], [path], "", NOW)
         with tarfile.open(self._out) as tar:
             return {member.name: member for member in tar}
 
     def cache_key(self, text: str) -> str:
         do = parse(read_one(text), "\\")
         assert isinstance(do, Copy)
-        return copy_instruction.chosen(self._roots[0], do)[1]
+        return copy_sources.chosen(self._roots[0], do)[1]
 
 
 @pytest.fixture
@@ -95,6 +101,16 @@ def world(tmp_path: Path) -> Iterator[World]:
         ("COPY --parents dir/./**/d.md /new/", ["new/sub/d.md"]),
         ("COPY --parents dir/** /new/", ["new/dir/c.txt", "new/dir/sub/d.md"]),
         ("COPY --parents no/** /new/", []),
+        ("COPY --parents --exclude=dir/c.txt dir /new/", ["new/dir/sub/d.md"]),
+        ("COPY --parents --exclude=dir/sub dir/sub/d.md a.txt /new/", ["new/a.txt"]),
+        ("COPY --parents --exclude=sub/d.md dir/./* /new/", ["new/c.txt"]),
+        ("COPY --parents --exclude=c.txt dir/*.txt /new/", ["new/dir/c.txt"]),
+        ("COPY --parents d*/./sub/d.md /new/", ["new/sub/d.md"]),
+        ("COPY --parents */./c.txt /new/", ["new/c.txt"]),
+        ("COPY dir/*.nosuch /new/", []),
+        ("COPY a.txt /dangling", ["later/on"]),
+        ("COPY a.txt /dangling/b", ["later/on/b"]),
+        ("COPY <<E /dangling\nE", ["later/on"]),
     ],
 )
 def test_copy_writes_files_to_the_documented_paths(
@@ -130,7 +146,15 @@ def test_the_target_folder_gets_the_time_of_the_last_copied_folder(world: World)
 
 
 @pytest.mark.parametrize(
-    ("mode", "above"), [("644", 0o755), ("777", 0o777), ("600", 0o700), ("go-w", 0o755)]
+    ("mode", "above"),
+    [
+        ("644", 0o755),
+        ("777", 0o755),
+        ("6755", 0o755),
+        ("1770", 0o750),
+        ("600", 0o700),
+        ("go-w", 0o755),
+    ],
 )
 def test_new_parent_folders_get_a_mode_that_lets_readers_enter(
     world: World, mode: str, above: int
@@ -143,6 +167,51 @@ def test_copy_parents_keeps_the_modes_of_source_folders(world: World) -> None:
     (world.context / "dir").chmod(0o700)
     found = modes(world.copy("COPY --parents dir/sub/d.md /tmp/"))
     assert (found["tmp"], found["tmp/dir"]) == ((0, "0o1777"), (0, "0o700"))
+    world.context.chmod(0o700)
+    assert modes(world.copy("COPY --parents . /tmp/"))["tmp"] == (0, "0o1777")
+
+
+def test_folders_on_the_way_to_selected_files_change_no_existing_folder(world: World) -> None:
+    (world.context / "dir/sub").chmod(0o700)
+    (world.image / "tmp/dir").mkdir(mode=0o711)
+    for words in ("--parents dir/sub/d.md", "--exclude=* --exclude=!dir/sub/d.md ."):
+        found = modes(world.copy(f"COPY {words} /tmp/"))
+        assert (found["tmp/dir"], found["tmp/dir/sub"]) == ((0, "0o711"), (0, "0o700"))
+
+
+def test_copy_parents_copies_links_and_follows_those_that_a_path_names(world: World) -> None:
+    (world.context / "alias").symlink_to("dir")
+    assert world.copy("COPY --parents circle /")["circle"].issym()
+    assert list(world.copy("COPY --parents alias/*.txt /")) == ["alias", "alias/c.txt"]
+
+
+def test_new_folders_inherit_from_a_setgid_folder(world: World) -> None:
+    """Copied files and folders do not: they get the attributes of their source."""
+    os.chown(world.image / "usr", 0, 50)
+    (world.image / "usr").chmod(0o2775)
+
+    def groups(members: dict[str, tarfile.TarInfo]) -> list[str]:
+        return [f"{member.mode:o} {member.gid}" for member in members.values()][1:]
+
+    assert groups(world.workdir("/usr/a/b")) == ["2755 50", "2755 50"]
+    assert groups(world.workdir("/usr/lib/a")) == ["755 0", "755 0"]
+    assert groups(world.copy("COPY dir /usr/a/")) == ["2755 50", "644 0", "755 0", "644 0"]
+    assert groups(world.copy("COPY --chown=1:2 a.txt /usr/a/")) == ["2755 2", "644 2"]
+
+
+def test_add_writes_downloads_and_files_in_the_order_of_the_instruction(world: World) -> None:
+    (world.context / "dir/a.txt").write_text("downloaded")
+    sizes = [
+        world.copy(f"ADD {words} /x/", "dir/a.txt")["x/a.txt"].size
+        for words in ("https://web.test/a.txt a.txt", "a.txt https://web.test/a.txt")
+    ]
+    assert sizes == [len("a.txt"), len("downloaded")]
+
+
+def test_chmod_does_not_apply_to_the_folders_for_an_archive(world: World) -> None:
+    (world.context / "x.tar").write_bytes(make_archive(a_b="1"))
+    found = world.copy("ADD --chmod=700 x.tar /x/")
+    assert (found["x"].mode, found["x/a"].mode) == (0o755, 0o755)
 
 
 @pytest.mark.parametrize(
@@ -194,7 +263,7 @@ def test_only_paths_that_copy_needs_are_requested_from_the_client(
 ) -> None:
     do = parse(read_one(text), "\\")
     assert isinstance(do, Copy)
-    assert copy_instruction.needed_paths(do) == paths
+    assert context_paths.needed_paths(do) == paths
 
 
 def test_copy_chmod_does_not_change_existing_folders(world: World) -> None:
@@ -214,7 +283,12 @@ def test_copy_chmod_does_not_change_existing_folders(world: World) -> None:
         ("COPY a.txt/x /new", "stat a.txt/x: file does not exist"),
         ("COPY circle /new", "stat circle: file does not exist"),
         ("COPY dir /file", "cannot copy to non-directory: /file"),
-        ("COPY dir /file/x", "cannot copy to /file/x: Not a directory"),
+        ("COPY dir /file/x", "cannot copy to non-directory: /file"),
+        ("COPY dri/*.txt /new/", "stat dri: file does not exist"),
+        ("COPY --parents dir/no /new/", "stat dir/no: file does not exist"),
+        ("COPY --parents no/./* /new/", "stat no: file does not exist"),
+        ("COPY --parents dir/[ /new/", "syntax error in pattern"),
+        ("COPY --exclude=[ dir /new/", "--exclude: syntax error in pattern"),
         ("COPY --chmod=99 a.txt /x", "invalid chmod parameter: '99'"),
         ("COPY --chown=nobody a.txt /x", "unable to find user nobody"),
     ],

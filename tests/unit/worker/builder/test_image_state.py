@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from worker.builder import image_state as states
 from worker.builder.image_state import State
 from worker.engine.config.container_settings import DEFAULT_PATH
@@ -76,3 +78,25 @@ def test_a_base_image_without_path_gets_the_default_path() -> None:
     given = states.with_path(EMPTY)
     assert given.settings["Env"] == [DEFAULT_PATH]
     assert states.with_path(given) is given
+
+
+def test_cache_from_works_with_a_base_image_without_history() -> None:
+    config = json.loads(step(step(EMPTY, "a", "1"), "b", "2").raw) | {"history": None}
+    base = State(raw=json.dumps(config).encode(), layers=(layer("1"), layer("2")))
+    assert states.next_step(step(base, "c", "3"), base, "c") == ("now", layer("3"))
+
+
+@pytest.mark.parametrize("text", ["COPY file:1 in /a ", "ADD file:1 in /a ", "WORKDIR /a"])
+def test_layers_that_were_written_by_other_rules_are_not_reused(
+    text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told = f"/bin/sh -c #(nop) {text}"
+    image, key = step(EMPTY, told, "1"), states.key(EMPTY, told, [])
+    assert states.next_step(image, EMPTY, told) == ("now", layer("1"))
+    config = json.loads(image.raw)
+    config["history"][0]["shoal.step"] = states.digest_of(told)  # as release 0.2.0 wrote it
+    old = State(raw=json.dumps(config).encode(), layers=image.layers)
+    assert states.next_step(old, EMPTY, told) is None
+    monkeypatch.setattr(states, "_FILE_RULES", "next")
+    assert states.next_step(image, EMPTY, told) is None
+    assert states.key(EMPTY, told, []) != key

@@ -65,6 +65,8 @@ def test_splitting_into_words_keeps_the_quotes() -> None:
     assert shell_lexer.split(r'a="b c" d=e\ f  g', "\\") == ['a="b c"', r"d=e\ f", "g"]
 
 
-def test_quotes_in_here_documents_are_plain_text() -> None:
+def test_here_documents_keep_quotes_and_lose_backslashes_as_in_buildkit() -> None:
     text = 'say "$foo" \\$foo \\n\n'
-    assert shell_lexer.expand_document(text, KNOWN, "\\") == 'say "bar" $foo \\n\n'
+    assert shell_lexer.expand_document(text, KNOWN, "\\") == 'say "bar" $foo n\n'
+    text = r"""say \"hi\" a\b \\ ${no:-"it's"}"""
+    assert shell_lexer.expand_document(text, KNOWN, "\\") == 'say "hi" ab \\ "it\'s"'

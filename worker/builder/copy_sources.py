@@ -1,0 +1,179 @@
+"""Selects the files of a COPY or ADD. Its functions block: call them in a thread.
+
+The cache key and the layer are both made from `entries`, so they cannot disagree about the files.
+
+With --parents, the source is the directory before `/./`, or else the root. The rest of the path is
+a pattern that selects files in this directory, as --exclude deselects them.
+"""
+
+import contextlib
+import posixpath
+from collections.abc import Callable, Iterator, Sequence
+
+import msgspec
+
+from common.dockerignore import DockerIgnore, deep_glob, glob
+from common.errors import Invalid
+from worker.builder.context_paths import Used, clean, fixed_directory, is_pattern, is_used_by_others
+from worker.builder.file_tree import Entry, digest, exists, is_directory, matches, opened, walk
+from worker.builder.http_source import is_url
+from worker.builder.image_state import digest_of
+from worker.dockerfile.instructions import Copy
+
+
+class Source(msgspec.Struct, frozen=True, kw_only=True):
+    """A file or directory to copy: `path` below the directory with descriptor `root`.
+
+    `only`: the pattern for the files to copy from a directory; "" for all. `packed`: whether to
+    unpack the file if it is an archive.
+    """
+
+    root: int
+    path: str
+    only: str = ""
+    packed: bool = False
+
+    @property
+    def name(self) -> str:
+        return posixpath.basename(self.path)
+
+
+def chosen(
+    root: int, do: Copy, downloads: Sequence[Source] = (), used: Used = lambda: ["."]
+) -> tuple[list[Source], str]:
+    """Return the sources of a COPY or ADD, and a digest of them for the build cache.
+
+    `root`: descriptor of the directory that has the files. `do`: the instruction, with its
+    variables replaced by their values. `downloads`: one source for each URL. Raises Invalid.
+    """
+    found: list[Source] = []
+    downloaded = iter(downloads)
+    try:
+        for text in do.sources:
+            found += [next(downloaded)] if do.add and is_url(text) else _find(root, do, text, used)
+        return found, _digest(found, do)
+    except ValueError as error:
+        raise Invalid(str(error)) from error
+
+
+def _find(root: int, do: Copy, text: str, used: Used) -> list[Source]:
+    only = ""
+    if do.parents:
+        text, only = text.split("/./", 1) if "/./" in text else ("", text)
+    path, only = clean(text), clean(only)
+    if is_pattern(path):
+        paths = matches(root, path)
+        if not paths:
+            _check_optional(root, do, path, used)
+    else:
+        paths = [path.replace("\\", "")]
+        if not is_directory(root, paths[0]) and only:
+            raise _missing(do, paths[0])
+        named = clean(f"{path}/{only}").replace("\\", "")
+        if only and not is_pattern(only) and not exists(root, named):
+            raise _missing(do, named)
+    packed = do.add and do.unpack is not False
+    return [
+        Source(root=root, path=one, only=only, packed=packed)
+        for one in paths
+        if not only or is_directory(root, one)
+    ]
+
+
+def _check_optional(root: int, do: Copy, pattern: str, used: Used) -> None:
+    """Raise Invalid unless `pattern` may match nothing.
+
+    BuildKit needs the pattern's directory, and has only those from which the build reads files.
+    """
+    directory = fixed_directory(pattern)
+    if not is_directory(root, directory):
+        raise _missing(do, directory)
+    if directory and not is_used_by_others(pattern, used()):
+        raise Invalid(f"no file matches {pattern}: create the files first, or correct the pattern")
+
+
+def _missing(do: Copy, path: str) -> Invalid:
+    where = "" if do.stage else "file not found in build context or excluded by .dockerignore: "
+    return Invalid(f"{where}stat {path}: file does not exist")
+
+
+def _digest(found: Sequence[Source], do: Copy) -> str:
+    """Return `file:DIGEST`, `dir:DIGEST` or `multi:DIGEST`. Raises Invalid, ValueError."""
+    parts = []
+    inodes: dict[tuple[int, int], str] = {}
+    for number, source in enumerate(found):
+        try:
+            with opened(source.root, source.path) as top:
+                kind, name = ("dir", "") if top.is_folder else ("file", source.name)
+                total = digest(entries(source, top, do), bool(do.stage), inodes, number)
+        except FileNotFoundError:
+            raise _missing(do, source.path) from None
+        parts.append(f"{kind}:{digest_of(name, str(source.packed), total)}")
+    parts += [f"text:{digest_of(text.name, text.content)}" for text in do.inline]
+    return parts[0] if len(parts) == 1 else f"multi:{digest_of(*parts)}"
+
+
+def entries(source: Source, top: Entry, do: Copy) -> Iterator[Entry]:
+    """Yield what `do` copies of `source`, which is open as `top`: directories before their content.
+
+    Raises Invalid, ValueError.
+    """
+    try:
+        excluded = DockerIgnore("\n".join(do.exclude))
+    except ValueError as error:
+        raise Invalid(f"--exclude: {error}") from error
+    if not top.is_folder:
+        if source.name not in excluded:
+            yield top
+        return
+    yield top
+    only = _Pattern(source.only)
+
+    def may_lead_to_files(path: str) -> bool:
+        return only.may_match_below(path) and (excluded.has_exceptions or path not in excluded)
+
+    parents: list[Entry] = []  # not selected themselves, and nothing in them is so far
+    for entry in _candidates(source, top, may_lead_to_files):
+        while parents and not entry.path.startswith(f"{parents[-1].path}/"):
+            parents.pop()
+        if only.matches(entry.path) and entry.path not in excluded:
+            yield from (parent._replace(is_implied=True) for parent in parents)
+            parents.clear()
+            yield entry
+        elif entry.is_folder:
+            parents.append(entry)
+
+
+def _candidates(source: Source, top: Entry, visit: Callable[[str], bool]) -> Iterator[Entry]:
+    """Yield the entries below `top`. Links are followed in the directory that the pattern names."""
+    with contextlib.ExitStack() as stack:
+        for name in filter(None, fixed_directory(source.only).split("/")):
+            path = clean(f"{top.path}/{name}")
+            if not is_directory(source.root, f"{source.path}/{path}"):
+                return
+            top = stack.enter_context(opened(source.root, f"{source.path}/{path}"))
+            top = top._replace(path=path)
+            yield top
+        yield from (entry for entry in walk(top, visit) if entry is not top)
+
+
+class _Pattern:
+    """Selects paths, with everything below them. `**` is any number of directories."""
+
+    def __init__(self, text: str) -> None:
+        self._whole = deep_glob(text) if text else None
+        parts = text.split("/") if text else []
+        deep = next((at for at, part in enumerate(parts) if "**" in part), len(parts))
+        self._first = [glob(part) for part in parts[:deep]]
+
+    def matches(self, path: str) -> bool:
+        if self._whole is None:
+            return True
+        while path and not self._whole.match(path):
+            path = posixpath.dirname(path)
+        return bool(path)
+
+    def may_match_below(self, path: str) -> bool:
+        """Whether `path` or something in it can match. This spares a walk through all files."""
+        pairs = zip(self._first, path.split("/"), strict=False)
+        return all(part.match(name) for part, name in pairs)
