@@ -24,7 +24,7 @@ from common.clock import Clock
 from common.errors import Invalid, NotSupported, ShoalError
 from common.protobuf import BadMessage, Codec
 from common.version import VERSION
-from node.buildkit import exporter, frontend_attrs, h2c
+from node.buildkit import definitions, exporter, frontend_attrs, h2c
 from node.buildkit import messages as m
 from node.buildkit.progress import Progress
 from node.buildkit.session import Sessions
@@ -41,7 +41,14 @@ _FRONTENDS = ("dockerfile.v0", "gateway.v0")
 # Name of the gRPC metadata that says to which build a call of LLBBridge belongs.
 _BUILD_ID = "buildkit-controlapi-buildid"
 # The features of LLBBridge that Shoal has. Clients use only features in this list.
-_ABLE = ("solve.base", "return", "proto.refarray", "gateway.evaluate", "gateway.solve.metadata")
+_ABLE = (
+    "solve.base",
+    "return",
+    "proto.refarray",
+    "gateway.evaluate",
+    "gateway.solve.metadata",
+    "reference.output",
+)
 Message = dict[str, Any]
 
 
@@ -182,11 +189,12 @@ class Service:
     async def _solve_dockerfile(
         self, request: Message, about: Mapping[str, Any]
     ) -> AsyncIterator[Message]:
-        if request["definition"] is not None or request["inputs"]:
+        if request["definition"] is not None:
             raise NotSupported("builds of anything but a Dockerfile are not supported")
         build = self._build(about.get(_BUILD_ID, ""))
-        image = await self._make(build, request["frontend"], request["attrs"])
-        yield {"result": {"ref": {"id": image}}}
+        attrs = definitions.with_inputs(request["attrs"], request["inputs"])
+        image = await self._make(build, request["frontend"], attrs)
+        yield {"result": {"ref": {"id": image, "definition": definitions.of_image(image)}}}
 
     async def _evaluate(self, request: Message, _: Mapping[str, Any]) -> AsyncIterator[Message]:
         yield {}  # nothing to do: clients only know the ids of finished results

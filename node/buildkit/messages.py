@@ -108,7 +108,16 @@ FOLLOW = Method(f"{_CONTROL}Status", {"ref": Field(1, TEXT)}, STATUS, many=True)
 
 # --- moby.buildkit.v1.frontend.LLBBridge, with which clients control a build themselves
 
-_REF: Table = {"id": Field(1, TEXT)}
+OPERATION: Table = {
+    "inputs": Field(1, {"digest": Field(1, TEXT)}, repeated=True),
+    "source": Field(3, {"identifier": Field(1, TEXT)}),
+}
+_DEFINITION: Table = {
+    "operations": Field(1, DATA, repeated=True),  # each is an encoded OPERATION
+    "metadata": Field(2, {"digest": Field(1, TEXT), "value": Field(2, NOTHING)}, repeated=True),
+}
+_INPUT: Table = {"name": Field(1, TEXT), "definition": Field(2, _DEFINITION)}
+_REF: Table = {"id": Field(1, TEXT), "definition": Field(2, _DEFINITION)}
 _RESULT: Table = {"ref": Field(3, _REF)}
 _ABLE: Table = {"id": Field(1, TEXT), "enabled": Field(2, NUMBER)}
 _ERROR: Table = {"code": Field(1, NUMBER), "message": Field(2, TEXT)}
@@ -125,7 +134,7 @@ FRONTEND = Method(
         "definition": Field(1, NOTHING),
         "frontend": Field(2, TEXT),
         "attrs": Field(3, TEXTS_BY_NAME),
-        "inputs": Field(13, NOTHING, repeated=True),
+        "inputs": Field(13, _INPUT, repeated=True),
     },
     {"result": Field(3, _RESULT)},
 )

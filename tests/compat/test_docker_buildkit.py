@@ -280,3 +280,33 @@ def test_the_machines_network_needs_an_entitlement(build: Builder, tmp_path: Pat
     refused = build.run(str(tmp_path))
     assert refused.returncode != 0
     assert "network.host is not allowed" in refused.stderr
+
+
+@pytest.mark.skipif(not BUILDX.exists(), reason="docker-buildx is not installed")
+def test_a_target_of_bake_uses_the_image_of_another(docker: Docker, tmp_path: Path) -> None:
+    """Compose builds `additional_contexts: {base: "service:a"}` in this way."""
+    (tmp_path / "a").write_text("FROM scratch\nENV NAME=made\nCOPY a /made\n")
+    (tmp_path / "b").write_text("FROM base\nCOPY --from=other /$NAME /copied\n")
+    contexts = {"base": "target:a", "other": "target:c"}
+    output = [f"type=local,dest={tmp_path / 'out'}"]
+    targets = {
+        "a": {"context": str(tmp_path), "dockerfile": "a"},
+        "c": {"context": str(tmp_path), "dockerfile": "a"},
+        "b": {"context": str(tmp_path), "dockerfile": "b", "contexts": contexts, "output": output},
+    }
+    (file := tmp_path / "bake.json").write_text(json.dumps({"target": targets}))
+    docker("buildx", "bake", "--pull", "-f", str(file), "b")
+    assert sorted(os.listdir(tmp_path / "out")) == ["copied", "made"]
+
+
+def test_a_copy_finds_files_that_the_client_sends_only_for_another(
+    build: Builder, tmp_path: Path
+) -> None:
+    (tmp_path / "lib").mkdir()
+    (tmp_path / "lib/[id].js").touch()
+    (tmp_path / "lib/link").symlink_to("[id].js")
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY lib/link lib/*.css /a/\nCOPY lib /b\n")
+    build("-o", f"type=local,dest={tmp_path / 'out'}", str(tmp_path))
+    assert os.listdir(tmp_path / "out/a") == ["link"]
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY lib/*.css /a/\n")
+    assert "COPY failed" in build(str(tmp_path))

@@ -9,7 +9,7 @@ import msgspec
 
 from common.clock import Clock
 from common.errors import NotFound
-from common.image_reference import parse
+from common.image_reference import is_digest, parse
 from worker.background_tasks import BackgroundTasks
 from worker.builder.built_in_arguments import BuiltIn
 from worker.builder.cache import Cache
@@ -80,6 +80,8 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
         return self.chosen[name, wanted]
 
     async def _image(self, name: str, wanted: str, output: StageOutput) -> State:
+        if is_digest(name):  # an id, which no registry knows
+            return of_image(self.images, name)
         if not self.request.pull:
             with contextlib.suppress(NotFound):
                 image = self.images.get(name)

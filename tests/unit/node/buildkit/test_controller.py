@@ -10,8 +10,9 @@ from grpclib.client import Channel, UnaryUnaryMethod
 from grpclib.const import Status
 from grpclib.exceptions import GRPCError
 
-from common.errors import Unavailable
+from common.errors import NotSupported, Unavailable
 from common.protobuf import NUMBER, TEXT, Codec, Field
+from node.buildkit import definitions
 from node.buildkit import messages as m
 from node.buildkit.controller import Service, _handler
 from tests.support.memory_proposer import LoopClock
@@ -94,3 +95,15 @@ async def test_a_buildkit_client_that_disconnects_causes_no_logged_error(
     await ended.wait()
     await asyncio.sleep(0)
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
+
+
+def test_only_the_results_of_other_builds_are_accepted_as_inputs() -> None:
+    image, attrs = f"sha256:{'1' * 64}", {"context:base": "input:0-a", "label:a": "input:0-a"}
+    inputs = [{"name": "0-a", "definition": definitions.of_image(image)}]
+    wanted = attrs | {"context:base": f"docker-image://{image}"}
+    assert definitions.with_inputs(attrs, inputs) == wanted
+    with pytest.raises(NotSupported, match="named build contexts"):
+        definitions.with_inputs({}, inputs)
+    for other in (None, definitions.of_image("busybox")):
+        with pytest.raises(NotSupported, match="anything but a Dockerfile"):
+            definitions.with_inputs(attrs, [{"name": "0-a", "definition": other}])
