@@ -1,6 +1,11 @@
-"""Joins encoded MessagePack values into an array."""
+"""Joins encoded MessagePack values into an array, and names the errors of decoding."""
 
 from collections.abc import Iterable
+
+import msgspec
+
+# What msgspec's decoders raise for damaged data. Its own class does not cover the other two.
+UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 def array(parts: Iterable[bytes], count: int) -> bytes:

@@ -33,7 +33,7 @@ def parse(table: bytes) -> list[MountEntry]:
     found = []
     for line in filter(None, table.split(b"\n")):
         words = line.split(b" ")
-        end = words.index(b"-", 6)
+        end = words.index(b"-", 6, -1)  # the type of the file system follows
         root, point = (
             os.fsdecode(_OCTAL.sub(lambda match: bytes([int(match[1], 8)]), word))
             for word in words[3:5]

@@ -53,7 +53,7 @@ def decode(data: bytes, kind: type[T]) -> T:
         )
     try:
         return msgspec.json.decode(data, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Damaged(str(error) if data else "it is empty") from error
 
 

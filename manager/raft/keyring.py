@@ -40,6 +40,7 @@ from common.encryption import (
     new_salt,
 )
 from common.errors import Invalid, Locked, Unauthorized
+from common.messagepack import UNREADABLE
 from manager.raft import key_files
 from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted, check_version
 
@@ -308,7 +309,7 @@ class Keyring:
         """
         try:
             blob = msgspec.msgpack.decode(sealed, type=_Blob)
-        except msgspec.MsgspecError as error:
+        except UNREADABLE as error:
             raise LogCorrupted(path, 0, f"its encrypted content is damaged: {error}") from error
         sealer = Sealer.of(self.for_file(path, blob.key_id), blob.salt, f"shoal file {path.name}")
         try:
@@ -355,14 +356,14 @@ def _decode(path: Path, content: bytes) -> _File:
         raise stored.Damaged("its checksum is wrong")
     try:
         return msgspec.msgpack.decode(content[begin:], type=_File)
-    except msgspec.MsgspecError as error:
+    except UNREADABLE as error:
         raise stored.Damaged(str(error)) from error
 
 
 def _parse(path: Path, plain: bytes) -> tuple[DataKey, ...]:
     try:
         keys = msgspec.msgpack.decode(plain, type=_Keys).keys
-    except msgspec.MsgspecError as error:
+    except UNREADABLE as error:
         raise LogCorrupted(path, len(_MAGIC), f"the keyring contains no keys: {error}") from error
     if not keys or not all(key.is_sound for key in keys):
         raise LogCorrupted(path, len(_MAGIC), "a key in the keyring is damaged")

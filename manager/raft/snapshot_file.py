@@ -30,6 +30,7 @@ import msgspec
 
 from common import files
 from common.encryption import OVERHEAD, DataKey, DecryptionFailed, Sealer, new_salt
+from common.messagepack import UNREADABLE
 from manager.raft import durable_files
 from manager.raft.errors import AuthenticationFailed, LogCorrupted, check_version
 from manager.raft.keyring import Keyring
@@ -57,6 +58,10 @@ class _Description(msgspec.Struct, frozen=True, array_like=True):
     frame_bytes: int
     key_id: str = ""  # id of the data key; "": the file is not encrypted
     salt: bytes = b""
+
+    def __post_init__(self) -> None:
+        if self.frame_bytes <= 0:
+            raise ValueError(f"frames cannot have {self.frame_bytes} bytes")
 
     def sealer(self, key: DataKey) -> Sealer:
         return Sealer.of(key, self.salt, f"shoal snapshot {self.index} {self.term}")
@@ -226,10 +231,11 @@ class SnapshotReader:
             what = "the snapshot's description is damaged"
             raise LogCorrupted(self._path, len(head), what)
         self._begin = len(head) + size
-        if magic == _MAGIC_1:
-            self._read_version_1(description)
-        else:
-            self._read_version_2(description)
+        try:
+            (self._read_version_1 if magic == _MAGIC_1 else self._read_version_2)(description)
+        except UNREADABLE as error:
+            what = f"the snapshot's description cannot be read: {error}"
+            raise LogCorrupted(self._path, len(head), what) from error
 
     def _read_version_1(self, description: bytes) -> None:
         self._frame_bytes = 0

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import ShoalError
-from common.messagepack import array
+from common.messagepack import UNREADABLE, array
 from common.model.base import Annotations, Object, Version
 from common.model.cluster import Cluster
 from common.model.node import Node
@@ -114,7 +114,7 @@ def decode_entry(data: bytes) -> list[Change]:
     """
     try:
         return [_decode(*parts) for parts in _entry_decoder.decode(data)]
-    except (msgspec.MsgspecError, KeyError) as error:
+    except (*UNREADABLE, KeyError) as error:
         raise BadEntry(f"an entry of the log cannot be read: {error!r}") from error
 
 

@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from common.messagepack import UNREADABLE
 from common.model.base import Object, Version
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
@@ -154,7 +155,7 @@ class Decoder:
     def _take_record(self, record: memoryview) -> None:
         try:
             name, body = _record_decoder.decode(record)
-        except msgspec.MsgspecError as error:
+        except UNREADABLE as error:
             raise _unreadable(repr(error)) from error
         self._put(name, body)
 
@@ -166,7 +167,7 @@ class Decoder:
     def _take_format_1(self) -> None:
         try:
             form, objects = _format_1_decoder.decode(self._rest)
-        except msgspec.MsgspecError as error:
+        except UNREADABLE as error:
             raise _unreadable(repr(error)) from error
         if form != 1:
             raise _unreadable(f"it has format {form}; this version reads 1 and 2")
@@ -178,7 +179,7 @@ class Decoder:
             name = "task"
         try:
             object = _decoders[name].decode(body)
-        except (msgspec.MsgspecError, KeyError) as error:
+        except (*UNREADABLE, KeyError) as error:
             raise _unreadable(repr(error)) from error
         check_release(object)
         if isinstance(object, Task):

@@ -31,15 +31,16 @@ from common import (
     rpc,
 )
 from common.backup import backup_file, backup_key
-from common.compose import project, stack
+from common.compose import decode_text, env_files, project, stack
 from common.compose.problems import Problems
 from common.encryption import DataKey
 from common.errors import ShoalError
 from common.model import task_template
-from common.model.container import ContainerCreate, HostConfig
+from common.model.container import ContainerCreate, HostConfig, LogConfig
 from common.model.node import NodeDescription
 from common.model.service import ServiceSpec
 from common.protocol import dispatcher
+from manager.allocator import ipam
 from manager.ca import join_tokens
 from manager.raft import keyring, wal
 from manager.raft import message as raft
@@ -49,11 +50,13 @@ from node.buildkit import frontend_attrs
 from node.buildkit import messages as buildkit
 from node.host import address
 from tests.support.fuzz import Parser
+from tests.support.inner_parsers import INNER_PARSERS
 from tests.unit.worker.dockerfile.test_growth import carry_out
 from worker import signals
 from worker.builder import file_modes, git_source
 from worker.dockerfile import shell_lexer
-from worker.engine.config import container_settings, devices, mount_points
+from worker.engine.config import container_settings, cpuset, devices, mount_points
+from worker.engine.logs import options as log_options
 from worker.images import auth, manifest, registry_client, tar_reader
 from worker.network.dns import message as dns
 from worker.network.dns.resolv_conf import parse_resolv_conf
@@ -176,6 +179,13 @@ def _options(text: str) -> dict[str, str]:
     return {name: value for name, _, value in (line.partition("=") for line in text.split("\n"))}
 
 
+def _log_options(text: str) -> object:
+    driver, _, rest = text.partition("\n")
+    return log_options.rotation(
+        HostConfig(log_config=LogConfig(type=driver, config=_options(rest)))
+    )
+
+
 def _backup() -> bytes:
     said = dict.fromkeys(("cluster_id", "made_at", "release", "node_id", "hostname"), "a")
     summary = backup_file.Summary(**said, index=1, term=1, is_current=True, objects={})
@@ -202,6 +212,9 @@ PARSERS = {
         lambda text: project.read_env(text, "f", {}, Problems()),
         ["export A=a # b\nB=\"x\\n${A:-c}$A\"\nC='y'\nD\n"], steps_per_byte=200, memory=20 << 20,
     ),
+    "raw_env_file": Parser(lambda text: env_files.parse_raw(text, {}), ["A=b\n# c\n D\n"], ()),
+    "text_file": Parser(lambda data: decode_text.decoded(data, "f"),
+                        [b"a\r\n", "a\n".encode("utf-16")]),
     "settings": Parser(_settings, [b'dns = ["10.0.0.53"]\n[labels]\na = "b"\n']),
     "seccomp": Parser(
         lambda text: profile.resolve(text, frozenset(), (6, 1), "x86_64"),
@@ -285,6 +298,14 @@ PARSERS = {
     "bind": Parser(_mounts, ["/a:/b:ro,rslave", "data:/d:nocopy"]),
     "volume_options": Parser(lambda text: volume_options.source(_options(text)),
                              ["type=nfs\ndevice=:/a\no=addr=10.0.0.1,ro"]),
+    "cpuset": Parser(cpuset._members, ["0-3,6"], VALUE),
+    "subnet": Parser(ipam.parse, ["10.1.0.0/16", "fd00:1::/64"], (ShoalError, ipam.BadSubnet)),
+    "log_options": Parser(_log_options, [
+        "json-file\nmax-size=1m\nmax-file=3\ncompress=true\nmode=non-blocking\nmax-buffer-size=4k",
+        "syslog\nsyslog-address=tcp://a:514\nsyslog-facility=3\ntag={{.Name}}\nenv-regex=^a",
+        "gelf\ngelf-address=udp://[::1]:1\ngelf-compression-level=2",
+        "fluentd\nfluentd-address=a:1",
+    ], steps_per_byte=400),
     "device_rule": Parser(devices.rule, ["c 1:* rwm"]),
     "exposed_port": Parser(container_settings.port, ["80/udp"]),
     "signal": Parser(signals.number, ["SIGRTMIN+3", "15"]),
@@ -313,4 +334,5 @@ PARSERS = {
     "flag_since": Parser(lambda text: logs.moment(text, "--since"),
                          ["10m", "2026-01-02T03:04:05", "1700000000"], FLAG),
     "ssh_address": Parser(ssh.parse, ["ssh://me@a.example:22/run/a.sock"], FLAG),
+    **INNER_PARSERS,
 }  # fmt: skip

@@ -6,6 +6,7 @@ import re
 import pytest
 
 from tests.support import fuzz
+from tests.support.inner_parsers import HANDOVER, MEMBERS, RECORD, pack
 from tests.support.parser_table import PARSERS
 from tests.support.steps import TooManySteps
 
@@ -52,6 +53,16 @@ FOUND = {
     "manager_message": [b"\x81\xa1a" * DEEP + b"\0"],
     "raft_message": [b"\x94\xa1a\xa1b\x81\xa1a" + b"\x91" * DEEP + b"\0"],
     "tar_header": [b"%011o\0S%011o\0%011o\0\1\1" % (0, 0, 0)],
+    "keeper_request": [b"[]", b"[" * DEEP, b'{"op":"' + "é".encode() * 200_000 + b'"}'],
+    "kernel_log": [b";oom-kill:,task_memcg=/,task=" * 2000],
+    "keeper_reply": [b'{"n":[]}', b'{"n":1}', b'{"n":1,"ok":1}'],
+    "keeper_state": [b"[" * DEEP, HANDOVER.replace(b'"lock":3', b'"lock":"3"')],
+    "keeper_record": [b"[" * DEEP, RECORD.replace(b"1", b"9" * 4200)],
+    "raft_snapshot_2": [pack((1, 2, MEMBERS, 0))],
+    "store_entry": [b"\x91\x93\1\xa1\xff\0"],
+    "stored_json": [b'{"a":' + b"[" * DEEP],
+    "log_options": [b"local\nmax-size=" + b"9" * 5000, b"local\nenv-regex=" + b"(" * DEEP,
+                    b"local\nenv-regex=a{99999999999}"],
     "rpc_error": [b"[" * DEEP],
     "name_filter": [b"(a+)+$b", b".*" * 30 + b"!", b"(" * DEEP],
 }  # fmt: skip

@@ -5,6 +5,7 @@ The keeper is the process that starts containers and outlives the daemon.
 
 import array
 import contextlib
+import errno
 import json
 import os
 import socket
@@ -15,6 +16,8 @@ SOCKET = "keeper.sock"  # name of the socket in the run folder
 LARGEST = 1 << 20
 _MOST_FDS = 4
 _CONNECT_S = 30
+# The members by which messages are dispatched, and their types.
+_MEMBERS = (("n", int), ("op", str), ("ok", dict), ("error", str), ("event", str))
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 
@@ -85,7 +88,7 @@ def receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
     """Return the next message and its descriptors.
 
     Raises BlockingIOError if there is no message yet, EOFError if the connection is closed, and
-    another OSError if it is broken.
+    another OSError if it is broken or the message cannot be read.
     """
     # Ask for the message's size first. A buffer for the longest message would be so large that
     # memory is mapped and unmapped for each call.
@@ -96,11 +99,24 @@ def receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
     for level, kind, payload in control:
         if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
             fds.frombytes(payload[: len(payload) - len(payload) % fds.itemsize])
-    if not data:
+    try:
+        return _decode(data), list(fds)
+    except (EOFError, OSError):
         for fd in fds:
             os.close(fd)
+        raise
+
+
+def _decode(data: bytes) -> dict[str, Any]:
+    if not data:
         raise EOFError
-    return json.loads(data), list(fds)
+    with contextlib.suppress(ValueError, RecursionError):
+        message = json.loads(data)
+        if isinstance(message, dict) and all(
+            isinstance(message[name], kind) for name, kind in _MEMBERS if name in message
+        ):
+            return message
+    raise OSError(errno.EBADMSG, f"not a message of the daemon or the keeper: {data[:80]!r}")
 
 
 class _ShortPath:

@@ -71,7 +71,7 @@ def refusing_wrong_fields() -> Iterator[None]:
     """Within this context, a field that is missing or has a wrong type raises PlanError."""
     try:
         yield
-    except (LookupError, TypeError, AttributeError, ArithmeticError) as error:
+    except (LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
         text = f"a field of the configuration is missing or has a wrong type: {error!r}"
         raise PlanError(text) from error
 

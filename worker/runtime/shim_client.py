@@ -362,16 +362,17 @@ class KeeperClient:
             self._take(message)
 
     def _take(self, message: dict[str, Any]) -> None:
-        if "n" not in message:
+        if "event" in message and "n" not in message:
             self._handle_event(message)
             return
-        future = self._pending.get(message["n"])
+        future = self._pending.get(message.get("n", 0))
         if future is None or future.done():
             return
         if "ok" in message:
             future.set_result(message["ok"])
         else:
-            future.set_exception(KeeperError(message["error"], message.get("code", 0)))
+            text = message.get("error", "the container keeper gave no reason")
+            future.set_exception(KeeperError(text, message.get("code", 0)))
 
     def _handle_event(self, event: dict[str, Any]) -> None:
         if self._running is not None and event["event"] == "container":

@@ -58,7 +58,7 @@ def load(folder: str) -> Record | None:
         return None
     try:
         return _checked(json.loads(data))
-    except (ValueError, TypeError) as error:
+    except (ValueError, TypeError, RecursionError) as error:
         if data:  # after a power cut, the file may be empty; then there is nothing to keep
             put_aside(path, error)
     return None
@@ -70,7 +70,9 @@ def _checked(fields: dict[str, Any]) -> Record:
     for name, value in kept._asdict().items():
         wanted = str if name in ("boot_id", "oom_process") else int
         if not isinstance(value, wanted) and not (name == "exit_code" and value is None):
-            raise TypeError(f"{name} is {value!r}")
+            raise TypeError(f"{name} is {value!r:.80}")
+        if isinstance(value, int) and value.bit_length() > (31 if name == "pid" else 63):
+            raise TypeError(f"{name} is too large")
     return kept
 
 

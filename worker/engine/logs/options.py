@@ -28,7 +28,7 @@ _NO_READING = "cache-disabled"
 _BUFFER = "1m"
 _SIZES = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _ELSEWHERE = ("awslogs", "splunk", "etwlogs", "gcplogs")
-_SIZE = re.compile(r"^(\d+)\s*([kmg]?)b?\Z", re.IGNORECASE)
+_SIZE = re.compile(r"^(\d{1,30})\s*([kmg]?)b?\Z", re.IGNORECASE)
 # Limits for a tag: actions in its template, and characters of the result.
 _TAG_STEPS, _TAG_SIZE = 1000, 4096
 _SHORT = 12  # number of characters of a short id
@@ -163,7 +163,7 @@ def _check(driver: str, options: dict[str, str]) -> None:
     for name in ("labels-regex", "env-regex"):
         try:
             re.compile(options.get(name, ""))
-        except re.error as error:
+        except (re.error, OverflowError, RecursionError) as error:
             raise Invalid(f"log option {name}: {error}") from error
     _check_tag(options.get("tag", ""))
 

@@ -4,10 +4,12 @@ The formats are those of linux/netlink.h. Messages and attributes are padded to 
 are in host byte order, except in some attributes.
 """
 
+import errno
+import functools
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from socket import AF_INET, AF_INET6, inet_pton
-from typing import NamedTuple
+from typing import NamedTuple, ParamSpec, TypeVar
 
 NLMSG_ERROR = 2
 NLMSG_DONE = 3
@@ -29,6 +31,30 @@ _ATTRIBUTE = struct.Struct("=HH")
 _ERROR_TEXT = 1  # NLMSGERR_ATTR_MSG: the attribute with the text of an error
 
 Value = bytes | Mapping[int, "Value"] | Sequence[tuple[int, "Value"]]
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Malformed(OSError, ValueError):
+    """A message of the kernel cannot be read. As an OSError, it is handled like a refusal."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(errno.EBADMSG, f"cannot read the kernel's netlink message: {what}")
+
+
+def reader(read: Callable[P, T]) -> Callable[P, T]:
+    """Make `read` raise Malformed if a message is too short, or lacks an attribute."""
+
+    @functools.wraps(read)
+    def checked(*args: P.args, **named: P.kwargs) -> T:
+        try:
+            return read(*args, **named)
+        except OSError:
+            raise
+        except (struct.error, LookupError, ValueError) as error:
+            raise Malformed(f"{read.__name__}: {error!r:.200}") from error
+
+    return checked
 
 
 class Message(NamedTuple):
@@ -107,12 +133,12 @@ def encode(message: Message, sequence: int) -> bytes:
 
 
 def decode(data: bytes) -> Iterator[Message]:
-    """Yield the netlink messages in one datagram. Raises ValueError if it is damaged."""
+    """Yield the netlink messages in one datagram. Raises Malformed if it is damaged."""
     offset = 0
     while offset + 16 <= len(data):
         length, kind, flags, sequence, _ = _HEADER.unpack_from(data, offset)
         if length < 16 or offset + length > len(data):
-            raise ValueError(f"netlink message of {length} bytes at {offset} of {len(data)}")
+            raise Malformed(f"{length} bytes at {offset} of {len(data)}")
         yield Message(kind, flags, data[offset + 16 : offset + length], sequence)
         offset += (length + 3) & ~3
 
@@ -143,6 +169,7 @@ def parse_list(data: bytes) -> Iterator[bytes]:
         offset += (length + 3) & ~3
 
 
+@reader
 def failure(message: Message) -> Failure:
     """Decode a message of type NLMSG_ERROR or NLMSG_DONE. `errno` is 0 if the request succeeded."""
     (code,) = struct.unpack_from("=i", message.body)

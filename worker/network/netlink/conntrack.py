@@ -17,6 +17,7 @@ from worker.network.netlink.codec import (
     attributes,
     be16,
     parse,
+    reader,
     u8,
     u32,
 )
@@ -98,6 +99,7 @@ def forget_many(channel: Channel, gone: Collection[str], idle: Collection[str]) 
         channel.send(stale, {errno.ENOENT})
 
 
+@reader
 def _is_stale(flow: Message, gone: Collection[bytes], idle: Collection[bytes]) -> bool:
     backend = _backend_of(flow)
     if backend not in idle or backend in gone:
@@ -114,6 +116,7 @@ def _all(channel: Channel) -> list[Message]:
     return channel.dump(Message(_GET, NLM_F_REQUEST, struct.pack("!BBH", 0, 0, 0)))
 
 
+@reader
 def _backend_of(flow: Message) -> bytes:
     """Return the address of the connection's backend, which sends the replies."""
     source = parse(parse(parse(flow.body, 4)[_TUPLE_REPLY])[_TUPLE_IP])
@@ -146,6 +149,7 @@ def redirect_udp(
     channel.send(stale, {errno.ENOENT})
 
 
+@reader
 def _is_astray(flow: Message, ports: Mapping[int, Collection[tuple[bytes, int]]]) -> bool:
     """Whether a connection to a published port leads to a container that no longer serves the port.
 
@@ -184,6 +188,7 @@ def _family(family: int) -> int:
     return _IPV4 if family == AF_INET else _IPV6
 
 
+@reader
 def unzoned(channel: Channel, family: int) -> list[tuple[bytes, bytes]]:
     """Return the (address, port) of clients whose marked connections have no conntrack zone.
 

@@ -25,6 +25,7 @@ from worker.network.netlink.codec import (
     be32,
     parse,
     parse_list,
+    reader,
     text,
     untext,
 )
@@ -323,6 +324,7 @@ class BaseChain(NamedTuple):
     policy: int
 
 
+@reader
 def base_chains(channel: Channel) -> list[BaseChain]:
     """Return the chains with a hook, of all tables and address families."""
     found = []

@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from worker.network.netlink import nft, rtnl
-from worker.network.netlink.codec import Message, decode, parse
+from worker.network.netlink.codec import Message, decode, parse, reader
 from worker.network.netlink.connection import NETFILTER, ROUTE
 
 _SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
@@ -80,13 +80,12 @@ class Notifications:
             for _ in range(_MESSAGES_MAX):
                 try:
                     data = sock.recv(1 << 16)
+                    if not found and struct.unpack_from("=I", data, _SENDER)[0] != own:
+                        found = any(is_relevant(message, links, mesh) for message in decode(data))
                 except BlockingIOError:
                     break
-                except OSError:  # ENOBUFS: some notifications were lost
+                except OSError:  # ENOBUFS: some notifications were lost; or one cannot be read
                     found = True
-                    continue
-                if struct.unpack_from("=I", data, _SENDER)[0] != own and not found:
-                    found = any(is_relevant(message, links, mesh) for message in decode(data))
             else:
                 found = True
         return found
@@ -137,6 +136,7 @@ def drain(sock: socket.socket) -> bool:
     return True
 
 
+@reader
 def is_relevant(message: Message, links: Collection[int], mesh: int) -> bool:
     """Whether a notification is about a removed routing rule, or about Shoal's links.
 

@@ -27,6 +27,7 @@ from worker.network.netlink.codec import (
     attributes,
     be16,
     parse,
+    reader,
     text,
     u8,
     u16,
@@ -494,6 +495,7 @@ def get_rules(family: int = socket.AF_INET) -> Message:
     return Message(GETRULE, NLM_F_REQUEST, _RULE.pack(family, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
+@reader
 def parse_rule(message: Message) -> Rule:
     found = parse(message.body, _RULE.size)
     return Rule(
@@ -581,6 +583,7 @@ class Neighbour:
         return bool(self.state & _NUD_PERMANENT)
 
 
+@reader
 def parse_neighbour(message: Message) -> Neighbour:
     _, index, state, flags, _ = _NEIGHBOUR.unpack_from(message.body)
     found = parse(message.body, _NEIGHBOUR.size)
@@ -590,6 +593,7 @@ def parse_neighbour(message: Message) -> Neighbour:
     return Neighbour(index, state, flags, mac, address, _number(found.get(_NDA_MASTER)))
 
 
+@reader
 def parse_link(message: Message) -> Link:
     _, _, index, flags, _ = _IFINFO.unpack_from(message.body)
     found = parse(message.body, _IFINFO.size)
@@ -604,6 +608,7 @@ def parse_link(message: Message) -> Link:
     )
 
 
+@reader
 def parse_address(message: Message) -> Address:
     _, length, _, _, index = _IFADDR.unpack_from(message.body)
     found = parse(message.body, _IFADDR.size)
@@ -626,6 +631,7 @@ class Route:
         return self.protocol == PROTO_KERNEL and self.gateway is None
 
 
+@reader
 def parse_route(message: Message) -> Route:
     family, length, _, _, _, protocol, _, kind, _ = _ROUTE.unpack_from(message.body)
     found = parse(message.body, _ROUTE.size)

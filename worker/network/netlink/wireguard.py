@@ -18,6 +18,7 @@ from worker.network.netlink.codec import (
     attributes,
     parse,
     parse_list,
+    reader,
     text,
     u8,
     u16,
@@ -58,6 +59,7 @@ def get_family() -> Message:
     return Message(_CONTROL, NLM_F_REQUEST, _HEADER.pack(_GET_FAMILY, 1) + attributes(values))
 
 
+@reader
 def parse_family(message: Message) -> int:
     return int(struct.unpack_from("=H", parse(message.body, _HEADER.size)[_FAMILY_ID])[0])
 
@@ -112,6 +114,7 @@ def _set(family: int, name: str, values: dict[int, Value]) -> Message:
     return Message(family, NLM_F_REQUEST, body)
 
 
+@reader
 def parse_device(dump: Iterable[Message]) -> tuple[bytes, dict[bytes, set[IPv4Address]]]:
     """Return a device's public key, and its peers: public key -> addresses they may use."""
     own, peers = b"", dict[bytes, set[IPv4Address]]()

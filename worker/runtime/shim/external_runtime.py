@@ -93,9 +93,9 @@ def reported_failure(log: str) -> exec.Failure:
     """Return the error in a runtime's log, with Docker's exit code for it. Does no I/O."""
     messages = []
     for line in log.splitlines():
-        with contextlib.suppress(ValueError):
+        with contextlib.suppress(ValueError, RecursionError):
             entry = json.loads(line)
-            if entry.get("level") in ("error", "fatal"):
+            if isinstance(entry, dict) and entry.get("level") in ("error", "fatal"):
                 messages.append(str(entry.get("msg")))
     text = messages[-1] if messages else log.strip()[-500:] or "the runtime gave no reason"
     lower = text.lower()

@@ -10,14 +10,12 @@ reads the state may be of a later release than the code that wrote it:
 """
 
 import json
-from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, get_args
 
 from worker.runtime.plan import Log
 from worker.runtime.state_file import Record
 
 VERSION = 1
-T = TypeVar("T")
 
 
 class UnknownVersion(ValueError):
@@ -124,73 +122,40 @@ def decode(data: bytes) -> KeeperState:
     Does no I/O. `encode` has written the text, perhaps in another release.
     Raises UnknownVersion, or ValueError if the text has another format.
     """
-    fields = json.loads(data)
     try:
+        fields = json.loads(data)
         version = fields["version"]
         if version > VERSION:
             raise UnknownVersion(
                 f"the keeper's state has version {version}, and this release knows {VERSION}"
             )
-        return _build(KeeperState, fields, containers=_each(_container))
-    except (LookupError, TypeError, AttributeError) as error:
+        state: KeeperState = _read(KeeperState, fields)
+    except (LookupError, TypeError, RecursionError) as error:
         raise ValueError(f"the keeper's state has an unknown format: {error!r}") from error
+    return state
 
 
-def _build(kind: type[T], fields: dict[str, Any], **readers: Callable[[Any], Any]) -> T:
-    """Return a named tuple of the type `kind` with the values in `fields`.
+def _read(kind: Any, value: Any) -> Any:
+    """Undo `_plain` for a value of the type `kind`. Raises TypeError, ValueError.
 
-    Fields that the type does not have are ignored. `readers` convert the values of some fields.
+    Each type is checked, because a state that is refused now leaves the old code running. An error
+    after the change would end the keeper process.
     """
-    names = kind._fields  # type: ignore[attr-defined]
-    found = {name: fields[name] for name in names if name in fields}
-    for name, read in readers.items():
-        if found.get(name) is not None:
-            found[name] = read(found[name])
-    return kind(**found)
-
-
-def _each(read: Callable[[Any], T]) -> Callable[[Any], tuple[T, ...]]:
-    return lambda items: tuple(read(item) for item in items)
-
-
-def _bytes(text: str) -> bytes:
-    return text.encode("latin-1")
-
-
-def _container(fields: Any) -> ContainerState:
-    return _build(
-        ContainerState,
-        fields,
-        record=lambda record: _build(Record, record),
-        stdio=_stdio,
-        process=_process,
-        execs=_each(lambda pair: (pair[0], _process(pair[1]))),
-        log=lambda log: _build(Log, log),
-        oom=tuple,
-    )
-
-
-def _process(fields: Any) -> ProcessState:
-    return _build(ProcessState, fields)
-
-
-def _stdio(fields: Any) -> StdioState:
-    return _build(
-        StdioState,
-        fields,
-        outputs=_each(tuple),
-        input_queue=_bytes,
-        viewers=_each(_viewer),
-        waiting_log=lambda log: _build(WaitingLog, log, queue=_each(_output)),
-    )
-
-
-def _viewer(fields: Any) -> ViewerState:
-    return _build(ViewerState, fields, streams=tuple, queue=_each(_bytes))
-
-
-def _output(fields: Any) -> Output:
-    return _build(Output, fields, data=_bytes)
+    parts = get_args(kind)
+    if type(None) in parts:
+        return None if value is None else _read(parts[0], value)
+    if parts:
+        items = _read(list, value)
+        kinds = parts[:1] * len(items) if parts[-1] is ... else parts
+        return tuple(_read(*pair) for pair in zip(kinds, items, strict=True))
+    if kind is bytes:
+        return _read(str, value).encode("latin-1")
+    if issubclass(kind, tuple):
+        fields, known = _read(dict, value), kind.__annotations__
+        return kind(**{name: _read(known[name], fields[name]) for name in known if name in fields})
+    if not isinstance(value, int if kind is bool else kind):
+        raise TypeError(f"{value!r:.80} is no {kind.__name__}")
+    return value
 
 
 def descriptors(state: KeeperState) -> list[int]:

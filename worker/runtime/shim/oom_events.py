@@ -15,7 +15,12 @@ _KEPT = 64
 # "oom-kill:constraint=…,oom_memcg=/shoal/ID,task_memcg=/shoal/ID,task=NAME,pid=N,uid=N"
 # (dump_oom_victim in mm/oom_kill.c). The expression finds the last `pid=`, because the process's
 # name may contain another one.
-_LINE = re.compile(r";oom-kill:.*?,task_memcg=(/.*?),task=(.*),pid=(\d+),uid=\d+$", re.MULTILINE)
+# No part of the pattern passes the word that ends it. Otherwise, a search could take cubic time.
+_LINE = re.compile(
+    r"^[^;\n]*;oom-kill:(?:(?!,task_memcg=).)*,task_memcg=(/(?:(?!,task=).)*)"
+    r",task=(.*),pid=(\d{1,10}),uid=\d+$",
+    re.MULTILINE,
+)
 _ESCAPED = re.compile(r"\\x([0-9a-f]{2})")
 
 

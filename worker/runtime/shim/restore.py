@@ -24,7 +24,7 @@ _NO_LIMIT = Log(max_size=0, max_files=1, compress=False, buffer=0)
 
 def read_plan(folder: str) -> Plan:
     """Return the plan in the container's configuration file. Raises OSError, ValueError."""
-    with open(f"{folder}/config.json") as file:
+    with open(f"{folder}/config.json") as file, oci_plan.refusing_wrong_fields():
         return oci_plan.plan(json.load(file))
 
 

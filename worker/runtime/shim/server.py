@@ -18,6 +18,7 @@ from worker.runtime.shim.container import OperationError
 
 _WAITING_MESSAGES = 4096
 _AT_ONCE = 32  # handle at most this many requests before other events
+_LONGEST_ERROR = 1 << 14  # an error may quote a value that is too long for a message
 Handler = Callable[[dict[str, Any], list[int]], dict[str, Any] | None]
 
 
@@ -105,7 +106,7 @@ class DaemonConnection:
                     os.close(fd)
 
     def fail(self, number: int, message: str, code: int) -> None:
-        self.send({"n": number, "error": message, "code": code})
+        self.send({"n": number, "error": message[:_LONGEST_ERROR], "code": code})
 
     def send(self, message: dict[str, Any]) -> None:
         """Send a message to the daemon.
