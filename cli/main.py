@@ -4,13 +4,12 @@ import errno
 import importlib
 import os
 import sys
-from http.client import HTTPException
 from typing import Any
 
 import click
 
+from cli.command_table import COMMANDS, SHORT_FORMS
 from cli.commands.examples import with_examples
-from cli.daemon.client import Client, default_host
 from cli.daemon.errors import CliError
 from cli.flags.docker_syntax import spelled_out
 from cli.flags.meant import (
@@ -21,38 +20,9 @@ from cli.flags.meant import (
     missing_containers,
     service_command_meant,
 )
+from cli.output import safe_terminal
 from cli.output.help_formatter import HelpFormatter
 from common.version import VERSION
-
-# Command -> module and attribute. A module is imported only when needed, so that every command
-# starts fast.
-_COMMANDS = {
-    "swarm": "cli.commands.swarm:swarm",
-    "node": "cli.commands.node:node",
-    "service": "cli.commands.service:service",
-    "network": "cli.commands.network:network",
-    "secret": "cli.commands.secret:secret",
-    "config": "cli.commands.secret:config",
-    "stack": "cli.commands.stack:stack",
-    "image": "cli.commands.image:image",
-    "container": "cli.commands.container:container",
-    "volume": "cli.commands.volume:volume",
-    "login": "cli.commands.registry:login",
-    "logout": "cli.commands.registry:logout",
-    "search": "cli.commands.registry:search",
-    "system": "cli.commands.system:system",
-    "debug": "cli.commands.debug:debug",
-    "info": "cli.commands.info:info",
-    "version": "cli.commands.info:show_version",
-    "events": "cli.commands.system:events",
-    "top": "cli.commands.top:top",
-    "why": "cli.commands.why:why",
-    "console": "cli.commands.console:console",
-    "inspect": "cli.commands.inspect:inspect",
-    "completion": "cli.commands.completion:completion",
-    "check": "cli.commands.check:check",
-    "uninstall": "cli.commands.uninstall:uninstall",
-}
 
 # As with docker, the commands of these groups also work without the group's name. `ls` and `prune`
 # do not, because they could mean any kind of object. `rm` removes containers, and `rmi` images.
@@ -65,12 +35,13 @@ class _Commands(click.Group):
     """The subcommands of `shoal`, which are imported when they are used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*_COMMANDS, *self._short_names(ctx)]
+        return [*COMMANDS, *SHORT_FORMS]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name in _COMMANDS:
-            module, _, attribute = _COMMANDS[cmd_name].partition(":")
-            command: click.Command = getattr(importlib.import_module(module), attribute)
+        if cmd_name in COMMANDS:
+            name, _, attribute = COMMANDS[cmd_name][0].partition(":")
+            module = importlib.import_module(f"cli.commands.{name}")
+            command: click.Command = getattr(module, attribute)
             return with_examples(command, cmd_name)
         places = [_OTHER_NAMES[cmd_name]] if cmd_name in _OTHER_NAMES else []
         if cmd_name not in _NOT_SHORT:
@@ -130,16 +101,10 @@ class _Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands with their help, and the names of the short forms without help."""
-        found = ((name, self.get_command(ctx, name)) for name in _COMMANDS)
-        rows = [(name, command.get_short_help_str(60)) for name, command in found if command]
         with formatter.section("Commands"):
-            formatter.write_dl(rows)
+            formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
         with formatter.section("Short forms of commands in `shoal container` and `shoal image`"):
-            formatter.write_text(", ".join(self._short_names(ctx)))
-
-    def _short_names(self, ctx: click.Context) -> list[str]:
-        names = {name for group in _SHORT for name in self._group(ctx, group).list_commands(ctx)}
-        return sorted((names | _OTHER_NAMES.keys()) - _NOT_SHORT - _COMMANDS.keys())
+            formatter.write_text(", ".join(SHORT_FORMS))
 
     def _group(self, ctx: click.Context, name: str) -> click.Group:
         found = self.get_command(ctx, name)
@@ -224,6 +189,8 @@ def shoal(
     tlskey: str,
 ) -> None:
     """Run containers on a cluster of machines."""
+    from cli.daemon.client import Client, default_host  # imported here, as the help needs neither
+
     address, source = (host, "-H") if host else default_host()
     context = None
     if tlsverify and address.startswith("tcp://"):
@@ -260,6 +227,7 @@ def _with_streams() -> None:
 def main() -> None:
     """Run the command line. A failure prints an error to stderr, and sets the exit code."""
     _with_streams()
+    safe_terminal.protect()
     try:
         code = shoal.main(standalone_mode=False)
     except click.ClickException as error:
@@ -278,17 +246,20 @@ def main() -> None:
             sys.exit(0)
         click.echo(f"Error: cannot write the output: {error}", err=True)
         sys.exit(1)
-    except (ConnectionError, TimeoutError, HTTPException) as error:
-        why = str(error) or type(error).__name__
-        click.echo(
-            f"Error: the connection to the daemon ended before its answer was complete ({why}); "
-            "before you repeat the command, see whether it took effect",
-            err=True,
-        )
-        sys.exit(1)
-    except OSError as error:
-        where = f"{error.filename}: " if error.filename else ""
-        click.echo(f"Error: {where}{error.strerror or error}", err=True)
+    except Exception as error:
+        from http.client import HTTPException  # imported here, because the import is slow
+
+        if isinstance(error, ConnectionError | TimeoutError | HTTPException):
+            text = (
+                "the connection to the daemon ended before its answer was complete "
+                f"({str(error) or type(error).__name__}); before you repeat the command, see "
+                "whether it took effect"
+            )
+        elif isinstance(error, OSError):
+            text = f"{f'{error.filename}: ' if error.filename else ''}{error.strerror or error}"
+        else:
+            raise
+        click.echo(f"Error: {text}", err=True)
         sys.exit(1)
     sys.exit(code if isinstance(code, int) else 0)
 

@@ -19,6 +19,7 @@ from cli.daemon.errors import CliError
 from cli.flags import types
 from cli.flags.option_groups import GroupedCommand, option_group
 from cli.output.command import pass_client
+from cli.output.safe_terminal import draw
 
 F = TypeVar("F", bound=Callable[..., Any])
 _STEP = re.compile(r"Step (\d+/\d+) : (.*)", re.DOTALL)
@@ -304,7 +305,7 @@ class _Progress:
                 self.line(f"      {spent:.1f} s")
         elif not text.startswith("Removing intermediate"):
             plain = _COLOURS.sub("", text)
-            click.echo(text if sys.stdout.isatty() else plain, nl=False)
+            draw(text if sys.stdout.isatty() else plain, nl=False)
             self._in_line = not plain.endswith("\n")
 
     def line(self, text: str, end: str = "\n") -> None:

@@ -13,6 +13,7 @@ from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
 from cli.output import format as fmt
 from cli.output.command import CONTAINER, output_option, pass_client
+from cli.output.safe_terminal import draw
 
 _KINDS = {
     "Images": "ImageUsage",
@@ -68,7 +69,7 @@ def stats(
             figures = [item for item in found if item is not None]
             rows = [stats_row(item, whole=no_trunc) for item in figures]
             if live:
-                click.echo("\033[H\033[J", nl=False)
+                draw("\033[H\033[J", nl=False)
             fmt.show(_STATS, rows, figures, quiet=False, output=output, whole=no_trunc)
             if no_stream:
                 return

@@ -24,6 +24,7 @@ from cli.output.command import (
     show_each,
     template_option,
 )
+from cli.output.safe_terminal import draw, printable
 from cli.output.times import date
 
 CHUNK = 1024 * 1024  # maximum number of bytes to send at once
@@ -360,7 +361,10 @@ def _follow(objects: Iterator[dict[str, Any]], *, quiet: bool = False, err: bool
             continue
         prefix = f"{item['id']}: " if "id" in item else ""
         line = f"{prefix}{text.rstrip()} {item.get('progress', '')}".rstrip()
-        click.echo(f"\r\033[K{line}" if moving else line, nl=not moving, err=err)
+        if moving:
+            draw(f"\r\033[K{printable(line)}", nl=False, err=err)
+        else:
+            click.echo(line, err=err)
 
 
 image.add_command(prune)

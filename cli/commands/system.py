@@ -44,11 +44,12 @@ def events(client: Client, since: str, until: str, output: str, wanted: tuple[st
             fmt.show_one(event, output)
             continue
         actor = event["Actor"]
-        attributes = fmt.label_text(actor["Attributes"]).replace(",", ", ")
+        attributes = fmt.printable(fmt.label_text(actor["Attributes"])).replace(",", ", ")
         moment_text = moment_of(event["timeNano"] / 1_000_000_000)
         assert moment_text is not None
         click.echo(
-            f"{moment_text.isoformat()} {event['Type']} {event['Action']} {actor['ID']} "
+            f"{moment_text.isoformat()} {event['Type']} {fmt.printable(event['Action'])} "
+            f"{actor['ID']} "
             f"({attributes})"
         )
 

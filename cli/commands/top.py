@@ -203,7 +203,7 @@ def _watch(client: Client, terminal: Screen, interval_s: float) -> None:
         width = shutil.get_terminal_size().columns
         colours = "NO_COLOR" not in os.environ
         text = lines(state, order, width=width, colours=colours)
-        terminal.draw(text, trouble or _KEYS)
+        terminal.draw(text, fmt.printable(trouble) or _KEYS)
         match terminal.key(max(due - time.monotonic(), 0)):
             case "q" | "Q" | "\x1b":
                 return

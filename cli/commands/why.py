@@ -10,6 +10,7 @@ import click
 from cli.daemon.client import Client
 from cli.output import format as fmt
 from cli.output.command import Output, pass_client
+from cli.output.safe_terminal import draw
 
 WIDTH_MAX = 100  # maximum number of columns to use, because longer lines are hard to read
 EVENTS = 10  # maximum number of events to show with a service
@@ -43,7 +44,7 @@ def why(client: Client, output: str, service: str | None) -> None:
             fmt.show_one(problem, output)
         return
     for problem in grouped(problems):
-        click.echo("\n".join(lines_of(problem)) + "\n")
+        draw("\n".join(lines_of(problem)) + "\n")
     if not problems:
         click.echo(f"{service or 'The cluster'} has no problems.")
     if service and (events := client.get("/shoal/history", **query)):

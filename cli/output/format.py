@@ -10,10 +10,12 @@ from typing import Any
 
 import click
 
+from cli.output.fit_table import CELL_MIN, GAP, fitted, width_of
+from cli.output.safe_terminal import draw
+from cli.output.safe_terminal import printable as printable
 from cli.output.times import moment_of
 
 SECOND_NS = 1_000_000_000
-CELL_MIN = 10  # minimum width of cells that are cut on a narrow terminal, in characters
 STATES = ("STATUS", "STATE", "CURRENT STATE")
 _COLOURS = {
     "green": ("running", "ready", "up", "complete", "healthy"),
@@ -38,12 +40,16 @@ _COLUMNS = {
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Return a table as text. Each column is as wide as its widest cell."""
-    cells = [list(headings), *([str(cell) for cell in row] for row in rows)]
-    widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
-    return "\n".join(
+    cells = [list(headings), *([printable(str(cell)) for cell in row] for row in rows)]
+    return "\n".join(_aligned(cells))
+
+
+def _aligned(cells: Sequence[Sequence[str]]) -> list[str]:
+    widths = [max(len(row[column]) for row in cells) for column in range(len(cells[0]))]
+    return [
         "   ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
         for row in cells
-    )
+    ]
 
 
 def show(
@@ -64,9 +70,8 @@ def show(
         for item in objects:
             click.echo(json.dumps(item))
     elif output != "table":
-        click.echo(
-            "".join(f"{line}\n" for line in _filled(headings, rows, objects, output)), nl=False
-        )
+        for line in _filled(headings, rows, objects, output):
+            _show_rendered(line, output)
     elif quiet:
         for row in rows:
             click.echo(row[0])
@@ -74,7 +79,7 @@ def show(
         import shutil  # imported here, because the import is slow
 
         width = 0 if whole else shutil.get_terminal_size().columns
-        click.echo(for_terminal(headings, rows, width, colours="NO_COLOR" not in os.environ))
+        draw(for_terminal(headings, rows, width, colours="NO_COLOR" not in os.environ))
     else:
         click.echo(table(headings, rows))
 
@@ -84,45 +89,21 @@ def for_terminal(
 ) -> str:
     """Return a table that fits into `width` characters (0: no limit), with coloured states.
 
-    If the table is too wide, the column ERROR is left out, and each error is printed below its row.
-    If that is not enough, the widest columns are cut. The column IMAGE is cut last. The first
-    column and columns such as ID and NAME are never cut, because people copy them. So the table can
-    still be too wide.
+    If the table is too wide, each error is printed below its row. For the rest, see `fitted`.
     """
     cells = [[printable(str(cell)) for cell in row] for row in rows]
-    if width and "ERROR" in headings and _width(headings, cells) > width:
+    columns, gap = [list(column) for column in zip(headings, *cells, strict=True)], GAP
+    if width and "ERROR" in headings and width_of(columns, gap) > width:
         return _with_errors_below(headings, cells, width, colours=colours)
-    widths = [max(map(len, column)) for column in zip(headings, *cells, strict=True)]
-    may_be_cut = [
-        place
-        for place, heading in enumerate(headings)
-        if place and not heading.startswith("NAME") and not heading.endswith("ID")
-    ]
-    while width and sum(widths) + 3 * (len(widths) - 1) > width:
-        long = [
-            place for place in may_be_cut if widths[place] > max(len(headings[place]), CELL_MIN)
-        ]
-        if not long:
-            break
-        widths[max(long, key=lambda place: (headings[place] != "IMAGE", widths[place]))] -= 1
-    lines: list[str] = []
-    for row in ([*headings], *cells):
-        cut = [
-            cell if len(cell) <= most else f"{cell[: most - 1]}…"
-            for cell, most in zip(row, widths, strict=True)
-        ]
-        padded = [cell.ljust(most) for cell, most in zip(cut, widths, strict=True)]
-        if colours and lines:
-            names = zip(headings, padded, strict=True)
-            padded = [_coloured(cell) if name in STATES else cell for name, cell in names]
-        lines.append("   ".join(padded).rstrip())
-    return "\n".join([click.style(lines[0], bold=True) if colours else lines[0], *lines[1:]])
-
-
-def _width(headings: Sequence[str], cells: Sequence[Sequence[str]]) -> int:
-    """Return the width of the complete table in characters."""
-    widths = [max(map(len, column)) for column in zip(headings, *cells, strict=True)]
-    return sum(widths) + 3 * (len(widths) - 1)
+    if width:
+        columns, gap = fitted(columns, width)
+    for column in columns:
+        most, is_state = max(map(len, column)), column[0] in STATES
+        column[:] = [cell.ljust(most) for cell in column]
+        if colours and is_state:
+            column[1:] = map(_coloured, column[1:])
+    head, *lines = ((" " * gap).join(row).rstrip() for row in zip(*columns, strict=True))
+    return "\n".join([click.style(head, bold=True) if colours else head, *lines])
 
 
 def _with_errors_below(
@@ -141,11 +122,6 @@ def _with_errors_below(
             row[place], max(width, 2 * CELL_MIN), initial_indent="    ", subsequent_indent="    "
         )
     return "\n".join(found)
-
-
-def printable(text: str) -> str:
-    """Return `text` with spaces in place of control characters. A terminal would obey them."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
 
 
 def _coloured(cell: str) -> str:
@@ -192,7 +168,7 @@ def _filled(
     except BadTemplate as error:
         raise click.BadParameter(str(error), param_hint="--format") from error
     columns = [line.split("\t") for line in (head, *lines)]
-    return table(columns[0], columns[1:]).split("\n")
+    return _aligned(columns)
 
 
 class _Titles(dict[str, Any]):
@@ -240,9 +216,14 @@ def show_one(item: Any, output: str) -> None:
 
     try:
         template = Template(output.replace("\\t", "\t").replace("\\n", "\n"))
-        click.echo(template.render(Details(item)))
+        _show_rendered(template.render(Details(item)), output)
     except BadTemplate as error:
         raise click.BadParameter(str(error), param_hint="--format") from error
+
+
+def _show_rendered(text: str, template: str) -> None:
+    """Print the result of a user's template. If that has colours of its own, they stay."""
+    (draw if "\033" in template else click.echo)(text)
 
 
 def ago(text: str | float, now: dt.datetime | None = None) -> str:

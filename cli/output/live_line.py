@@ -5,6 +5,8 @@ import sys
 
 import click
 
+from cli.output.safe_terminal import draw, printable
+
 
 class LiveLine:
     """A line that is rewritten on a terminal. In a pipe, each change is a new line.
@@ -24,14 +26,14 @@ class LiveLine:
         self._last = text
         if self._is_live:
             width = shutil.get_terminal_size().columns
-            click.echo(f"\r\033[K{text[: width - 1]}", nl=False)
+            draw(f"\r\033[K{printable(text)[: width - 1]}", nl=False)
         else:
             click.echo(text)
 
     def note(self, text: str) -> None:
         """Print `text` to standard error, above the next line."""
         if self._is_live:
-            click.echo("\r\033[K", nl=False)
+            draw("\r\033[K", nl=False)
             self._last = ""
         click.echo(text, err=True)
 
@@ -43,7 +45,8 @@ class LiveLine:
         if self._quiet:
             return
         if self._is_live:
-            click.echo("\r\033[K" + (text or self._last))
+            draw("\r\033[K", nl=False)
+            click.echo(text or self._last)
         elif text:
             click.echo(text)
         self._last = ""

@@ -14,7 +14,8 @@ Item = Mapping[str, Any]
 
 def outline(fields: Item) -> str:
     """Return `fields` as indented lines, without empty fields."""
-    return "\n".join(_lines(_held(fields), ""))
+    lines = _lines(_held(fields), "")
+    return "\n".join("\t".join(map(fmt.printable, line.split("\t"))) for line in lines)
 
 
 def _held(fields: Item) -> dict[str, Any]:

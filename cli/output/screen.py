@@ -10,6 +10,8 @@ import termios
 import tty
 from collections.abc import Iterator
 
+from cli.output.safe_terminal import draw
+
 # Switch to the terminal's second screen, hide the cursor, and cut long lines. `_END` undoes this.
 _BEGIN = "\033[?1049h\033[?25l\033[?7l"
 _END = "\033[?7h\033[?25h\033[?1049l"
@@ -31,8 +33,7 @@ class Screen:
         shown = [*lines, *[""] * (room - len(lines))]
         # To avoid flicker, overwrite the old lines, and clear only the end of each line.
         body = "".join(f"{line}\033[K\r\n" for line in shown)
-        sys.stdout.write(f"\033[H{body}\033[7m{footer[:width].ljust(width)}\033[0m")
-        sys.stdout.flush()
+        draw(f"\033[H{body}\033[7m{footer[:width].ljust(width)}\033[0m", nl=False)
 
     def key(self, timeout_s: float) -> str:
         """Return the pressed key, or "" after `timeout_s` or a change of the terminal's size."""
@@ -59,11 +60,10 @@ def screen() -> Iterator[Screen]:
     ended = signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
         tty.setcbreak(sys.stdin, termios.TCSADRAIN)
-        sys.stdout.write(_BEGIN)
+        draw(_BEGIN, nl=False)
         yield Screen(read_end)
     finally:
-        sys.stdout.write(_END)
-        sys.stdout.flush()
+        draw(_END, nl=False)
         termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGWINCH, old)

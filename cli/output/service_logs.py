@@ -20,6 +20,7 @@ from cli.daemon.client import Client, lines_of, remove_time_limit
 from cli.daemon.errors import ApiError, CliError
 from cli.output.format import printable
 from cli.output.logs import frames, moment
+from cli.output.safe_terminal import draw
 
 # The text that managers add before a line if the request has `details`.
 _ORIGIN = re.compile(
@@ -152,7 +153,7 @@ def show_logs(
         time = line.time if query.timestamps else ""
         before = prefixes.before(name(line.task_id)) if name and line.task_id else ""
         end = "" if line.text.endswith("\n") else "\n"
-        click.echo(f"{time}{before}{line.text}{end}", nl=False, err=line.stream == 2, color=True)
+        draw(f"{time}{before}{line.text}{end}", nl=False, err=line.stream == 2, color=True)
     if errors:
         raise CliError("\nError: ".join(errors))
 

@@ -11,6 +11,7 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.output.manager_wait import ManagerWait
+from cli.output.safe_terminal import draw, printable
 from cli.output.service_progress import (
     HINT,
     POLL_S,
@@ -164,7 +165,7 @@ class _Display:
             return
         self._has_hinted = True
         if self._height:
-            click.echo(f"\033[{self._height}A\r\033[J", nl=False)
+            draw(f"\033[{self._height}A\r\033[J", nl=False)
             self._height, self._last = 0, {}
         click.echo(HINT.format("services"), err=True)
 
@@ -183,5 +184,5 @@ class _Display:
         order = sorted(texts, key=lambda name: not found[name].over)
         lines = [f"{name}: {texts[name]}"[: width - 1] for name in order][-(height - 2) :]
         up = f"\033[{self._height}A" if self._height else ""
-        click.echo(up + "".join(f"\r\033[K{line}\n" for line in lines), nl=False)
+        draw(up + "".join(f"\r\033[K{printable(line)}\n" for line in lines), nl=False)
         self._height = max(len(lines), self._height)

@@ -47,15 +47,47 @@ ROWS = [("1", "web", "Up 2 hours", "a" * 30), ("2", "db", "Exited (1)", "b")]
 HEADINGS = ("CONTAINER ID", "NAME", "STATUS", "COMMAND")
 
 
-def test_a_table_fits_the_terminal() -> None:
-    """Ids and names are never cut, because people copy them."""
-    lines = fmt.for_terminal(HEADINGS, ROWS, 50, colours=False).split("\n")
-    assert max(map(len, lines)) == 50
-    assert lines[1].endswith("a…")
-    assert fmt.for_terminal(HEADINGS, ROWS, 0, colours=False) == fmt.table(HEADINGS, ROWS)
-    narrow = fmt.for_terminal(HEADINGS, [("1" * 40, "web", "Up", "x" * 20)], 20, colours=False)
-    assert "1" * 40 in narrow
-    assert "x" * 9 + "…" in narrow
+IMAGE = "registry.example.com/team/shop/web:2.14.1"
+TASK = ("k3j2h1g0f9d8", "shop_web.1", IMAGE, "worker-2", "Running", "Running 14 seconds ago")
+
+
+@pytest.mark.parametrize(
+    ("headings", "row", "wanted"),
+    [
+        (
+            "ID,NAME,IMAGE,NODE,DESIRED STATE,CURRENT STATE,ERROR,PORTS",
+            (*TASK, "", ""),
+            ["shop_web.1", "web:2.14.1", "worker-2", "Running 14s ago"],
+        ),
+        (
+            "ID,NAME,MODE,REPLICAS,IMAGE,PORTS",
+            (TASK[0], "shop_web", "replicated", "3/3", IMAGE, "*:8081->80/tcp, *:443->443/tcp"),
+            ["shop_web", "3/3", "web:2.14.1", "*:8081->80/tcp, *:443->443/tcp"],
+        ),
+        (
+            "ID,HOSTNAME,STATUS,AVAILABILITY,MANAGER STATUS,ENGINE VERSION",
+            ("k" * 25 + " *", "manager-1", "Ready", "Active", "Reachable", "0.3.0"),
+            ["manager-1", "Ready", "Active", "Reachable", "0.3.0"],
+        ),
+        (
+            "CONTAINER ID,IMAGE,COMMAND,CREATED,STATUS,PORTS,NAMES",
+            (TASK[0], IMAGE, '"nginx -g"', "2 hours ago", "Up 2 hours", "0.0.0.0:80->80/tcp", "w1"),
+            ["web:2.14.1", "Up 2h", "0.0.0.0:80->80/tcp", "w1"],
+        ),
+    ],
+    ids=["service ps", "service ls", "node ls", "ps"],
+)
+def test_a_table_fits_80_columns_and_keeps_what_one_looks_for(headings, row, wanted) -> None:
+    headings = headings.split(",")
+    head, line = fmt.for_terminal(headings, [row], 80, colours=False).split("\n")
+    assert max(len(head), len(line)) <= 80
+    assert [text for text in wanted if text not in line] == []
+    assert fmt.for_terminal(headings, [row], 0, colours=False) == fmt.table(headings, [row])
+
+
+def test_ids_stay_whole_if_names_do_not_tell_the_rows_apart() -> None:
+    rows = [("1" * 40, "web", "Up", "x"), ("2" * 40, "web", "Up", "x")]
+    assert "1" * 40 in fmt.for_terminal(HEADINGS, rows, 20, colours=False)
 
 
 def test_states_are_coloured_but_escape_codes_in_values_are_removed() -> None:
@@ -97,7 +129,7 @@ def test_a_long_error_is_printed_below_its_row() -> None:
     rows = [("a1", "registry.lan/web:2", error, "x" * 30), ("b2", "web:2", "", "")]
     lines = fmt.for_terminal(headings, rows, 40, colours=False).split("\n")
     assert lines[0].split() == ["ID", "IMAGE", "PORTS"]
-    assert "registry.lan/web:2" in lines[1]
+    assert "web:2" in lines[1]
     assert " ".join(line.strip() for line in lines[2:-1]) == error
     assert lines[-1].startswith("b2")
     assert all(len(line) <= 40 for line in lines)

@@ -1,0 +1,83 @@
+"""Makes a table narrow enough for a terminal, and gives up first what people need least."""
+
+import re
+from collections.abc import Callable, Sequence
+
+Columns = list[list[str]]  # each column begins with its heading
+
+GAP, NARROW_GAP = 3, 2  # spaces between columns
+CELL_MIN = 10  # cells are not cut to fewer characters
+_NAMES = ("NAME", "NAMES", "HOSTNAME")
+_IDS = ("ID", "CONTAINER ID")
+_MINOR = ("COMMAND", "CREATED", "MODE", "ENGINE VERSION", "BLOCK I/O", "DESIRED STATE")
+_TIMES = ("CREATED", "UPDATED", "STATUS", "CURRENT STATE")
+_SPAN = re.compile(r"\b(\d+) (s)econds?\b|\b(\d+) (m)inutes?\b|\b(\d+) (h)ours?\b")
+
+
+def width_of(columns: Columns, gap: int) -> int:
+    return sum(max(map(len, column)) + gap for column in columns) - gap
+
+
+def fitted(columns: Columns, width: int) -> tuple[Columns, int]:
+    """Return the columns to show in `width` characters, and the gap between them.
+
+    Names, and ids without a name, are never cut, because people copy them. So the table can still
+    be too wide.
+    """
+    if width_of(columns, GAP) <= width:
+        return columns, GAP
+    steps: list[Callable[[Columns], Columns]] = [_without_empty, _with_short_times, _without_id]
+    steps += [_without_minor] * len(_MINOR)
+    for step in steps:
+        if width_of(columns, NARROW_GAP) > width:
+            columns = step(columns)
+    widths = [max(map(len, column)) for column in columns]
+    for place, (heading, *cells) in enumerate(columns):
+        if heading == "IMAGE":  # its registry and path go before anything else is cut
+            least = max([len(heading), *(len(cell.rpartition("/")[2]) + 1 for cell in cells)])
+            excess = max(width_of(columns, NARROW_GAP) - width, 0)
+            widths[place] = min(widths[place], max(least, widths[place] - excess))
+    while sum(widths) + NARROW_GAP * (len(widths) - 1) > width:
+        long = [
+            place
+            for place, (heading, *_) in enumerate(columns)
+            if place and heading not in _NAMES and not heading.endswith("ID")
+            if widths[place] > max(len(heading), CELL_MIN)
+        ]
+        if not long:
+            break
+        widths[max(long, key=widths.__getitem__)] -= 1
+    return [_cut(column, most) for column, most in zip(columns, widths, strict=True)], NARROW_GAP
+
+
+def _without_empty(columns: Columns) -> Columns:
+    return [column for column in columns if any(column[1:]) or len(column) == 1] or columns
+
+
+def _with_short_times(columns: Columns) -> Columns:
+    def short(cell: str) -> str:
+        return _SPAN.sub(lambda span: "".join(filter(None, span.groups())), cell)
+
+    return [list(map(short, column)) if column[0] in _TIMES else column for column in columns]
+
+
+def _without_id(columns: Columns) -> Columns:
+    """Leave out the ids if the names tell the rows apart, or belong to tasks with one history."""
+    names = next((column[1:] for column in columns if column[0] in _NAMES), None)
+    is_history = any(column[0] == "CURRENT STATE" for column in columns)
+    if names is None or not (is_history or len(set(names)) == len(names)):
+        return columns
+    return [column for column in columns if column[0] not in _IDS]
+
+
+def _without_minor(columns: Columns) -> Columns:
+    headings = [column[0] for column in columns]
+    least = next((heading for heading in _MINOR if heading in headings), None)
+    return [column for column in columns if column[0] != least]
+
+
+def _cut(column: Sequence[str], most: int) -> list[str]:
+    """Cut the cells of a column. An image keeps its end, which has its name and tag."""
+    if column[0] == "IMAGE":
+        return [cell if len(cell) <= most else f"…{cell[1 - most :]}" for cell in column]
+    return [cell if len(cell) <= most else f"{cell[: most - 1]}…" for cell in column]
