@@ -91,6 +91,7 @@ def make_agent(
         ),
         boot_id=worker.boot_id,
         refresh_description=update_drivers,
+        paths=worker.networks.check_paths,
     )
     worker.task_needs = lambda: needs_of(agent.unfinished_tasks(), description())
     return agent

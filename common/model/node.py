@@ -8,6 +8,10 @@ import msgspec
 from common.model.base import Annotations, Model, Object, Version
 from common.model.task import Platform, Resources
 
+# Nodes do not follow the cluster to a smaller MTU. Below it, encrypted networks have no room for
+# IPv6, so a single node could take their addresses from the containers of all others.
+SHARED_MTU_MIN = 1390
+
 
 class Role(enum.Enum):
     WORKER = "worker"
@@ -91,6 +95,25 @@ class VolumeInventory(Model, frozen=True, kw_only=True):
     mounted: tuple[str, ...] = ()  # volumes with options or a driver
 
 
+class LostPath(Model, frozen=True, kw_only=True):
+    """Another node that does not answer full-size probes through the overlay data path."""
+
+    node_id: str
+    largest: int = 0  # size of the largest packet that passes; 0: none does
+    # Sources of overlay packets that this node, and the other one, drop because they are no node's
+    refused_here: tuple[str, ...] = ()
+    refused_there: tuple[str, ...] = ()
+
+
+class NodeChecks(Model, frozen=True, kw_only=True):
+    """The results of the leader's regular checks of a node."""
+
+    mtu: int = 0  # that of the node's interface, or its setting
+    lost: tuple[LostPath, ...] = ()
+    clock_s: int = 0  # seconds that its clock is ahead of the leader's; 0 if they about agree
+    conntrack_full: int = 0  # the size of its conntrack table if that is nearly full, else 0
+
+
 class NodeStatus(Model, frozen=True, kw_only=True):
     """The state of a node, as managers see it.
 
@@ -141,3 +164,4 @@ class Node(Object, frozen=True, kw_only=True):
     spec_version: Version | None = None  # changes only when `spec` changes
     # None: unknown, because the node has a release before 0.3.0, or too many volumes to report
     volumes: VolumeInventory | None = None
+    checks: NodeChecks | None = None  # None: not checked yet, or a release before 0.3.0

@@ -20,6 +20,7 @@ from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
 from manager.diagnosis.problems import (
     Problem,
+    between_nodes,
     manager_problems,
     names_of,
     node_problems,
@@ -147,7 +148,7 @@ class Overview:
         ]
         present = {row.id for row in services} | {row.id for row in machines}
         removed = sorted((changed[Service] | changed[Node]) - present - {""})
-        problems = [*manager_problems(managers, nodes)]
+        problems = [*manager_problems(managers, nodes), *between_nodes(view, nodes)]
         problems += [problem for own in self._problems.values() for problem in own]
         shown = tuple(sorted(problems, key=lambda problem: (problem.severity, problem.name)))
         is_same, self._shown = shown == self._shown, shown

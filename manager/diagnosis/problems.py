@@ -14,7 +14,7 @@ from common.model.volume import VolumeHome
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
 from manager.control.chunked import by_age
-from manager.diagnosis import volume_problems
+from manager.diagnosis import path_problems, volume_problems
 from manager.diagnosis.remedies import remedy
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited, key_of
@@ -47,7 +47,7 @@ def all_problems(
 ) -> list[Problem]:
     """Return the problems of the whole cluster, the worst first."""
     nodes = view.find(Node)
-    found = [*manager_problems(managers, nodes)]
+    found = [*manager_problems(managers, nodes), *between_nodes(view, nodes)]
     for node in nodes:
         found += node_problems(view, node)
     happened, names = list(history), names_of(nodes)
@@ -99,6 +99,19 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
         reasons=(f"no contact with {', '.join(lost)}",),
         remedy="repair them, or replace each: shoal node demote NODE, then promote another node",
     )
+
+
+def between_nodes(view: View, nodes: Sequence[Node]) -> Iterator[Problem]:
+    """Yield the problems of `path_problems.py`."""
+    for severity, name, text, reasons, advice in path_problems.findings(view, nodes):
+        yield Problem(
+            severity=severity,
+            kind="cluster",
+            name=name,
+            text=text,
+            reasons=tuple(reasons),
+            remedy=advice,
+        )
 
 
 def node_problems(view: View, node: Node) -> Iterator[Problem]:

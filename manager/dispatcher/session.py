@@ -26,6 +26,7 @@ from common.protocol.dispatcher import (
 from common.protocol.exec import ToAgentExec
 from common.protocol.layer_peers import ImagePeers
 from common.protocol.local_volumes import VolumeRequest
+from common.protocol.path_checks import PathCheck
 from common.protocol.task_usage import UsageRequest
 from common.protocol.volumes import NodeVolumes
 
@@ -43,6 +44,7 @@ QueuedMessage = (
     | AttachFailed
     | NodeVolumes
     | VolumeRequest
+    | PathCheck
 )
 
 

@@ -12,6 +12,7 @@ import msgspec
 from common.errors import Invalid
 from common.model.task import TaskState, TaskStatus
 from common.protocol.dispatcher import Hello
+from common.protocol.path_checks import SENDERS_MAX, PathReport
 
 HELLO_BYTES_MAX = 256 * 1024
 STATUS_BYTES_MAX = 1024 * 1024  # maximum size of a task's status; enough for 10,000 published ports
@@ -28,6 +29,18 @@ def hello(said: Hello) -> None:
     for address in said.description.addresses6:
         if not _is_ipv6(address):
             raise Invalid(f"the node's address {address[:80]!r} is not an IPv6 address")
+
+
+def path_report(report: PathReport) -> None:
+    """Raise Invalid if a value in an agent's report about its paths is impossible."""
+    if not (
+        all(0 <= size <= 65535 for size in (report.mtu, *report.lost.values()))
+        and all(0 <= time < 2**40 for time in (report.began, report.ended))
+        and 0 <= report.conntrack_full < 2**32
+        and len(report.refused) <= SENDERS_MAX
+        and all(map(is_ipv4, report.refused))
+    ):
+        raise Invalid("the node's report has an impossible size, time or address")
 
 
 def may_report(status: TaskStatus) -> bool:

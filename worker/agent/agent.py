@@ -36,6 +36,7 @@ from common.protocol.dispatcher import (
 from common.protocol.endpoint_table import NetworkChange
 from common.protocol.exec import ExecRequest, FromAgentExec
 from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesChanged
+from common.protocol.path_checks import PathCheck, PathReport
 from common.protocol.task_usage import UsageReport
 from worker.agent.exec_runner import ExecRunner
 from worker.agent.executor import Executor
@@ -121,6 +122,7 @@ class Agent:
         boot_id: str = "",
         starts: int = 0,
         refresh_description: Callable[[], Awaitable[None]] = _nothing,
+        paths: Callable[[PathCheck], Awaitable[PathReport]] | None = None,
     ) -> None:
         """Create an agent. `run` starts it.
 
@@ -133,6 +135,7 @@ class Agent:
         - `local_volumes` answers the leader's requests about this node's volumes. None: this node
           has no local volumes.
         - `refresh_description` updates the data that `describe` returns.
+        - `paths` answers the leader's checks of the overlay data path.
         """
         self._connect = connect
         self._remotes = Remotes(managers, rng)
@@ -148,6 +151,7 @@ class Agent:
         self._listener = listener
         self.holders = holders or ImagePeerDirectory()
         self._local_volumes = local_volumes
+        self._paths = paths
         self._boot_id = boot_id
         self._refresh_description = refresh_description
         self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S, rng)
@@ -262,6 +266,7 @@ class Agent:
                 listener=self._listener(),
                 digest=self._networks.digest(),
                 volumes=self._local_volumes.inventory() if self._local_volumes else None,
+                checks_paths=self._paths is not None,
             )
             # Run the session in an asyncio task of its own. Otherwise, if `stream.close` times out
             # after a failed session, Python could report a cancellation instead of the timeout.
@@ -348,6 +353,12 @@ class Agent:
     async def usage(self, task_ids: tuple[str, ...]) -> UsageReport:
         tasks = await self._tasks.usage(task_ids)
         return UsageReport(at_ns=int(_now() * 1e9), tasks=tasks)
+
+    async def check_paths(
+        self, check: PathCheck, send: Callable[[PathReport], Awaitable[None]]
+    ) -> None:
+        if self._paths is not None:
+            await send(await self._paths(check))
 
     def exec_runner(
         self, request: ExecRequest, send: Callable[[FromAgentExec], Awaitable[None]]

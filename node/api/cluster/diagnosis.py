@@ -40,6 +40,7 @@ class DiagnosisRoutes:
         """List the problems of the cluster, or only those of `service`, the worst first."""
         # Imported on first use, because only managers need them.
         from manager.api.manager_status import managers_of
+        from manager.diagnosis.path_problems import concerns
         from manager.diagnosis.problems import all_problems
 
         manager = leading_manager(self._daemon)
@@ -49,7 +50,11 @@ class DiagnosisRoutes:
             manager.store.view(), managers_of(manager.raft.status), manager.history.timeline
         )
         if wanted is not None:
-            found = [problem for problem in found if problem.id == wanted.id]
+            found = [
+                problem
+                for problem in found
+                if problem.id == wanted.id or concerns(problem.kind, problem.name, wanted)
+            ]
         return json_response(found)
 
     async def history(self, request: web.Request) -> web.StreamResponse:

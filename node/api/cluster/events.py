@@ -51,6 +51,8 @@ def _action(event: "Event") -> str:
     old, new = event.old, event.object
     if isinstance(old, Node) and isinstance(new, Node) and old.volumes != new.volumes:
         return "" if old.status == new.status else event.action  # volumes have their own events
+    if isinstance(old, Node) and isinstance(new, Node) and old.checks != new.checks:
+        return "" if (old.status, old.spec) == (new.status, new.spec) else event.action
     if not getattr(event.object, "pending_delete", False):
         return event.action
     is_news = event.action == "update" and not getattr(event.old, "pending_delete", False)

@@ -128,9 +128,14 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
     assert KINDS[0].type is Cluster
 
 
-# These fields are missing only for a moment. A node's next session writes `Listener` and `Volumes`
-# again. The cluster's next change to a new release writes `Release` again.
-WRITTEN_AGAIN = {("cluster", "Release"), ("node", "Listener"), ("node", "Volumes")}
+# These fields are missing only for a moment. A node's next session writes `Listener`, `Volumes` and
+# `Checks` again. The cluster's next change to a new release writes `Release` again.
+WRITTEN_AGAIN = {
+    ("cluster", "Release"),
+    ("node", "Listener"),
+    ("node", "Volumes"),
+    ("node", "Checks"),
+}
 
 
 def test_every_field_that_the_first_release_lacks_is_in_new_fields() -> None:

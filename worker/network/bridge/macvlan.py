@@ -86,7 +86,7 @@ class MacvlanParent:
         if not self._has_macvlan:
             return False
         if mtu != self._mtu:
-            self._resize(mtu)
+            self.resize(mtu)
         child = rtnl.add_macvlan(
             endpoint.name,
             self._index,
@@ -103,7 +103,7 @@ class MacvlanParent:
             return False
         return True
 
-    def _resize(self, mtu: int) -> None:
+    def resize(self, mtu: int) -> None:
         """Set the MTU of the parent link, of its port on the bridge, and of the node's interface.
 
         If needed, the kernel also lowers the MTU of the sandboxes' interfaces.

@@ -6,6 +6,7 @@ describes the network interfaces.
 
 import errno
 import hashlib
+from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
@@ -18,7 +19,7 @@ from worker.network.host_settings import HostSettings
 from worker.network.ipam import gateway
 from worker.network.netlink import rtnl
 from worker.network.netlink.codec import Message
-from worker.network.netlink.connection import Channel, NetlinkError
+from worker.network.netlink.connection import GONE, Channel, NetlinkError
 from worker.network.sandbox.sandbox import Endpoint
 
 _ATTEMPTS = 64
@@ -180,6 +181,18 @@ class NodeBridge:
             self.set_subnets(self.subnets)
             made = self._trunk.create_link(endpoint, namespace, mtu)
         return made
+
+    @property
+    def mtu(self) -> int:
+        """Return the MTU of the node's interface to its sandboxes. It is read from the kernel."""
+        return rtnl.parse_link(self._home.ask(rtnl.get_link(self.link))).mtu
+
+    def resize(self, mtu: int, ports: Collection[str]) -> None:
+        """Set the MTU of the node's network, and of `ports`, the outer ends of veth pairs."""
+        links = map(rtnl.parse_link, self._home.dump(rtnl.get_links()))
+        self._home.send(rtnl.set_mtus((one for one in links if one.name in ports), mtu), GONE)
+        if self.link != self.bridge:
+            self._trunk.resize(mtu)
 
     def add_neighbour(self, endpoint: Endpoint, *, delete: bool = False) -> None:
         """Tell the kernel the MAC address of `endpoint` for good, or make it forget this.

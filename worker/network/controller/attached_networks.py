@@ -12,8 +12,10 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import Unavailable
+from common.protocol.endpoint_table import OverlayNetwork
 from worker.network.bridge.node_bridge import NodeBridge
 from worker.network.bridge.user_bridges import Bridges
+from worker.network.controller.mtu import resize_sandboxes
 from worker.network.controller.vips import Vips
 from worker.network.endpoint_table import Remote, Table
 from worker.network.ingress.nat_table import NatTable
@@ -40,6 +42,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
     pool: str
     address: str
     port: int
+    mtu: int = 0  # the smallest MTU of the cluster's nodes; 0: not known
 
 
 class AttachedNetworks:
@@ -201,7 +204,7 @@ class AttachedNetworks:
     def rewire(self, member: Membership, table: Table) -> None:
         """Make the overlays use the address, number and VXLAN port of `member`.
 
-        They keep their MTU, because existing containers use it.
+        They keep their MTU until `resize`, because existing containers use it.
         """
         for network_id, overlay in list(self.overlays.items()):
             encrypted = overlay.record.encrypted
@@ -214,12 +217,37 @@ class AttachedNetworks:
             self._journal.put("overlays", network_id, overlay.record)
             self._program(network_id, table)
 
+    def resize(self, table: Table) -> None:
+        """Make the overlays, the node's own network and their containers fit `underlay_mtu`.
+
+        Networks that have the right MTU are left alone, so containers keep one that they have set.
+        """
+        for network_id, overlay in self.overlays.items():
+            network, record = table.network(network_id), overlay.record
+            if network is None:
+                continue
+            mtu = max(self._mtu_of(network), MTU6 if record.ipv6 else 0)
+            if mtu != record.mtu:
+                resize_sandboxes(self._present, network_id, mtu)
+                overlay.resize(mtu)
+                overlay.record = replace(record, mtu=mtu)
+                self._journal.put("overlays", network_id, overlay.record)
+        mtu = self.underlay_mtu - VXLAN_OVERHEAD
+        if self._bridge.mtu != mtu:
+            records = self._present.records.values()
+            # This comes first, because a macvlan link cannot have a larger MTU than its parent.
+            self._bridge.resize(mtu, {leg.near for one in records for leg in one.endpoints_on("")})
+            resize_sandboxes(self._present, "", mtu)
+
+    def _mtu_of(self, network: OverlayNetwork) -> int:
+        room = self.underlay_mtu - VXLAN_OVERHEAD
+        return network.mtu or room - (TUNNEL_OVERHEAD if network.encrypted else 0)
+
     def _record(self, network_id: str, table: Table) -> OverlayRecord:
         network = table.network(network_id)
         if self.member is None or network is None:
             raise Unavailable(f"network {network_id} is not known on this node")
-        room = self.underlay_mtu - VXLAN_OVERHEAD
-        mtu = network.mtu or room - (TUNNEL_OVERHEAD if network.encrypted else 0)
+        mtu = self._mtu_of(network)
         ipv6 = any(":" in item.subnet for item in network.subnets)
         if ipv6 and mtu < MTU6:
             raise Unavailable(

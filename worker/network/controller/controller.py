@@ -24,12 +24,14 @@ from common.config import DaemonConfig
 from common.errors import Forbidden, NotFound, ShoalError, Unavailable
 from common.model.network import NetworkSpec
 from common.protocol.endpoint_table import NetworkChange, OverlayNetwork
+from common.protocol.path_checks import PathCheck, PathReport
 from worker.network.controller.attachable import Attachments, Lost
 from worker.network.controller.attached_networks import Membership
 from worker.network.controller.auditor import Auditor
 from worker.network.controller.dataplane import DataPlane, default_subnet, subnets_of
 from worker.network.controller.endpoint_planner import Planner, Settings, check
 from worker.network.controller.flow_sweeper import FlowSweeper
+from worker.network.controller.path_checker import PathChecker
 from worker.network.controller.resolvers import Resolvers
 from worker.network.dns.resolv_conf import MachineSettings
 from worker.network.dns.upstream import Upstream
@@ -158,6 +160,7 @@ class NetworkController:
             self._rng,
             self._config.data_path_sources,
         )
+        self._paths = PathChecker(self._helper, self._machine, self._rng)
         self._auditor = Auditor(
             self._helper,
             self._machine,
@@ -264,6 +267,7 @@ class NetworkController:
                 await asyncio.to_thread(self._save_table)
             await self._resolvers.close()
             await self._sweeper.close()
+            await self._paths.close()
             await self._helper.run(self._machine.close)
             await asyncio.to_thread(self._helper.close)
 
@@ -300,6 +304,8 @@ class NetworkController:
         await self._run_in_turn(self._join(member))
 
     async def _join(self, member: Membership) -> None:
+        if self._member is not None and self._member.node_id == member.node_id:
+            member = replace(member, mtu=self._member.mtu)
         if self._joined and member == self._member:
             return
         if self._leaving:
@@ -376,6 +382,28 @@ class NetworkController:
         if self._saving is None:
             loop = asyncio.get_running_loop()
             self._saving = loop.call_later(_SAVE_AFTER_S, self._save_later)
+
+    async def check_paths(self, check: PathCheck) -> PathReport:
+        """Use the cluster's MTU, try the paths to some nodes, and return the results."""
+        began = self._clock.now().timestamp()
+        try:
+            report = await self._run_in_turn(self._prepare_check(check, began))
+        except (OSError, ShoalError) as error:
+            log.info("cannot check the paths to other nodes: %s", error)
+            return PathReport(number=check.number, began=began, ended=began)
+        lost = await self._paths.lost(check)
+        return replace(report, lost=lost, ended=self._clock.now().timestamp())
+
+    async def _prepare_check(self, check: PathCheck, began: float) -> PathReport:
+        if self._member is None or not self._joined:
+            raise Unavailable("the cluster's networks are not set up on this node")
+        member = replace(self._member, mtu=check.mtu or self._member.mtu)
+        await self._helper.run(self._machine.follow_mtu, member, self._table)
+        if member != self._member:
+            self._member = member
+            with contextlib.suppress(Unavailable):  # the leader sends it again after the next start
+                await self._write(self._journal.put, "state", "member", member)
+        return await self._paths.prepare(check, began)
 
     async def forget_stale_flows(self) -> None:
         """Make conntrack forget stale connections now. Otherwise, that happens in a moment."""

@@ -24,6 +24,7 @@ from worker.network.controller.attached_networks import (
     Membership,
 )
 from worker.network.controller.ingress_ipv6 import IngressIPv6
+from worker.network.controller.mtu import shared_mtu
 from worker.network.drift import Drift, KernelFact, compare
 from worker.network.endpoint_table import Table, TableChanges
 from worker.network.host_networks import HostNetworks, surroundings
@@ -76,6 +77,9 @@ class DataPlane:
         self._netns = run_dir / "netns"
         self._owner = owner
         self._configured_mtu = mtu
+        # The MTU of this node's interface, or its setting: now, and when the mesh was opened
+        self.own_mtu = self._mtu_at_join = mtu or _UNDERLAY_MTU
+        self._resized_to = 0  # the MTU that `follow_mtu` has given to all links; 0: none yet
         self._ports = Ports(rng)
         self._settings = HostSettings()
         self._notifications: Notifications | None = None
@@ -126,7 +130,7 @@ class DataPlane:
             self._owner,
             (link, self._names.mesh),
             self._settings,
-            lambda: self._networks.underlay_mtu,
+            lambda: self.own_mtu,
         )
         self._networks.open(self._home, self.tunnel, self._bridge, self.bridges, self._table)
         self._firewalls = (
@@ -256,8 +260,36 @@ class DataPlane:
     def _underlay_mtu(self, member: Membership) -> int:
         return self._configured_mtu or node_bridge.underlay_mtu(self._home, member.address)
 
-    def _open_mesh(self, member: Membership, mtu: int, adopt: bool) -> None:
-        self._networks.underlay_mtu = mtu
+    @property
+    def mtu(self) -> int:
+        """Return the size of the largest packets that this node sends to other nodes."""
+        return self._networks.underlay_mtu
+
+    @property
+    def mesh_name(self) -> str:
+        return self._names.mesh
+
+    def follow_mtu(self, member: Membership, table: Table) -> None:
+        """Make all links fit the MTUs of this node's interface and of the cluster.
+
+        After an error, call it again. Raises OSError, Unavailable.
+        """
+        self.own_mtu = self._underlay_mtu(member)
+        mtu = shared_mtu(self.own_mtu, member.mtu, self._mtu_at_join)
+        if mtu == self._resized_to or self._mesh is None:
+            return
+        if mtu != self.mtu:
+            log.info("the MTU between nodes is now %d", mtu)
+        self._resized_to, self._networks.underlay_mtu = 0, mtu
+        self._mesh.resize(mtu - VXLAN_OVERHEAD)
+        self.tunnel.join(member.index, member.port + 1, mtu)
+        self._networks.resize(table)
+        self._resized_to = mtu
+
+    def _open_mesh(self, member: Membership, own_mtu: int, adopt: bool) -> None:
+        self.own_mtu = self._mtu_at_join = own_mtu
+        self._networks.underlay_mtu = mtu = shared_mtu(own_mtu, member.mtu, own_mtu)
+        self._resized_to = 0
         if not adopt:
             published_ports_vxlan.remove_all(self._home, self._filter, self._names)
         self._mesh = Mesh(
@@ -272,6 +304,7 @@ class DataPlane:
         self._entry6.stop()
         published_ports_vxlan.remove_all(self._home, self._filter, self._names)
         self._mesh = self._networks.member = None
+        self._networks.underlay_mtu = self.own_mtu
         self._settings.forget(self._names.mesh)
         self._networks.destroy_all()
         self.tunnel.destroy()

@@ -6,6 +6,7 @@ linux/rtnetlink.h, if_link.h, neighbour.h and fib_rules.h.
 
 import socket
 import struct
+from collections.abc import Iterable
 from dataclasses import dataclass
 from ipaddress import (
     IPv4Address,
@@ -298,6 +299,11 @@ def set_mtu(index: int, mtu: int) -> Message:
     """Return the netlink message for `ip link set INDEX mtu MTU`."""
     body = _IFINFO.pack(0, 0, index, 0, 0)
     return Message(NEWLINK, NLM_F_REQUEST, body + attributes({_LINK_MTU: u32(mtu)}))
+
+
+def set_mtus(links: Iterable[Link], mtu: int) -> list[Message]:
+    """Return the netlink messages that give `links` this MTU, unless they have it."""
+    return [set_mtu(link.index, mtu) for link in links if link.mtu != mtu]
 
 
 def set_mac(index: int, mac: str) -> Message:

@@ -178,6 +178,12 @@ class Overlay:
         self._entries = Forwarding({}, {})
         self._add_vxlan(home)
 
+    def resize(self, mtu: int) -> None:
+        """Set the MTU of the bridge and its ports. The caller changes `record`."""
+        links = map(rtnl.parse_link, self._channel.dump(rtnl.get_links()))
+        own = [link for link in links if link.kind in ("bridge", "vxlan", "veth")]
+        self._channel.send(rtnl.set_mtus(own, mtu), GONE)
+
     def program(self, remotes: Mapping[str, Remote]) -> None:
         """Set the remote endpoints. On errors, the kernel's state is read again.
 

@@ -65,6 +65,11 @@ class Mesh:
         self._configure()
         self.refresh()
 
+    def resize(self, mtu: int) -> None:
+        """Set the MTU of the VXLAN device."""
+        self._made_with = *self._made_with[:2], mtu
+        self._home.send([rtnl.set_mtu(self.index, mtu)])
+
     def links(self) -> set[KernelFact]:
         """Return the state that the VXLAN device should have, as facts for `drift.py`.
 

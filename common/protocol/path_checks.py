@@ -1,0 +1,28 @@
+"""Messages with which the leader has a node try the overlay data path to some other nodes."""
+
+import msgspec
+
+SENDERS_MAX = 3  # maximum number of addresses in `PathReport.refused`
+
+
+class PathCheck(msgspec.Struct, frozen=True, kw_only=True, tag="path-check"):
+    """Asks a node to use the cluster's MTU, and to send probes to `peers` (node indexes)."""
+
+    number: int
+    mtu: int  # the smallest MTU of all nodes; 0: not known yet
+    peers: tuple[int, ...] = ()
+
+
+class PathReport(msgspec.Struct, frozen=True, kw_only=True, tag="path-report"):
+    """The answer to the `PathCheck` with this `number`. Sizes include VXLAN's headers."""
+
+    number: int
+    # The node's clock after it got the request, and before it answered, in seconds since 1970
+    began: float
+    ended: float
+    mtu: int = 0  # that of the node's interface, or its setting; 0: not known
+    probes: bool = False  # whether the node has sent the probes, and answers those of others
+    # Node index -> largest size that got an answer, or 0. Nodes that answered in full are left out.
+    lost: dict[int, int] = {}
+    refused: tuple[str, ...] = ()  # sources of overlay packets that the node has dropped lately
+    conntrack_full: int = 0  # the size of the conntrack table if it is full or nearly so, else 0

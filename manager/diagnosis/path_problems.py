@@ -1,0 +1,179 @@
+"""Finds problems between nodes: lost overlay traffic, full conntrack tables, clocks, releases.
+
+`manager/dispatcher/path_checks.py` stores the facts.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from common.model.cluster import Cluster
+from common.model.node import SHARED_MTU_MIN, LostPath, Node, NodeState
+from common.model.service import Service
+from common.releases import numbers
+from manager.store.view import View
+
+NETWORK = "network"  # name of the problems that concern all services with networks or ports
+_NAMED_MAX = 5
+_SETTINGS = "/etc/shoal/shoald.toml"
+_RESTART = "systemctl restart shoald"
+
+
+class Finding(NamedTuple):
+    """A problem of the cluster as a whole."""
+
+    severity: str
+    name: str
+    text: str
+    reasons: Sequence[str]
+    remedy: str
+
+
+class _Pair(NamedTuple):
+    near: Node
+    far: Node
+    path: LostPath
+
+    def __str__(self) -> str:
+        ends = sorted(f"{_name(node)} ({node.status.addr})" for node in (self.near, self.far))
+        return f"between {ends[0]} and {ends[1]}"
+
+    @property
+    def refusals(self) -> list[tuple[str, str]]:
+        """Return the name of each node that drops overlay packets, with their source."""
+        ends = (self.near, self.path.refused_here), (self.far, self.path.refused_there)
+        return [(_name(node), source) for node, sources in ends for source in sources]
+
+
+def findings(view: View, nodes: Sequence[Node]) -> Iterator[Finding]:
+    """Yield what is wrong between the nodes that are ready."""
+    ready = sorted((node for node in nodes if node.status.state is NodeState.READY), key=_name)
+    pairs = _pairs(ready)
+    port = next((cluster.data_path_port for cluster in view.find(Cluster)), 0)
+    if closed := [pair for pair in pairs if not pair.path.largest and not pair.refusals]:
+        yield _closed(closed, port)
+    if refused := [pair for pair in pairs if not pair.path.largest and pair.refusals]:
+        yield _refused(refused, port)
+    if narrow := [pair for pair in pairs if pair.path.largest]:
+        yield _narrow(narrow, port)
+    yield from _conntrack(ready)
+    yield from _clocks(ready)
+    yield from _releases(ready)
+
+
+def concerns(kind: str, name: str, service: Service) -> bool:
+    """Whether the problem with this kind and name is one of the network that `service` uses."""
+    uses = service.endpoint.ports or service.spec.task_template.networks
+    return (kind, name) == ("cluster", NETWORK) and bool(uses)
+
+
+def _pairs(nodes: Sequence[Node]) -> list[_Pair]:
+    """Return each pair of `nodes` with a lost path once, although both may have reported it."""
+    by_id = {node.id: node for node in nodes}
+    found: dict[frozenset[str], _Pair] = {}
+    for node in nodes:
+        for path in node.checks.lost if node.checks else ():
+            if path.node_id in by_id:
+                pair = _Pair(node, by_id[path.node_id], path)
+                found.setdefault(frozenset((node.id, path.node_id)), pair)
+    return list(found.values())
+
+
+def _closed(pairs: Sequence[_Pair], port: int) -> Finding:
+    return Finding(
+        "error",
+        NETWORK,
+        f"overlay networks and published ports fail between some nodes: {port}/udp is blocked",
+        _some([f"no packet passes {pair}" for pair in pairs]),
+        f"open {port}/udp between these addresses, in both directions: at your provider, and on "
+        "the machines (run there: shoal check). On VMware with a vmxnet3 interface, also run: "
+        "ethtool -K INTERFACE tx-checksum-ip-generic off",
+    )
+
+
+def _refused(pairs: Sequence[_Pair], port: int) -> Finding:
+    name, source = pairs[0].refusals[0]
+    reasons = [
+        f"no packet passes {pair}; "
+        + ", ".join(f"{name} drops packets from {source}" for name, source in pair.refusals)
+        for pair in pairs
+    ]
+    return Finding(
+        "error",
+        NETWORK,
+        f"overlay traffic ({port}/udp) is lost between some nodes, and arrives from addresses that "
+        "no node has",
+        _some(reasons),
+        f"if {source} is your router, switch its masquerading off for {port}/udp, or add "
+        f'data_path_sources = ["{source}"] to {_SETTINGS} on {name} and run there: {_RESTART}. '
+        f"Otherwise, open {port}/udp between the nodes",
+    )
+
+
+def _narrow(pairs: Sequence[_Pair], port: int) -> Finding:
+    worst = min(pairs, key=lambda pair: pair.path.largest)
+    size = worst.path.largest
+    where = _name(worst.near) if size >= SHARED_MTU_MIN else "every node"
+    return Finding(
+        "error",
+        NETWORK,
+        f"large packets to {port}/udp are lost between some nodes, so large answers hang",
+        _some([f"{pair.path.largest} bytes pass {pair}, but not the full size" for pair in pairs]),
+        f"add mtu = {size} to {_SETTINGS} on {where} and run there: {_RESTART}",
+    )
+
+
+def _conntrack(nodes: Sequence[Node]) -> Iterator[Finding]:
+    sizes = [(node, node.checks.conntrack_full) for node in nodes if node.checks]
+    if full := [(node, size) for node, size in sizes if size]:
+        setting = f"net.netfilter.nf_conntrack_max={2 * max(size for _, size in full)}"
+        yield Finding(
+            "error",
+            NETWORK,
+            "the conntrack table of some nodes is full or nearly so; the kernel then drops new "
+            "connections",
+            _some([f"{_name(node)} has room for {size} connections" for node, size in full]),
+            f"run there: sysctl -w {setting}; to keep it, add it to a file in /etc/sysctl.d",
+        )
+
+
+def _clocks(nodes: Sequence[Node]) -> Iterator[Finding]:
+    offsets = [(node, node.checks.clock_s) for node in nodes if node.checks]
+    if reasons := [
+        f"{_name(node)} is {abs(offset)} s {'ahead of' if offset > 0 else 'behind'} the leader"
+        for node, offset in offsets
+        if offset
+    ]:
+        yield Finding(
+            "warning",
+            "clocks",
+            "the clocks of the nodes differ: logs are out of order, and new certificates may be "
+            "refused",
+            _some(reasons),
+            "run on these nodes and on the leader: timedatectl set-ntp true",
+        )
+
+
+def _releases(nodes: Sequence[Node]) -> Iterator[Finding]:
+    releases = [(node, node.description.engine.engine_version[:40]) for node in nodes]
+    newest = max((release for _, release in releases), key=numbers, default="")
+    if reasons := [
+        f"{_name(node)} has {release}"
+        for node, release in releases
+        if release and numbers(release) < numbers(newest)
+    ]:
+        yield Finding(
+            "warning",
+            "releases",
+            f"some nodes have an older release than {newest}, and lack its features",
+            _some(reasons),
+            f"install release {newest} on them, one after the other: first managers, then workers",
+        )
+
+
+def _some(reasons: Sequence[str]) -> Sequence[str]:
+    more = len(reasons) - _NAMED_MAX
+    return [*reasons[:_NAMED_MAX], f"and {more} more"] if more > 0 else reasons
+
+
+def _name(node: Node) -> str:
+    return node.description.hostname or node.id

@@ -1,0 +1,181 @@
+"""Has each node try the overlay data path to a few others, and stores what is wrong.
+
+The leader chooses the peers, because it knows which nodes can answer: not those of older releases,
+nor those that are down or still joining. A node's work does not grow with the cluster.
+"""
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from msgspec.structs import replace
+
+from common.clock import Clock
+from common.errors import ShoalError
+from common.model.node import LostPath, Node, NodeChecks
+from common.protocol.path_checks import PathCheck, PathReport
+from manager.dispatcher import validate
+from manager.store.store import Store, Tx
+
+log = logging.getLogger(__name__)
+
+CHECK_S = 10.0  # seconds between two checks of a node
+CHECKS_PER_S = 100  # in a large cluster, that time is so long that the leader gets no more reports
+SUSPECT_SHARE = 0.2  # while a loss is not confirmed yet, the next check follows this much sooner
+REPORT_S = 60.0  # longest wait for a report
+NEW_PEERS = 2  # number of peers that are chosen at random for each check
+LOST_MAX = 3  # maximum number of lost paths that a node tries again, and that are stored for it
+MISSES = 3  # a path counts as lost after this many checks in a row
+CLOCK_S = 5  # clocks may differ by less than this many seconds
+
+
+def clock_offset(asked: float, report: PathReport, answered: float, known: int) -> int:
+    """Return by how many seconds a node's clock is at least ahead (or behind: negative), or 0.
+
+    The node read its clock between the leader's times `asked` and `answered`, so slow messages
+    cannot cause an offset. `known` is the last result; it is kept if it is about right.
+    """
+    offset = min(report.began - asked, 0) + max(report.ended - answered, 0)
+    if known and abs(offset - known) < CLOCK_S / 2:
+        return known
+    return round(offset) if abs(offset) >= CLOCK_S else 0
+
+
+@dataclass
+class _Miss:
+    """The checks in a row in which the session `peer` did not answer a node's probes."""
+
+    peer: "_Session"
+    reports: int  # the number of the peer's reports at the last check that was counted
+    count: int = 1
+
+
+@dataclass
+class _Session:
+    reports: int = 0
+    last: PathReport | None = None
+    misses: dict[str, _Miss] = field(default_factory=dict)
+    answer: asyncio.Future[PathReport] | None = None
+    number: int = 0
+
+
+class PathChecks:
+    """Runs the checks of all nodes that have a session with this leader."""
+
+    def __init__(self, store: Store, clock: Clock, rng: random.Random) -> None:
+        self._store = store
+        self._clock = clock
+        self._rng = rng
+        self._sessions: dict[str, _Session] = {}
+        # These two are calculated once for all nodes, and again at the time `_stale_at`.
+        self._ids: list[str] = []
+        self._mtu = 0
+        self._stale_at = 0.0
+
+    async def run(self, node_id: str, send: Callable[[PathCheck], None]) -> None:
+        """Check a node regularly, until cancelled at the end of its session."""
+        session = self._sessions[node_id] = _Session()
+        try:
+            while True:
+                try:
+                    await self._check(node_id, session, send)
+                except (TimeoutError, ShoalError) as error:
+                    log.info("no check of the paths of node %s: %r", node_id, error)
+                wait_s = max(CHECK_S, len(self._sessions) / CHECKS_PER_S)
+                if any(miss.count < MISSES for miss in session.misses.values()):
+                    wait_s *= SUSPECT_SHARE
+                await asyncio.sleep(wait_s * self._rng.uniform(0.8, 1.2))
+        finally:
+            if self._sessions.get(node_id) is session:
+                del self._sessions[node_id]
+
+    def take(self, node_id: str, report: PathReport) -> None:
+        """Accept a node's report, if it is the one that was asked for."""
+        session = self._sessions.get(node_id)
+        if (
+            session
+            and session.answer
+            and not session.answer.done()
+            and report.number == session.number
+        ):
+            session.answer.set_result(report)
+
+    async def _check(
+        self, node_id: str, session: _Session, send: Callable[[PathCheck], None]
+    ) -> None:
+        self._refresh()
+        node = self._store.view().get(Node, node_id)
+        if node is None:
+            return
+        known = node.checks or NodeChecks()
+        was_lost = [path.node_id for path in known.lost]
+        peers = self._peers(node_id, [*was_lost, *session.misses])
+        session.number += 1
+        session.answer = asyncio.get_running_loop().create_future()
+        asked = self._clock.now().timestamp()
+        send(PathCheck(number=session.number, mtu=self._mtu, peers=tuple(peers)))
+        async with asyncio.timeout(REPORT_S):
+            report = await session.answer
+        answered = self._clock.now().timestamp()
+        validate.path_report(report)
+        session.last, session.reports = report, session.reports + 1
+        before, session.misses = session.misses, {}
+        lost = []
+        for index, (id, peer) in peers.items():
+            if (
+                index in report.lost
+                and self._sessions.get(id) is peer
+                and len(session.misses) < LOST_MAX
+            ):
+                session.misses[id] = miss = _missed(before.get(id), peer)
+                if miss.count >= MISSES or id in was_lost:
+                    there = peer.last.refused if peer.last else ()
+                    path = LostPath(node_id=id, largest=report.lost[index])
+                    lost.append(replace(path, refused_here=report.refused, refused_there=there))
+        found = NodeChecks(
+            mtu=report.mtu or known.mtu,
+            lost=tuple(lost),
+            clock_s=clock_offset(asked, report, answered, known.clock_s),
+            conntrack_full=report.conntrack_full,
+        )
+        if found.mtu:
+            self._mtu = min(self._mtu or found.mtu, found.mtu)
+        if found != known:
+            await self._store.update(partial(_store, node_id=node_id, checks=found))
+
+    def _refresh(self) -> None:
+        now = asyncio.get_running_loop().time()
+        if now >= self._stale_at:
+            self._stale_at = now + CHECK_S / 2
+            self._ids = list(self._sessions)
+            # Nodes that are down count, too: the MTU should not change with each reboot.
+            checks = (node.checks for node in self._store.view().all(Node))
+            self._mtu = min((one.mtu for one in checks if one and one.mtu), default=0)
+
+    def _peers(self, node_id: str, again: list[str]) -> dict[int, tuple[str, _Session]]:
+        """Return the nodes to probe, by index: those of `again` that can answer, and some more."""
+        view, found = self._store.view(), {}
+        drawn = self._rng.sample(self._ids, min(NEW_PEERS + 1, len(self._ids)))
+        for id in (*again, *[id for id in drawn if id != node_id][:NEW_PEERS]):
+            node, peer = view.get(Node, id), self._sessions.get(id)
+            if node and peer and peer.last and peer.last.probes:
+                found[node.index] = id, peer
+        return found
+
+
+def _missed(before: _Miss | None, peer: _Session) -> _Miss:
+    """Count a check without an answer, if the peer has shown since the last one that it lives."""
+    if before is None or before.peer is not peer:
+        return _Miss(peer, peer.reports)
+    if peer.reports == before.reports:
+        return before
+    return _Miss(peer, peer.reports, before.count + 1)
+
+
+def _store(tx: Tx, node_id: str, checks: NodeChecks) -> None:
+    node = tx.get(Node, node_id)
+    if node is not None:
+        tx.put(replace(node, checks=checks))
