@@ -120,7 +120,7 @@ def task(spec: TaskSpec) -> None:
 def container(spec: ContainerSpec) -> None:
     """Check the container spec.
 
-    The node checks the remaining fields when it starts the container.
+    The node checks the remaining fields before the task that it replaces is stopped.
     """
     if not spec.image.strip():
         raise Invalid("image is missing; name the image to run")

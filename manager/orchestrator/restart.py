@@ -185,7 +185,9 @@ def _retry(context: ServiceContext, task_plan: TaskPlan, slot: Slot, task: Task)
     if not may_restart(context, slot, task, context.now):
         return
     delay = _delay(context, task)
-    waits = delay or any(not has_stopped(t, context.node(t.node_id)) for t in _leftovers(slot))
+    # During an update, the old task may still serve. It must not stop before the new one is tried.
+    others = [*_leftovers(slot), *(other for other in slot.active if other.id != task.id)]
+    waits = delay or any(not has_stopped(t, context.node(t.node_id)) for t in others)
     add_task(
         context,
         task_plan,

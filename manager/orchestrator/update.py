@@ -45,6 +45,7 @@ from manager.specs.defaults import UpdateRules
 from manager.specs.homes import WAITS
 from manager.specs.revisions import restored_spec, with_revision
 from manager.specs.task_dirty import is_dirty
+from manager.specs.unfit_nodes import lack_something
 from manager.store.view import View
 
 # A new task that is not running after this time usually counts as failed (see `_is_overdue`). The
@@ -239,8 +240,9 @@ def _is_prepared(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bo
     """
     if not is_unassigned(task):
         return TaskState.READY <= task.status.state <= TaskState.RUNNING
-    # Stopping the old task does not make the home of its volumes take the new one.
-    if task.waits_for or task.status.err.startswith(WAITS):
+    # Stopping the old task does not make the home of its volumes take the new one, and gives no
+    # node a plugin or a right.
+    if task.waits_for or task.status.err.startswith(WAITS) or lack_something(task.status.err):
         return False
     if task.status.err or (soon := deadline(context.now, task.created_at, REASON_AFTER)) is None:
         return True

@@ -107,6 +107,9 @@ class FakeEngine:
             ObservedContainer(id=f"{task.id}-c{self._count}", state="created"),
         )
 
+    async def try_start(self, task: Task) -> None:
+        """Find nothing: `start_error` stands for the errors that only a start shows."""
+
     async def start(self, task: Task) -> None:
         await self._work()
         if task.id not in self._containers:

@@ -103,6 +103,9 @@ class FakeNetworks:
         self._open[spec.id] = sandbox
         return sandbox
 
+    async def try_sandbox(self, spec: SandboxSpec) -> None:
+        self.log.append(f"try {spec.id}")
+
     async def close_sandbox(self, id: str) -> None:
         self.log.append(f"close {id}")
         self._open.pop(id, None)

@@ -78,6 +78,10 @@ class Executor(Protocol):
         """Create the task's container."""
         ...
 
+    async def try_start(self, task: Task) -> None:
+        """Raise the error with which `start` would fail, as far as it can be known beforehand."""
+        ...
+
     async def start(self, task: Task) -> None:
         """Start the task's container, and wait until its process runs."""
         ...
@@ -214,11 +218,18 @@ class EngineExecutor:
                 }
                 log.info("created a container with special rights for a service", extra=told)
 
+    async def try_start(self, task: Task) -> None:
+        await self._engine.try_start(await self._filled(task))
+
     async def start(self, task: Task) -> None:
+        await self._engine.start(await self._filled(task))
+
+    async def _filled(self, task: Task) -> str:
+        """Give the task's container its secrets and configs, and return its id."""
         container = self._must_find(task.id)
         if wanted(task):
             await self._engine.fill(container, self._files.contents(task, self._describe()))
-        await self._engine.start(container)
+        return container
 
     async def stop(self, task: Task) -> None:
         grace_s = container_config.stop_grace_s(task, self._stop_grace_s)

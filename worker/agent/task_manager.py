@@ -31,6 +31,7 @@ TURN_S = 30.0
 HANGS_S = 300.0  # a container has failed if it is not created or started within this many seconds
 VOLUME_CHECK_S = 0.1  # seconds between two checks whether the volumes of a waiting task are free
 STOP_RETRY_MAX_S = 30.0  # longest wait between two tries to remove a container, in seconds
+_STEPS_TO_START = (Step.PREPARE, Step.REPORT_READY, Step.START)
 
 
 class TaskManager:
@@ -122,7 +123,7 @@ class TaskManager:
                 revive=self._revive,
                 moved=moved(self.status, seen, self._boot_id),
             )
-            if step in (Step.PREPARE, Step.START) and not self._may_start.is_set():
+            if step in _STEPS_TO_START and not self._may_start.is_set():
                 await self._unless(self._news, self._may_start.wait())
                 continue
             try:
@@ -140,7 +141,7 @@ class TaskManager:
             case Step.PREPARE:
                 await self._prepare()
             case Step.REPORT_READY:
-                self._set_state(TaskState.READY, "prepared", seen)
+                await self._report_ready(seen)
             case Step.START:
                 await self._start(seen)
             case Step.REPORT_RUNNING:
@@ -176,6 +177,20 @@ class TaskManager:
     async def _prepare_once(self) -> None:
         await self._unless(self._stopping, self._executor.pull(self.task))
         await self._in_turn(self._executor.create, "created")
+
+    async def _report_ready(self, seen: ObservedContainer | None) -> None:
+        """Report that the task is prepared. The leader may then stop the task that it replaces.
+
+        So a task that has to wait is first tried. Any other one finds its errors by starting.
+        """
+        if self.task.desired_state is TaskState.READY:
+            await self._with_retries(self._try_start_once)
+        if not self._stopping.is_set():
+            self._set_state(TaskState.READY, "prepared", seen)
+
+    async def _try_start_once(self) -> None:
+        await self._unless(self._stopping, self._executor.gather(self.task))
+        await self._in_turn(self._executor.try_start, "tried")
 
     async def _start(self, seen: ObservedContainer | None) -> None:
         if reason := self._fence.obstacle(self.task):

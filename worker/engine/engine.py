@@ -358,6 +358,10 @@ class Engine:
             points = self._lifecycle.files_of(container)
             await asyncio.to_thread(self._memory.write, container.id, points, contents)
 
+    async def try_start(self, ref: str) -> None:
+        """Raise ShoalError if the start of a task's container would fail. Run nothing in it."""
+        await self._lifecycle.try_start(self.find(ref), self.list(all=True))
+
     async def start(self, ref: str) -> None:
         """Start a container, and return when its process runs. If it runs already, do nothing.
 

@@ -20,7 +20,7 @@ from common.errors import Conflict, Invalid, ShoalError, Unavailable
 from common.model.container import HostConfig, Limits
 from worker import signals
 from worker.background_tasks import BackgroundTasks
-from worker.engine import restart_policy, start_sync
+from worker.engine import restart_policy, start_sync, trial_start
 from worker.engine.apparmor import AppArmor
 from worker.engine.config import (
     container_settings,
@@ -150,6 +150,23 @@ class Lifecycle:
                 _log.warning("cannot start %s with the daemon: %s", container.name, error)
                 if isinstance(error, Unavailable):
                     await self._plan_retry(container)
+
+    async def try_start(self, container: Container, others: list[Container]) -> None:
+        """Raise ShoalError if a start would fail, even after the tasks among `others` ended."""
+        self.check_undamaged(container)
+        ports = trial_start.contested_ports(container, others)
+        spec = _sandbox_spec(container)
+        await self._networks.try_sandbox(msgspec.structs.replace(spec, host_ports=ports))
+        layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
+        configuration = await asyncio.to_thread(self._configuration, container, layers, {})
+        limits = configuration["linux"]["resources"]
+        await asyncio.to_thread(trial_start.try_limits, self._hierarchy, self.parent, limits)
+        volumes = set(volumes_of(container.record.mounts))
+        shared = set(filter(self._volumes.can_share, volumes))
+        remapped = bool(self.userns(container))
+        unknown = trial_start.unknown_targets(container, volumes - shared, remapped=remapped)
+        async with self._volumes.held(sorted(shared), f"trial of {container.id}"):
+            await trial_start.try_process(configuration, unknown)
 
     def check_undamaged(self, container: Container) -> None:
         """Raise Conflict if the container is damaged."""
@@ -281,6 +298,16 @@ class Lifecycle:
             raise Conflict(f"the secrets and configs of {container.name} are not on this node yet")
         if sandbox is not None:
             etc_files.write(folder, container, sandbox)
+        configuration = self._configuration(container, layers, donors)
+        replace(folder / CONFIG, msgspec.json.encode(configuration), sync=False)
+
+    def _configuration(
+        self,
+        container: Container,
+        layers: dict[str, tuple[Path, ...]],
+        donors: dict[str, oci_spec.Donor],
+    ) -> dict[str, Any]:
+        folder, sandbox = self._disk.folder(container.id), container.sandbox
         around = oci_spec.Surroundings(
             folder=folder,
             lower=layers[container.image_id],
@@ -303,7 +330,7 @@ class Lifecycle:
             init = init_binary() if container.host_config.init else ""
             profile = self._profile(container)
             configuration = oci_spec.for_another(configuration, runtime, profile, init)
-        replace(folder / CONFIG, msgspec.json.encode(configuration), sync=False)
+        return configuration
 
     def _files_of(self, container: Container, donors: dict[str, oci_spec.Donor]) -> str:
         """Return the id of the container whose /etc/hosts this container uses.

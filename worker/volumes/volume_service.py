@@ -216,6 +216,17 @@ class Volumes:
             if content := self._content(name):
                 await self._holds.take(name, holder, content, self.path(name))
 
+    def can_share(self, name: str) -> bool:
+        """Whether it is harmless to mount the volume here while another node may have it.
+
+        This is not so for a disk, and is unknown for the volume of a plugin.
+        """
+        volume = self._find(name)
+        if volume.driver != LOCAL:
+            return False
+        wanted = options.source(volume.options)
+        return wanted is None or wanted.quick or wanted.remote
+
     def uses(self, name: str) -> int:
         """Return how often `hold` was called for the volume since the daemon's start.
 

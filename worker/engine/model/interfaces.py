@@ -39,6 +39,10 @@ class Networks(Protocol):
         """
         ...
 
+    async def try_sandbox(self, spec: SandboxSpec) -> None:
+        """Raise Invalid or PortTaken if `open_sandbox` would. Nothing of the sandbox remains."""
+        ...
+
     async def close_sandbox(self, id: str) -> None:
         """Remove a network sandbox. Safe to repeat."""
         ...

@@ -29,7 +29,12 @@ from worker.network.controller.attachable import Attachments, Lost
 from worker.network.controller.attached_networks import Membership
 from worker.network.controller.auditor import Auditor
 from worker.network.controller.dataplane import DataPlane, default_subnet, subnets_of
-from worker.network.controller.endpoint_planner import Planner, Settings, check
+from worker.network.controller.endpoint_planner import (
+    Planner,
+    Settings,
+    check,
+    link_sysctls_on_loopback,
+)
 from worker.network.controller.flow_sweeper import FlowSweeper
 from worker.network.controller.path_checker import PathChecker
 from worker.network.controller.resolvers import Resolvers
@@ -559,6 +564,17 @@ class NetworkController:
         """
         async with self.attachments.held(spec) as ready:
             return await self._run_in_turn(self._open_sandbox(ready, early))
+
+    async def try_sandbox(self, spec: SandboxSpec) -> None:
+        """Raise Invalid or PortTaken if `open_sandbox` would. Nothing of the sandbox remains."""
+        check(spec)
+        sandboxes = self._machine.sandboxes
+        if sysctls := network_sysctls(spec.sysctls) | link_sysctls_on_loopback(spec):
+            await self._helper.run(lambda: sandboxes.create_empty(sysctls).remove())
+        # The node may get a network only at the start.
+        with contextlib.suppress(NotFound, Unavailable):
+            if spec.host_ports and self._planner.leads_in(spec):
+                await self._helper.run(sandboxes.try_ports, spec.id, *self._planner.ports(spec))
 
     async def _open_sandbox(
         self, spec: SandboxSpec, early: Callable[[Sandbox], Awaitable[None]] | None

@@ -401,6 +401,11 @@ def _wanted_mac(item: Attachment | None) -> str:
     return item.mac
 
 
+def link_sysctls_on_loopback(spec: SandboxSpec) -> dict[str, str]:
+    """Return the sysctls of a sandbox's links, to be tried in a namespace without these links."""
+    return {k: v for item in spec.attachments for k, v in _sysctls("lo", item).items()}
+
+
 def _sysctls(link: str, item: Attachment | None) -> dict[str, str]:
     """Return the sysctls for the interface `link` from the options of its endpoint."""
     text = item.options.get(ENDPOINT_SYSCTLS, "") if item is not None else ""

@@ -109,6 +109,11 @@ class Ports:
             return str(error)
         return ""
 
+    def is_published(self, port: HostPort) -> bool:
+        """Whether a service has this port."""
+        claims = self._by_port.get((port.protocol, port.published), ())
+        return any(self._claims[one][0].startswith("service:") for one in claims)
+
     def unpublish(self, protocol: str, port: int, host: str = "") -> None:
         claim = Claim(protocol, port, host)
         if self._claims.get(claim, ("", None))[0] == _service(protocol, port):

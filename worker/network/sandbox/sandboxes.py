@@ -273,6 +273,12 @@ class SandboxManager:
             self._ports.release(container_id)
             raise
 
+    def try_ports(self, container_id: str, wanted: Sequence[HostPort], ipv6: bool) -> None:
+        """Raise the errors of `claim_ports`, but not for the ports of services, which may go."""
+        others = [port for port in wanted if not self._ports.is_published(port)]
+        self.claim_ports(f"{container_id} on trial", others, ipv6)
+        self.release_ports(f"{container_id} on trial")
+
     def release_ports(self, container_id: str) -> None:
         self._ports.release(container_id)
 

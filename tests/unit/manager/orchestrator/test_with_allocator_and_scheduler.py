@@ -2,18 +2,31 @@
 
 import asyncio
 import random
+from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from common.ids import Ids
+from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.network import Network
 from common.model.node import Availability, Node
 from common.model.service import ReplicatedService, ServiceMode, UpdateConfig
-from common.model.task import PortConfig, RestartPolicy, Task, TaskState
+from common.model.task import (
+    ContainerSpec,
+    Placement,
+    Platform,
+    PortConfig,
+    RestartPolicy,
+    Task,
+    TaskState,
+)
 from manager.api.networks import Networks
 from tests.support import build
 from tests.support.fake_agents import running, until
 from tests.unit.manager.orchestrator.conftest import World
+
+ELSEWHERE = VolumeOptions(driver_config=DriverConfig(name="elsewhere"))
 
 
 async def test_a_service_is_created_updated_moved_and_removed(full_world: World) -> None:
@@ -158,3 +171,25 @@ async def test_tasks_that_need_no_address_do_not_wait_for_the_allocator(full_wor
     assert sorted(states) == sorted([new, new, pending, pending])
     published = {task.ports for task in running(full_world.tasks(plain.id))}
     assert [port.published_port for (port,) in published] == [8080]
+
+
+@pytest.mark.parametrize(
+    ("container", "platforms"),
+    [
+        ({"privileged": True}, ()),
+        ({"mounts": (Mount(type="volume", target="/d", volume_options=ELSEWHERE),)}, ()),
+        ({}, (Platform(os="windows"),)),
+    ],
+)
+async def test_stop_first_keeps_the_old_task_if_all_nodes_lack_something_for_the_new(
+    full_world: World, container: dict[str, Any], platforms: tuple[Platform, ...]
+) -> None:
+    web = await full_world.create(replicas=1)
+    await full_world.all_running(web, 1)
+    task = {
+        "container_spec": ContainerSpec(image="web:2", **container),
+        "placement": Placement(constraints=("node.id!=n3",), platforms=platforms),
+    }
+    await full_world.update(web, task=task)
+    await full_world.state(web, "paused")
+    assert full_world.images(web) == ["web:1"]

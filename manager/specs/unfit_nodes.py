@@ -1,0 +1,19 @@
+"""Tells whether a task has no node because of what the nodes lack, whatever runs on them."""
+
+import re
+
+_LACKS = re.compile(
+    r"missing plugin on|service_rights does not allow|missing network configuration on"
+    r"|unsupported platform on|no WireGuard in the kernel"
+)
+_NO_CANDIDATES = re.compile(r"\d+ nodes? not available|scheduling constraints not satisfied on")
+
+
+def lack_something(error: str) -> bool:
+    """Whether the scheduler's `error` says that each candidate node lacks something for the spec.
+
+    It does not help to stop another task then.
+    """
+    reasons = error.removeprefix("no suitable node (").split("; ")
+    others = [reason for reason in reasons if not _NO_CANDIDATES.match(reason)]
+    return bool(others) and all(map(_LACKS.match, others))

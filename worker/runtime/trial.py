@@ -1,0 +1,133 @@
+"""Finds out why the start of a container would fail, without running its program.
+
+This runs in a process of its own, and takes the steps of a start in private namespaces. The
+container's changes go to a tmpfs, so nothing remains but folders that the start would create in
+volumes, too. Standard input has a `Question` as JSON. The reason is written to standard output. If
+the trial itself fails, the process ends with an error, which says nothing about the container.
+"""
+
+import contextlib
+import json
+import os
+import resource
+import sys
+from typing import Any, NamedTuple
+
+from worker.runtime import executable_format, oci_plan, secure_join
+from worker.runtime import syscalls as sc
+from worker.runtime.init import mounts, process_setup
+from worker.runtime.init.exec import NotExecutable, find_executable
+from worker.runtime.plan import Plan, Process
+
+_KERNELS = ("/proc", "/sys", "/dev")
+_STRING_MAX = 32 * resource.getpagesize()  # the kernel's limit for one argument or variable
+
+
+class Question(NamedTuple):
+    """An OCI configuration, and the targets of its mounts whose contents are not known yet."""
+
+    configuration: dict[str, Any]
+    unknown: list[str]
+
+
+class _Undecided(Exception):
+    """The next step depends on files that only the real start has."""
+
+
+def main() -> int:
+    """Answer the question on standard input, and return the exit code."""
+    question = Question(*json.load(sys.stdin))
+    plan = oci_plan.plan(question.configuration)
+    handlers = executable_format.handlers()
+    root = _private_root(plan)
+    sys.meta_path.clear()  # from here on, modules could be loaded from the image
+    try:
+        with contextlib.suppress(_Undecided):
+            _try(plan, root, (*_KERNELS, *question.unknown), handlers)
+    except (OSError, ValueError, NotExecutable) as error:
+        os.write(1, (getattr(error, "strerror", "") or str(error)).encode(errors="replace"))
+    return 0
+
+
+def _private_root(plan: Plan) -> int:
+    sc.unshare(sc.CLONE_NEWNS | sc.CLONE_NEWIPC | sc.CLONE_NEWUTS)
+    sc.mount_propagation(os.open("/", secure_join.DIRECTORY), sc.MS_SLAVE, True)
+    os.umask(0)
+    sc.move_mount(mounts.filesystem("tmpfs", (), 0), sc.AT_FDCWD, plan.work)
+    upper, work = f"{plan.work}/upper", f"{plan.work}/work"
+    for folder in (upper, work):
+        os.mkdir(folder, 0o755)
+    root = mounts.make_root(plan._replace(upper=upper, work=work))
+    sc.move_mount(root, sc.AT_FDCWD, plan.root)
+    return root
+
+
+def _try(
+    plan: Plan, root: int, unknown: tuple[str, ...], handlers: list[executable_format.Handler]
+) -> None:
+    def need(*paths: str) -> None:
+        forms = (*map(os.path.abspath, paths), *map(os.path.realpath, paths))
+        if any(_is_below(path, unknown) for path in forms):
+            raise _Undecided
+
+    process = plan.process
+    _try_strings(process)
+    _try_limits(process)
+    # This process is in the machine's network namespace, so it must not write those sysctls.
+    own = tuple(pair for pair in plan.sysctls if pair[0].startswith(("kernel/", "fs/mqueue/")))
+    process_setup.write_sysctls(plan._replace(sysctls=own), -1)
+    known = plan._replace(mounts=tuple(m for m in plan.mounts if not _is_below(m.target, unknown)))
+    mounts.mount_all(known, root, mounts.Sources(mounts.open_binds(known), []), 0, -1)
+    mounts.enter(root)
+    # A link in the image may lead a mount to another place.
+    unknown = (*unknown, *map(os.path.realpath, unknown))
+    need("/etc/passwd", "/etc/group")
+    account = process_setup.account_in(process)
+    need(process.cwd)
+    os.chdir(process_setup.make_cwd(process.cwd))
+    # In a user namespace, files have other owners. Other runtimes keep capabilities until the exec.
+    if not (process.mapping.uids or plan.runtime):
+        os.setgroups(account.groups)
+        os.setresgid(account.gid, account.gid, account.gid)
+        os.setresuid(account.uid, account.uid, account.uid)
+    name, search = process.args[0], process.env.get("PATH", "")
+    need(*([name] if "/" in name else [f"{one or '.'}/{name}" for one in search.split(":")]))
+    path = find_executable(name, search)
+    if plan.runtime and plan.init:
+        return  # that init program has its own rules, and gives unknown formats to a shell
+    if interpreter := executable_format.interpreter(path, handlers):
+        need(interpreter)
+        if not os.path.exists(interpreter):
+            text = f"no such file or directory (its interpreter {interpreter!r} is missing)"
+            raise NotExecutable(127, f"exec {path}: {text}")
+
+
+def _is_below(path: str, folders: tuple[str, ...]) -> bool:
+    return any(f"{path}/".startswith(f"{folder}/") for folder in folders)
+
+
+def _try_strings(process: Process) -> None:
+    strings = [(f"argument {number}", text) for number, text in enumerate(process.args)]
+    strings += [(f"variable {name[:80]!r}", f"{name}={text}") for name, text in process.env.items()]
+    for what, text in strings:
+        if "\0" in text:
+            raise ValueError(f"{what} has a null byte, which no program can be given")
+        if len(os.fsencode(text)) >= _STRING_MAX:
+            raise ValueError(f"{what} is longer than {_STRING_MAX - 1} bytes: use a config")
+
+
+def _try_limits(process: Process) -> None:
+    """Raise limits as the start would. Lowering always works, but could end this process."""
+    for name, soft, hard in process.rlimits:
+        limit = getattr(resource, name)
+        present = resource.getrlimit(limit)[1]
+        if present != resource.RLIM_INFINITY and not 0 <= hard <= present:
+            try:
+                resource.setrlimit(limit, (hard, hard))
+            except ValueError as error:
+                raise ValueError(f"{name} = {soft}:{hard}: {error}") from error
+    try:
+        with open("/proc/self/oom_score_adj", "w") as file:
+            file.write(str(process.oom_score_adj or 0))
+    except PermissionError as error:
+        raise ValueError(f"OOM score {process.oom_score_adj}: {error.strerror}") from error
