@@ -138,6 +138,23 @@ def update(machine, change):
     return error
 
 
+def prune_during_an_update(machine):
+    """Prune everything while the new task waits for an old one that ignores its stop signal."""
+    assert update(machine, {"StopSignal": "SIGWINCH", "StopGracePeriod": 300 * 10**9}) == ""
+    [old], version = running(machine), machine.api.get("/services/app")["Version"]["Index"]
+    change = {**volume("new"), "task": {"Networks": [{"Target": "net"}]}}
+    machine.api.post("/services/app/update", spec(change), version=version)
+    wait_until(lambda: tasks(machine)[old]["DesiredState"] == "shutdown", "it has to stop", 60)
+    assert machine.api.post("/containers/prune")["ContainersDeleted"]
+    assert not machine.api.post("/images/prune", filters={"dangling": ["false"]})["ImagesDeleted"]
+    assert not machine.api.post("/networks/prune")["NetworksDeleted"]
+    gone = machine.api.post("/volumes/prune", filters={"all": ["true"]})["VolumesDeleted"]
+    assert ("w" in gone, "new" in gone) == (True, False)
+    container = tasks(machine)[old]["Status"]["ContainerStatus"]["ContainerID"]
+    machine.api.post(f"/containers/{container}/kill")
+    wait_until(lambda: bool(running(machine)), "the new task runs", 60)
+
+
 def test_the_old_task_is_stopped_only_for_a_task_that_can_start(cluster):
     cluster.up(1)
     [machine] = cluster.machines
@@ -155,5 +172,6 @@ def test_the_old_task_is_stopped_only_for_a_task_that_can_start(cluster):
     for change in accepted(machine):
         assert update(machine, change) == "", change
     assert "cannot try" not in machine.log_tail(10_000)
+    prune_during_an_update(machine)
     machine.api.delete("/services/app")
     wait_until(lambda: not machine.api.get("/containers/json", all="1"), "its tasks are gone", 60)

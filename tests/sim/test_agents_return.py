@@ -146,3 +146,16 @@ def _most_within(times: list[float], seconds: float) -> int:
             yield last - first + 1
 
     return max(counts(), default=0)
+
+
+async def test_a_failed_task_counts_as_unfinished_until_the_leader_knows(tmp_path: Path) -> None:
+    """Otherwise, pruning would take the image and the volumes that its successor needs."""
+    world = AgentsWorld(tmp_path, seed=11, nodes=1)
+    async with world.running():
+        [machine] = world.machines
+        id = await world.create(machine)
+        await world.until_state(id, TaskState.RUNNING)
+        await world.end_term()
+        machine.engine.change(id, state="exited", exit_code=1)
+        await asyncio.sleep(60)
+        assert [task.id for task in machine.agent.unfinished_tasks()] == [id]

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from common.clock import Clock
-from common.model.task import Task, TaskStatus
+from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Assign, task_fingerprint
 from common.protocol.endpoint_table import Digest
 from common.protocol.task_usage import TaskUsage
@@ -124,10 +124,18 @@ class NodeTasks:
         return [task_manager.task for task_manager in self._task_managers.values()]
 
     def unfinished(self) -> list[Task] | None:
-        """Return the tasks that have not ended, or None before `begin` has read the database."""
+        """Return the tasks that have not ended, or None before `begin` has read the database.
+
+        An ended task counts until the leader has seen its end, because its successor may need the
+        same image and volumes. Without a leader, this can take long.
+        """
         if not self._background:
             return None
-        return [one.task for one in self._task_managers.values() if not one.status.state.has_ended]
+        return [
+            one.task
+            for one in self._task_managers.values()
+            if not one.status.state.has_ended or one.task.desired_state <= TaskState.RUNNING
+        ]
 
     async def started(self, task_id: str) -> bool:
         """Wait until a task's container has started, or will not start any more.

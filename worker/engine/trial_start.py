@@ -8,14 +8,13 @@ import errno
 import logging
 import subprocess
 import sys
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from common.asyncio_tasks import run_in_own_thread
-from common.errors import Invalid
+from common.errors import Invalid, describe
 from worker.engine.config import devices
 from worker.engine.config.etc_files import FILES
 from worker.engine.model.container import Container
@@ -26,7 +25,7 @@ LIMIT_S = 20.0
 _ROOT = str(Path(__file__).resolve().parents[2])
 # Without site-packages, Python starts in a fifth of the time.
 _PROGRAM = (
-    "import sys; sys.path.append(sys.argv[1]); from worker.runtime import trial; "
+    "import sys; sys.path.append(sys.argv[1]); from worker.runtime.init import trial; "
     "sys.exit(trial.main())"
 )
 _log = logging.getLogger(__name__)
@@ -70,22 +69,24 @@ def try_limits(hierarchy: Hierarchy, parent: str, resources: dict[str, Any]) -> 
 
 
 async def try_process(configuration: dict[str, Any], unknown: list[str]) -> None:
-    """Raise Invalid if the process would not get as far as its program (`runtime/trial.py`)."""
-    run = partial(
-        subprocess.run,
-        [sys.executable, "-I", "-S", "-X", "utf8", "-c", _PROGRAM, _ROOT],
-        input=msgspec.json.encode((configuration, unknown)),
-        capture_output=True,
-        timeout=LIMIT_S,
-        check=True,
-    )
+    """Raise Invalid if the process would not get as far as its program (`init/trial.py`)."""
+    command = [sys.executable, "-I", "-S", "-X", "utf8", "-c", _PROGRAM, _ROOT]
+    question = msgspec.json.encode((configuration, unknown))
+
+    def run() -> subprocess.CompletedProcess[bytes]:
+        return subprocess.run(
+            command, input=question, capture_output=True, timeout=LIMIT_S, check=False
+        )
+
     try:
         # A process that waits for a file server does not end even if it is killed.
         async with asyncio.timeout(LIMIT_S + 1):
             done = await run_in_own_thread(run)
     except (OSError, subprocess.SubprocessError) as error:
-        said = (getattr(error, "stderr", None) or b"").decode(errors="replace")[-300:]
-        _log.warning("cannot try the start of a container: %s", said or repr(error))
+        _log.warning("cannot try the start of a container: %s", describe(error))
         return
-    if done.stdout:
+    if done.returncode:
+        said = done.stderr.decode(errors="replace")[-300:] or f"exit code {done.returncode}"
+        _log.warning("cannot try the start of a container: %s", said)
+    elif done.stdout:
         raise Invalid(done.stdout.decode(errors="replace")[:4000])

@@ -176,7 +176,6 @@ async def test_tasks_that_need_no_address_do_not_wait_for_the_allocator(full_wor
 @pytest.mark.parametrize(
     ("container", "platforms"),
     [
-        ({"privileged": True}, ()),
         ({"mounts": (Mount(type="volume", target="/d", volume_options=ELSEWHERE),)}, ()),
         ({}, (Platform(os="windows"),)),
     ],

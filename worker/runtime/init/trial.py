@@ -13,9 +13,9 @@ import resource
 import sys
 from typing import Any, NamedTuple
 
-from worker.runtime import executable_format, oci_plan, secure_join
+from worker.runtime import oci_plan, secure_join
 from worker.runtime import syscalls as sc
-from worker.runtime.init import mounts, process_setup
+from worker.runtime.init import executable_format, mounts, process_setup
 from worker.runtime.init.exec import NotExecutable, find_executable
 from worker.runtime.plan import Plan, Process
 
