@@ -1,5 +1,6 @@
 """Implements `shoal node`, which manages the machines of the cluster."""
 
+import shlex
 from typing import Any
 
 import click
@@ -23,6 +24,7 @@ from cli.output.local_volumes import show_staying
 from cli.output.plan import dry_run_option, show_plan
 from cli.output.pretty import pretty_node
 from cli.output.tasks import show_tasks, task_list_options
+from common.node_labels import slips
 
 
 @click.group()
@@ -100,7 +102,11 @@ def update(
     for name in label_rm:
         if labels.pop(name, None) is None:
             raise CliError(f"node {ref} has no label {name}")
-    labels |= types.pairs(label_add, "--label-add")
+    added = types.pairs(label_add, "--label-add")
+    labels |= added
+    for slip in slips(added):
+        meant = shlex.join(["shoal", "node", "update", *slip.flags, ref])
+        click.echo(f"Warning: {slip.text}. To correct it: {meant}", err=True)
     spec |= {"Availability": availability} if availability else {}
     spec |= {"Role": role} if role else {}
     if dry_run:

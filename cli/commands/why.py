@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from cli.commands.why_subject import find_subject
 from cli.daemon.client import Client
 from cli.output import format as fmt
 from cli.output.command import Output, pass_client
@@ -29,16 +30,18 @@ _COLOURS = {"error": "red", "warning": "yellow"}
     help="Print readable text (table), one JSON object for each problem, or a Go template such as "
     "'{{.Name}}: {{.Text}}' (default: table).",
 )
-@click.argument("service", required=False)
+@click.argument("name", metavar="[SERVICE|STACK|NODE]", required=False)
 @pass_client
-def why(client: Client, output: str, service: str | None) -> None:
+def why(client: Client, output: str, name: str | None) -> None:
     """Explain what is wrong, and what to do.
 
-    Without SERVICE, shows all problems of the cluster. With SERVICE, shows its problems, and its
-    newest events of the last hour.
+    Without a name, shows all problems of the cluster. With the name of a service, a stack or a
+    node, shows the problems that concern it, and its newest events of the last hour.
     """
-    query = {"service": service} if service else {}
+    subject = find_subject(client, name) if name else None
+    query = subject.query if subject else {}
     problems = client.get("/shoal/problems", **query)
+    problems = [problem for problem in problems if not subject or subject.has_problem(problem)]
     if output != "table":
         for problem in problems:
             fmt.show_one(problem, output)
@@ -46,11 +49,11 @@ def why(client: Client, output: str, service: str | None) -> None:
     for problem in grouped(problems):
         draw("\n".join(lines_of(problem)) + "\n")
     if not problems:
-        click.echo(f"{service or 'The cluster'} has no problems.")
-    if service and (events := client.get("/shoal/history", **query)):
+        click.echo(f"{name or 'The cluster'} has no problems.")
+    if subject and (events := [*filter(subject.has_event, client.get("/shoal/history", **query))]):
         click.echo("In the last hour:")
         for event in events[-EVENTS:]:
-            click.echo(f"  {event_line(event)}")
+            click.echo(f"  {event_line(event, named=event['Name'] != name and not query)}")
 
 
 def grouped(problems: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -89,10 +92,11 @@ def lines_of(problem: dict[str, Any]) -> list[str]:
     return lines
 
 
-def event_line(event: dict[str, Any]) -> str:
-    """Return an event of the last hour as one line."""
+def event_line(event: dict[str, Any], *, named: bool = False) -> str:
+    """Return an event of the last hour as one line. With `named`, it says what it concerns."""
+    text = f"{event['Name']}: {event['Text']}" if named else event["Text"]
     times = f" ({event['Count']} times)" if event.get("Count", 1) > 1 else ""
-    return f"{fmt.ago(event['At']) + ' ago':<16}{fmt.printable(event['Text'])}{times}"
+    return f"{fmt.ago(event['At']) + ' ago':<16}{fmt.printable(text)}{times}"
 
 
 def _wrapped(title: str, text: str) -> list[str]:

@@ -6,12 +6,15 @@ from collections.abc import Generator
 from msgspec.structs import replace
 
 from common.model.base import Object, Version
-from common.model.node import Node
+from common.model.cluster import Cluster
+from common.model.node import Node, Role
 from common.model.service import Service
 from common.model.task import Task
+from manager.ca import revocation
 from manager.force_new_cluster import as_worker
 from manager.store.persistent_map import STEP
 from manager.store.tables import KINDS, Table, Tables
+from manager.store.view import View
 
 SKIPPED_MIN = 1 << 20
 ENTRIES_PER_S = 10_000  # more log entries than any cluster writes in one second
@@ -30,14 +33,14 @@ def next_index(index: int, age: dt.timedelta) -> int:
 def restored(tables: Tables, manager: Node, index: int) -> Generator[None, None, Tables]:
     """Return `tables` with `manager` as the only manager.
 
-    All objects get the version `index`. The nodes of the lost managers become workers. This is a
-    generator that yields between small steps.
+    All objects get the version `index`. The nodes of the lost managers become workers, but are
+    recorded as lost. This is a generator that yields between small steps.
     """
     version, changed = Version(index=index), {}
     for kind in KINDS:
         objects: dict[str, Object] = {}
         for count, object in enumerate(tables.table(kind.type).all()):
-            objects[object.id] = _renewed(tables, object, version)
+            objects[object.id] = _renewed(tables, object, version, manager)
             if not count % STEP:
                 yield
         if kind.type is Node:
@@ -46,8 +49,13 @@ def restored(tables: Tables, manager: Node, index: int) -> Generator[None, None,
     return Tables(changed)
 
 
-def _renewed(tables: Tables, object: Object, version: Version) -> Object:
+def _renewed(tables: Tables, object: Object, version: Version, manager: Node) -> Object:
     match object:
+        case Cluster():
+            for node in View(tables, 0).find(Node):
+                if node.role is Role.MANAGER and node.id != manager.id:
+                    object = revocation.with_replaced(object, node.id, manager.created_at)
+            return replace(object, version=version)
         case Node():
             return replace(as_worker(object), version=version, spec_version=version)
         case Service():

@@ -1,8 +1,9 @@
 """Records whose certificates are refused although they have not expired. Does no I/O.
 
 `Cluster.removed_nodes` has the id of each removed node, and ID/manager for each former manager.
-If that manager was dropped by `--force-new-cluster`, there is ID/lost, too. Managers of earlier
-releases keep and expire all of these entries, but use only the plain ids.
+If that manager was dropped by `--force-new-cluster`, there is ID/lost, too. After a restore, there
+is only ID/lost, which refuses nothing. Managers of earlier releases keep and expire all of these
+entries, but use only the plain ids.
 """
 
 import datetime as dt
@@ -37,6 +38,14 @@ def with_lost(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
     return _with_entry(with_demoted(cluster, node_id, now), node_id + _LOST, now)
 
 
+def with_replaced(cluster: Cluster, node_id: str, now: dt.datetime) -> Cluster:
+    """Return `cluster` with the record that a restored manager has taken this manager's place.
+
+    Nothing is revoked, so that workers can return to the old cluster if the restored one is off.
+    """
+    return _with_entry(cluster, node_id + _LOST, now)
+
+
 def has_left_raft(cluster: Cluster, node_id: str) -> bool:
     """Whether the node is known to be removed or demoted, and not just lost."""
     entries = cluster.removed_nodes
@@ -52,7 +61,7 @@ def with_promoted(cluster: Cluster, node_id: str) -> Cluster:
 
 
 def was_manager(cluster: Cluster, node_id: str) -> bool:
-    return node_id + _AS_MANAGER in cluster.removed_nodes
+    return any(node_id + kind in cluster.removed_nodes for kind in (_AS_MANAGER, _LOST))
 
 
 def _with_entry(cluster: Cluster, key: str, now: dt.datetime) -> Cluster:
@@ -72,6 +81,8 @@ def revoked(view: View, now: dt.datetime) -> Revoked:
         node_id = key.partition("/")[0]
         if node_id == key:
             removed.add(node_id)
+        elif key.endswith(_LOST):
+            continue
         # A leader of an earlier release leaves the entry when it promotes the node again.
         elif (node := view.get(Node, node_id)) is None or node.role is not Role.MANAGER:
             demoted.add(node_id)

@@ -6,7 +6,7 @@ costs little in a large cluster if little happens there.
 
 import asyncio
 import datetime as dt
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -22,10 +22,10 @@ from manager.diagnosis.problems import (
     Problem,
     between_nodes,
     manager_problems,
-    names_of,
     node_problems,
     service_problems,
 )
+from manager.diagnosis.survey import Survey
 from manager.history.timeline import TimelineEntry
 from manager.store.store import Event
 from manager.store.view import View
@@ -108,7 +108,8 @@ class Overview:
                     self._changed[Service].add(id)
                 case Node(id=id):
                     self._changed[Node].add(id)
-                case VolumeHome(service_id=service_id):
+                case VolumeHome(service_id=service_id, node_id=node_id):
+                    self._changed[Node].add(node_id)
                     self._changed[Service].add(service_id)
                 case Task(service_id=service_id, node_id=node_id):
                     self._changed[Service].add(service_id)
@@ -127,19 +128,19 @@ class Overview:
         for node_id in down ^ self._down:  # if a node is down, its tasks do not count as running
             changed[Service] |= {task.service_id for task in view.find(Task, node_id=node_id)}
         self._down = down
-        names = names_of(nodes)
+        survey = Survey(view)
         leader = next((one.node_id for one in managers if one.leader), "")
         services: list[ServiceRow] = []
         failing = {
             problem.id
             for own in self._problems.values()
             for problem in own
-            if problem.kind == "service" and (problem.tried or changed[Node])
+            if problem.kind == "service" and (problem.tried or changed[Node] or changed[Service])
         }
         for number, id in enumerate(sorted(changed[Service] | failing)):
             if number % STEP == 0:
                 await asyncio.sleep(0)
-            rows = self._update_service(view, id, names, history)
+            rows = self._update_service(survey, id, history)
             # Of the other services, only failures in the last hour or remedies may have changed.
             if id in changed[Service]:
                 services += rows
@@ -162,16 +163,17 @@ class Overview:
         )
 
     def _update_service(
-        self, view: View, id: str, names: Mapping[str, str], history: Sequence[TimelineEntry]
+        self, survey: Survey, id: str, history: Sequence[TimelineEntry]
     ) -> list[ServiceRow]:
         """Find the problems of a service, and return its row, or [] if the service was removed."""
+        view = survey.view
         service = view.get(Service, id)
         if service is None or service.pending_delete:
             self._problems.pop(id, None)
             return []
         tasks = view.find(Task, service_id=id)
         status = status_of(service, tasks, self._down)
-        self._problems[id] = tuple(service_problems(view, service, tasks, status, names, history))
+        self._problems[id] = tuple(service_problems(survey, service, tasks, status, history))
         return [_service_row(service, status)]
 
     def _update_node(self, view: View, id: str, leader_id: str) -> list[NodeRow]:

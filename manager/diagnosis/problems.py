@@ -1,30 +1,31 @@
 """Finds problems in the cluster, with their start, their reasons and a remedy."""
 
 import datetime as dt
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
 from common.model.base import Model
 from common.model.node import Node, NodeState, Role
 from common.model.service import Service
-from common.model.task import Task, TaskState
-from common.model.volume import VolumeHome
+from common.model.task import Task
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
-from manager.control.chunked import by_age
-from manager.diagnosis import path_problems, volume_problems
-from manager.diagnosis.remedies import remedy
+from manager.diagnosis import label_advice, path_problems, update_advice, volume_problems
+from manager.diagnosis.advice import Advice, command, counted, listed
+from manager.diagnosis.placement_advice import nowhere
+from manager.diagnosis.survey import Survey
+from manager.diagnosis.task_advice import advice_for, waits
 from manager.history.timeline import TimelineEntry
-from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited, key_of
+from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited
 from manager.orchestrator.restart import may_restart
+from manager.specs import homes
 from manager.specs.local_volumes import has_local_data
 from manager.store.view import View
 
 REASONS_MAX = 5  # maximum number of reasons shown for one problem
+_KEEP = "do not remove it before its files are rescued or restored; see: shoal volume homes"
 _SEVERITIES = ("error", "warning")
-_FAILED = (TaskState.FAILED, TaskState.REJECTED)
 
 
 class Problem(Model, frozen=True, kw_only=True):
@@ -50,12 +51,12 @@ def all_problems(
     found = [*manager_problems(managers, nodes), *between_nodes(view, nodes)]
     for node in nodes:
         found += node_problems(view, node)
-    happened, names = list(history), names_of(nodes)
+    happened, survey = list(history), Survey(view)
     down = {node.id for node in nodes if node.status.state is NodeState.DOWN}
     for service in view.find(Service):
         tasks = view.find(Task, service_id=service.id)
         status = status_of(service, tasks, down)
-        found += service_problems(view, service, tasks, status, names, happened)
+        found += service_problems(survey, service, tasks, status, happened)
     return sorted(found, key=lambda problem: _SEVERITIES.index(problem.severity))
 
 
@@ -97,7 +98,8 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
         name="managers",
         text=f"{len(voters) - len(lost)} of {len(voters)} managers can be reached{effect}",
         reasons=(f"no contact with {', '.join(lost)}",),
-        remedy="repair them, or replace each: shoal node demote NODE, then promote another node",
+        remedy=f"start {listed(lost)}; or promote other nodes in their place, after: "
+        f"{command('node', 'demote', *lost)}",
     )
 
 
@@ -115,13 +117,21 @@ def between_nodes(view: View, nodes: Sequence[Node]) -> Iterator[Problem]:
 
 
 def node_problems(view: View, node: Node) -> Iterator[Problem]:
-    """Yield a problem if the node is down, or if it has reported warnings."""
+    """Yield a problem if the node is down, has reported warnings, or has mistyped labels."""
     name = _name(node)
-    demote = f"shoal node demote {name}; " if node.role is Role.MANAGER else ""
+    if found := label_advice.slips_of(view, node):
+        yield Problem(
+            severity="warning",
+            kind="node",
+            id=node.id,
+            name=name,
+            text="has a label that looks mistyped",
+            reasons=tuple(slip.text for slip in found[:REASONS_MAX]),
+            remedy=label_advice.correction(node, found),
+        )
     if node.status.state is NodeState.DOWN:
-        kept = sorted({home.volume for home in view.all(VolumeHome) if home.node_id == node.id})
-        more = f" and {len(kept) - REASONS_MAX} more" if len(kept) > REASONS_MAX else ""
-        volumes = f"it has the only files of {', '.join(kept[:REASONS_MAX])}{more}" if kept else ""
+        kept = listed(homes.only_on(view, node), REASONS_MAX)
+        volumes = f"it has the only files of {kept}" if kept else ""
         yield Problem(
             severity="error",
             kind="node",
@@ -131,8 +141,8 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             since=node.status.down_since or node.updated_at,
             reasons=tuple(filter(None, (node.status.message, volumes))),
             tried="its tasks run on other nodes, where the services allow that",
-            remedy=f"on that machine, see: systemctl status shoald; journalctl -u shoald. If it is "
-            f"gone for good: {demote}shoal node rm --force {name}",
+            remedy="on that machine, see: systemctl status shoald; journalctl -u shoald. If it is "
+            f"gone for good: {_KEEP if kept else _removal(node)}",
         )
     elif node.description.warnings:
         yield Problem(
@@ -146,43 +156,40 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
         )
 
 
+def _removal(node: Node) -> str:
+    demote = f"{command('node', 'demote', _name(node))}; " if node.role is Role.MANAGER else ""
+    return demote + command("node", "rm", "--force", _name(node))
+
+
 def names_of(nodes: Iterable[Node]) -> dict[str, str]:
     """Return the names of nodes by their ids."""
     return {node.id: _name(node) for node in nodes}
 
 
 def service_problems(
-    view: View,
+    survey: Survey,
     service: Service,
     tasks: Sequence[Task],
     status: ServiceStatus,
-    nodes: Mapping[str, str],
     history: Sequence[TimelineEntry],
 ) -> Iterator[Problem]:
-    """Yield a problem if an update or rollback is paused, or if too few tasks are running.
+    """Yield a problem if an update or rollback is paused or stuck, or if too few tasks are running.
 
-    Tasks that wait for their files, or run without them, are a problem of their own.
-
-    Jobs need no running tasks. `nodes` are the names of all nodes, by their ids.
+    Tasks that wait for their files, or run without them, are a problem of their own. Jobs need no
+    running tasks, but theirs must not be stuck.
     """
     if service.pending_delete:
         return
-    name, state = service.spec.name, service.update_status
+    view, state = survey.view, service.update_status
     if state is not None and state.state in ("paused", "rollback_paused"):
-        yield Problem(
-            severity="error",
-            kind="service",
-            id=service.id,
-            name=name,
-            text=f"its {'update' if state.state == 'paused' else 'rollback'} is paused",
-            since=state.started_at,
-            reasons=(state.message,) if state.message else (),
-            remedy=f"correct the cause and update again, or go back: shoal service rollback {name}",
+        text = f"its {'update' if state.state == 'paused' else 'rollback'} is paused"
+        yield _advised(
+            service, text, update_advice.paused(survey, service, tasks), state.started_at
         )
     explained = 0
     if has_local_data(service.spec.task_template):
         waiting: dict[volume_problems.Finding, dt.datetime] = {}
-        for task in filter(_waits, tasks):
+        for task in filter(waits, tasks):
             if finding := volume_problems.waiting(view, service, task):
                 waiting.setdefault(finding, task.created_at)
                 explained += 1
@@ -192,8 +199,37 @@ def service_problems(
             yield _of_volumes(service, finding)
         if finding := volume_problems.without_backups(service):
             yield _of_volumes(service, finding)
-    if not service.spec.mode.is_job and status.running_tasks + explained < status.desired_tasks:
-        yield _too_few(service, tasks, nodes, status.running_tasks, status.desired_tasks, history)
+    running, wanted = status.running_tasks, status.desired_tasks
+    if service.spec.mode.is_job:
+        count = sum(map(waits, tasks)) - explained
+        if count and not (advice := advice_for(survey, service, tasks)).passes:
+            yield _advised(service, f"has {counted(count, 'waiting task')}", advice)
+    elif running + explained < wanted:
+        yield _too_few(survey, service, tasks, status, history)
+    elif not wanted and service.spec.mode.global_ is not None:
+        yield _advised(service, "runs on no node", nowhere(survey, service), severity="warning")
+    elif state and not explained and (stuck := update_advice.stuck(survey, service, tasks)):
+        what = "rollback" if state.state == "rollback_started" else "update"
+        yield _advised(service, f"its {what} waits", stuck, state.started_at)
+
+
+def _advised(
+    service: Service,
+    text: str,
+    advice: Advice,
+    since: dt.datetime | None = None,
+    severity: str = "error",
+) -> Problem:
+    return Problem(
+        severity="warning" if advice.passes else severity,
+        kind="service",
+        id=service.id,
+        name=service.spec.name,
+        text=text,
+        since=since,
+        reasons=advice.reasons[:REASONS_MAX],
+        remedy=advice.remedy,
+    )
 
 
 def _of_volumes(
@@ -212,35 +248,21 @@ def _of_volumes(
 
 
 def _too_few(
+    survey: Survey,
     service: Service,
     tasks: Sequence[Task],
-    nodes: Mapping[str, str],
-    running: int,
-    wanted: int,
+    status: ServiceStatus,
     history: Sequence[TimelineEntry],
 ) -> Problem:
     """Return a problem that explains why fewer tasks run than the service should have."""
-    name = service.spec.name
-    waiting = [task for task in tasks if _waits(task)]
-    reasons, main_error = _reasons(tasks, waiting, nodes)
     failures = [one for one in history if one.id == service.id and one.node_id]
-    times = [one.first_at for one in failures] or [task.created_at for task in waiting]
-    count = sum(one.count for one in failures)
-    return Problem(
-        severity="error" if running == 0 or main_error else "warning",
-        kind="service",
-        id=service.id,
-        name=name,
-        text=f"{running} of {_count(wanted, 'task')} run",
-        since=min(times, default=None),
-        reasons=tuple(reasons[:REASONS_MAX]),
-        tried=f"{_count(count, 'failure')} in the last hour{_after_failures(service, tasks)}"
-        if count
-        else "",
-        remedy=remedy(main_error, name)
-        if main_error
-        else f"wait a moment, or watch them: shoal service ps {name}",
-    )
+    times = [one.first_at for one in failures] or [t.created_at for t in tasks if waits(t)]
+    text = f"{status.running_tasks} of {counted(status.desired_tasks, 'task')} run"
+    found = _advised(service, text, advice_for(survey, service, tasks), min(times, default=None))
+    if not (count := sum(one.count for one in failures)):
+        return found
+    tried = f"{counted(count, 'failure')} in the last hour{_after_failures(service, tasks)}"
+    return msgspec.structs.replace(found, tried=tried)
 
 
 def _after_failures(service: Service, tasks: Iterable[Task]) -> str:
@@ -254,36 +276,6 @@ def _after_failures(service: Service, tasks: Iterable[Task]) -> str:
     if False in allowed:
         return "; the restart policy allows no new task"
     return "; a new task is due" if allowed else ", each followed by a new task"
-
-
-def _reasons(
-    tasks: Sequence[Task], waiting: Sequence[Task], nodes: Mapping[str, str]
-) -> tuple[list[str], str]:
-    """Return the reasons why the tasks `waiting` do not run yet, and their most frequent error.
-
-    If they have no error, return that of the last failed task that has no running successor, or "".
-    """
-    errors = Counter(task.status.err for task in waiting if task.status.err)
-    if errors:
-        reasons = [f"{error} ({_count(count, 'task')})" for error, count in errors.most_common()]
-        return reasons, errors.most_common(1)[0][0]
-    newest = {key_of(task): task for task in sorted(tasks, key=by_age) if not _waits(task)}
-    failed = [task for task in newest.values() if task.status.state in _FAILED]
-    if last := max(failed, key=lambda task: task.status.timestamp, default=None):
-        place = nodes.get(last.node_id, "a removed node")
-        error = last.status.err or last.status.message or "no reason was reported"
-        return [f"the last task that failed, on {place}: {error}"], error
-    states = Counter(task.status.state.value for task in waiting)
-    return [f"{_count(count, 'task')} {state}" for state, count in states.items()], ""
-
-
-def _waits(task: Task) -> bool:
-    """Whether `task` should run, but does not run yet."""
-    return task.desired_state.to_run and task.status.state < TaskState.RUNNING
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def _name(node: Node) -> str:

@@ -81,6 +81,14 @@ def waits(view: View, service: Service) -> Waits:
     return Waits(_text(tasks), _text([*tasks, *updates]))
 
 
+def unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Service | None]]:
+    """Yield the dependencies that hold up tasks or an update of `service`, with their services."""
+    for dep in extensions.parse_stored(service.spec).depends_on:
+        found = _find(view, service.spec, dep.name)
+        if found is None or not _is_met(view, found, dep) or not _is_up_to_date(view, found):
+            yield dep, found
+
+
 def is_prepared(job: Service) -> bool:
     """Whether the command before the current run of this backup job has succeeded."""
     run, status = job.prepared_run, job.job_status

@@ -4,6 +4,7 @@ Each filter belongs to one task, and checks one requirement for a node. In the e
 node counts only for the first filter that refuses it, so the numbers add up to the number of nodes.
 """
 
+import enum
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
@@ -26,6 +27,23 @@ SHOWN_MAX = 3  # maximum number of constraints in an explanation
 Check = Callable[[NodeInfo, Node], bool]
 
 
+class Need(enum.Enum):
+    """What a filter checks. `manager/diagnosis/placement_advice.py` has a remedy for each."""
+
+    READY = enum.auto()
+    RESOURCES = enum.auto()
+    PLUGINS = enum.auto()
+    RIGHTS = enum.auto()
+    NETWORK_CONFIGS = enum.auto()
+    CONSTRAINTS = enum.auto()
+    PLATFORM = enum.auto()
+    ENCRYPTION = enum.auto()
+    HOST_PORTS = enum.auto()
+    MAX_REPLICAS = enum.auto()
+    VOLUMES = enum.auto()
+    AFFINITY = enum.auto()
+
+
 class Filter(msgspec.Struct, frozen=True):
     """A requirement that a node must meet to run a task.
 
@@ -33,9 +51,11 @@ class Filter(msgspec.Struct, frozen=True):
     information about the refused nodes.
     """
 
+    need: Need
     check: Check
     text: str
     detail: Callable[[Sequence[NodeInfo]], str] | None = None
+    rule: Rule | None = None  # for Need.AFFINITY
 
     def explain(self, refused: Sequence[NodeInfo]) -> str:
         """Return why the nodes in `refused` did not pass. There must be at least one."""
@@ -53,7 +73,7 @@ def filters(
     The placement `rules` are checked last.
     """
     made = (
-        Filter(lambda info, node: is_ready(node), "{} not available for new tasks"),
+        Filter(Need.READY, lambda info, node: is_ready(node), "{} not available for new tasks"),
         _resources(need),
         _plugins(task),
         _rights(task),
@@ -101,6 +121,7 @@ def _resources(need: TaskResources) -> Filter | None:
     if not (wanted.nano_cpus or wanted.memory_bytes or wanted.generic):
         return None
     return Filter(
+        Need.RESOURCES,
         lambda info, node: info.has_room(wanted),
         "insufficient resources on {}",
         lambda refused: lacking(wanted, refused),
@@ -115,7 +136,8 @@ def _constraints(task: Task) -> Filter | None:
     try:
         parsed = constraint.parse_all(placement.constraints)
     except Invalid:
-        return Filter(lambda info, node: False, text)  # an invalid constraint matches no node
+        # An invalid constraint matches no node.
+        return Filter(Need.CONSTRAINTS, lambda info, node: False, text)
     asked = dict(zip(placement.constraints, parsed, strict=True))
 
     def unmet(refused: Sequence[NodeInfo]) -> str:
@@ -131,7 +153,9 @@ def _constraints(task: Task) -> Filter | None:
         names = [text for text, _ in found.most_common(SHOWN_MAX)]
         return ", ".join(names) + (", …" if len(found) > len(names) else "")
 
-    return Filter(lambda info, node: constraint.matches(parsed, node), text, unmet)
+    return Filter(
+        Need.CONSTRAINTS, lambda info, node: constraint.matches(parsed, node), text, unmet
+    )
 
 
 def _encryption(task: Task) -> Filter | None:
@@ -140,7 +164,7 @@ def _encryption(task: Task) -> Filter | None:
     if not attachments or not any(attachment.encrypted for attachment in attachments):
         return None
     text = "no WireGuard in the kernel, for encrypted networks, on {}"
-    return Filter(lambda info, node: bool(node.description.tunnel_key), text)
+    return Filter(Need.ENCRYPTION, lambda info, node: bool(node.description.tunnel_key), text)
 
 
 def _max_replicas(task: Task) -> Filter | None:
@@ -149,6 +173,7 @@ def _max_replicas(task: Task) -> Filter | None:
         return None
     service_id = task.service_id
     return Filter(
+        Need.MAX_REPLICAS,
         lambda info, node: info.active_of.get(service_id, 0) < most,
         "max replicas per node limit exceeded on {}",
     )
@@ -163,15 +188,21 @@ def _volumes(task: Task, nodes: NodeSet) -> Filter | None:
         return None
     book = nodes.volumes
     why, some = book.why(task), book.may_find(task)
-    return Filter(lambda info, node: some and book.find(task, node) is not None, f"{why} on {{}}")
+    return Filter(
+        Need.VOLUMES,
+        lambda info, node: some and book.find(task, node) is not None,
+        f"{why} on {{}}",
+    )
 
 
 def _affinity(rule: Rule, nodes: NodeSet) -> Filter:
     tasks, label, apart = nodes.tasks_by_zone(rule), rule.label, rule.apart
     where = f" ({label})" if label else ""
     return Filter(
+        Need.AFFINITY,
         lambda info, node: (zone_of(label, node) in tasks) is not apart,
         f"not {'apart from' if apart else 'near'} service {rule.name}{where} on {{}}",
+        rule=rule,
     )
 
 
@@ -180,6 +211,7 @@ def _host_ports(need: TaskResources, nodes: NodeSet) -> Filter | None:
     if not ports:
         return None
     return Filter(
+        Need.HOST_PORTS,
         lambda info, node: not any(port in info.ports for port in ports),
         PORTS_TAKEN,
         lambda refused: nodes.port_user(refused[0].id, ports),
@@ -201,7 +233,7 @@ def _platforms(task: Task) -> Filter | None:
             return False  # the node has not reported its platform yet
         return any(want_os in ("", os) and want_arch in ("", arch) for want_os, want_arch in wanted)
 
-    return Filter(check, "unsupported platform on {}")
+    return Filter(Need.PLATFORM, check, "unsupported platform on {}")
 
 
 def _normal(platform: Platform) -> tuple[str, str]:
@@ -219,6 +251,7 @@ def _rights(task: Task) -> Filter | None:
         return None
     wanted = spec.rights
     return Filter(
+        Need.RIGHTS,
         lambda info, node: wanted <= set(node.description.service_rights),
         f"service_rights does not allow {' or '.join(sorted(wanted))} on {{}}",
     )
@@ -244,7 +277,7 @@ def _plugins(task: Task) -> Filter | None:
             log in _BUILT_IN_LOGS or not logs or _untagged(log) in logs
         )
 
-    return Filter(check, "missing plugin on {}")
+    return Filter(Need.PLUGINS, check, "missing plugin on {}")
 
 
 def _network_configs(task: Task) -> Filter | None:
@@ -256,6 +289,7 @@ def _network_configs(task: Task) -> Filter | None:
     if not wanted:
         return None
     return Filter(
+        Need.NETWORK_CONFIGS,
         lambda info, node: wanted <= {*node.description.network_configs},
         "missing network configuration on {}",
     )

@@ -99,7 +99,7 @@ def parse_all(texts: Iterable[str]) -> tuple[Constraint, ...]:
 
 def matches(constraints: Iterable[Constraint], node: Node) -> bool:
     """Whether `node` meets all constraints."""
-    return all(constraint.test(_value(constraint.key, node)) for constraint in constraints)
+    return all(constraint.test(value_of(constraint.key, node)) for constraint in constraints)
 
 
 def fits(texts: Iterable[str], node: Node) -> bool:
@@ -144,7 +144,7 @@ def _known_keys() -> str:
     return ", ".join((*_KEYS, f"{NODE_LABEL}NAME or {ENGINE_LABEL}NAME"))
 
 
-def _value(written: str, node: Node) -> str | None:
+def value_of(written: str, node: Node) -> str | None:
     """Return the value of `node` for a key, or None if a label is missing.
 
     In keys, the case of letters matters only for the names of labels.

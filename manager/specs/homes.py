@@ -119,6 +119,23 @@ def holders(view: View, volume: str) -> list[Node]:
     return sorted((node for node in view.all(Node) if has_files(node, volume)), key=name_of)
 
 
+def only_on(view: View, node: Node) -> list[str]:
+    """Return the volumes whose files the cluster would lose with `node`.
+
+    Volumes of replicas and of global services have no home, but each node has its own files.
+    """
+    names = {home.volume for home in view.all(VolumeHome) if node.id in (home.node_id, *home.left)}
+    for task in filter(was_on_node, view.find(Task, node_id=node.id)):
+        if (service := view.get(Service, task.service_id)) is not None:
+            used = local_volumes.volumes_of(service, task.slot, task.spec, node)
+            names |= {
+                volume.name
+                for volume in used
+                if volume.is_plain and (node.volumes is None or has_files(node, volume.name))
+            }
+    return sorted(name for name in names if not gave_away(node, name))
+
+
 def locate_all(
     view: View, service: Service, slot: int, spec: TaskSpec | None = None
 ) -> list[Location]:

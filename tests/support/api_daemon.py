@@ -59,7 +59,8 @@ async def _archive(folder: Path) -> AsyncGenerator[bytes, None]:
 async def _at_once(*_: object) -> None: ...
 
 
-def _manager(store: Any, ids: Ids) -> Any:
+def manager_on(store: Any, ids: Ids) -> Any:
+    """Return a leader that has the real API for `store`."""
     return SimpleNamespace(
         api=Api(store, ids, LoopClock(), list, lambda root: "token", lambda: "key", _refuse),
         store=store,
@@ -128,7 +129,7 @@ async def api_daemon(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[B
             networks=networks,
             disk_warnings=(),
             task_needs=TaskNeeds,
-            manager=_manager(store, Ids(rng)),
+            manager=manager_on(store, Ids(rng)),
             swarm=swarm,
             load_swarm=lambda: swarm,
         ),

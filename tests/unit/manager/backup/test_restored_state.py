@@ -2,21 +2,25 @@
 
 import datetime as dt
 from collections.abc import Generator
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
 
 from common.model.base import Object, Version
+from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
 from common.model.service import Service
 from common.model.task import Task
+from manager.api.nodes import Nodes
 from manager.backup.restored_state import next_index, restored
+from manager.ca.revocation import has_left_raft, revoked
 from manager.specs.task_dirty import is_dirty
 from manager.store.tables import KINDS, Tables
 from manager.store.view import View
 from tests.support import build
-from tests.support.memory_proposer import memory_store
+from tests.support.memory_proposer import LoopClock, memory_store
 
 NEW = Node(id="m9", spec=NodeSpec(role=Role.MANAGER), role=Role.MANAGER)
 INDEX = 5_000_000
@@ -65,6 +69,8 @@ def plain(view: View) -> dict[str, Object]:
                 renewed["spec_version"] = None
             if isinstance(each, Node):
                 renewed |= {"spec": NodeSpec(), "role": Role.WORKER, "manager_status": None}
+            if isinstance(each, Cluster):
+                renewed["removed_nodes"] = {}
             found[each.id] = replace(each, **renewed)
     return found
 
@@ -77,6 +83,20 @@ async def test_a_restore_changes_only_versions_and_roles() -> None:
     changed = plain(after)
     del changed["m9"]
     assert changed == plain(before)
+
+
+async def test_the_removal_of_a_lost_manager_advises_a_new_root_certificate() -> None:
+    before = await state()
+    after = finished(restored(before.fork(), NEW, INDEX))
+    nodes = Nodes(cast(Any, SimpleNamespace(view=lambda: after)), LoopClock(), list)
+    advised = {
+        node.id
+        for node in after.find(Node)
+        if "ca --rotate" in str(nodes.removal_warnings(node.id))
+    }
+    assert advised == {node.id for node in before.find(Node) if node.role is Role.MANAGER} != set()
+    assert not any(has_left_raft(after.find(Cluster)[0], id) for id in advised)
+    assert revoked(after, NEW.created_at + dt.timedelta(days=1)).demoted == ()
 
 
 async def test_a_restore_replaces_no_tasks() -> None:

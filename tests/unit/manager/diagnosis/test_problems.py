@@ -1,8 +1,6 @@
 """Tests which problems of a cluster are found, and the advice for users."""
 
 import datetime as dt
-import re
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -11,8 +9,8 @@ from common.model.node import NodeState, Role
 from common.model.service import UpdateStatus
 from common.model.task import RestartPolicy, TaskState, TaskStatus
 from manager.api.manager_status import ManagerInfo
+from manager.diagnosis.failure_advice import ways_out
 from manager.diagnosis.problems import all_problems, manager_problems
-from manager.diagnosis.remedies import remedy
 from manager.history.timeline import Timeline
 from tests.support import build
 from tests.support.memory_proposer import START, memory_store
@@ -37,16 +35,19 @@ async def test_a_healthy_cluster_has_no_problems():
 
 
 async def test_a_service_without_a_suitable_node_is_reported():
-    web = build.service("web", replicas=3)
+    web = build.service("web", replicas=3, memory=5 * build.GIB)
     error = "no suitable node (insufficient resources on 2 nodes: 1 GiB of memory asked for)"
     waiting = TaskStatus(state=TaskState.PENDING, err=error)
     tasks = [build.task(web, slot=slot, status=waiting) for slot in (2, 3)]
     running = build.task(web, slot=1, node="m1", state=TaskState.RUNNING)
     [problem] = await problems(build.node("m1"), web, running, *tasks)
     assert (problem.severity, problem.name, problem.text) == ("error", "web", "1 of 3 tasks run")
-    assert problem.reasons == (f"{error} (2 tasks)",)
+    assert problem.reasons == (
+        f"{error} (2 tasks)",
+        "a task reserves 5120 MiB of memory; free are 3072 MiB of 8192 MiB on m1",
+    )
     assert problem.since == START
-    assert "--reserve-memory" in problem.remedy
+    assert "--reserve-memory 1536M web" in problem.remedy
 
 
 async def test_a_service_whose_tasks_fail_is_reported():
@@ -70,7 +71,10 @@ async def test_an_old_failure_is_not_the_reason_why_another_slot_waits():
     new = build.task(web, id="b", node="m1", state=TaskState.RUNNING)
     starting = build.task(web, slot=2, node="m1", state=TaskState.PREPARING)
     [problem] = await problems(build.node("m1"), web, old, new, starting)
-    assert (problem.severity, problem.reasons) == ("warning", ("1 task preparing",))
+    assert (problem.severity, problem.reasons) == (
+        "warning",
+        ("1 task preparing on m1: the image is pulled, and the container created",),
+    )
 
 
 async def test_a_failed_task_that_is_not_replaced_is_reported():
@@ -110,10 +114,13 @@ async def test_a_failure_was_followed_by_a_task_that_runs():
 
 async def test_a_paused_update_is_reported():
     paused = UpdateStatus(state="paused", message="task x failed", started_at=START)
-    web = replace(build.service("web", replicas=0), update_status=paused)
+    web = build.service("web", replicas=0)
+    web = replace(web, update_status=paused, previous_spec=web.spec)
     [problem] = await problems(web)
     assert (problem.text, problem.reasons) == ("its update is paused", ("task x failed",))
     assert "shoal service rollback web" in problem.remedy
+    [problem] = await problems(replace(web, update_status=replace(paused, state="rollback_paused")))
+    assert "shoal service rollback" not in problem.remedy
 
 
 async def test_a_node_that_is_down_is_reported():
@@ -159,51 +166,20 @@ def test_a_cluster_without_a_leader_has_a_problem():
 @pytest.mark.parametrize(
     ("error", "advice"),
     [
-        ("no suitable node (scheduling constraints not satisfied on 3 nodes: node.role == x)",
-         "--constraint-rm"),
         ("docker.io/library/wbe:1 was not found: manifest unknown", "--image IMAGE web"),
         ("pull of x: unauthorized: authentication required", "--with-registry-auth web"),
-        ("task: unhealthy container: connection refused", "--health-start-period"),
+        ("task: unhealthy container: connection refused", "--health-start-period 60s"),
         ("cannot reach registry nowhere.invalid: no such name", "reach its registry"),
         ('exec: "/run.sh": permission denied', "make its file executable"),
         ("task: non-zero exit (1): no room left", "see what the containers print"),
-        ("something else", "shoal service ps --no-trunc web"),
+        ("task: non-zero exit (1): access denied: manifest not found", "see what the containers"),
+        ("task: non-zero exit (137)", "see what the containers print"),
+        ("task: non-zero exit (137): out of memory", "m1 itself lacks memory"),
+        ("invalid mount: bind source path does not exist: /srv", "put the directory on m1"),
+        ("mkdir /x: permission denied", "m1 logs more"),
     ],
 )  # fmt: skip
-def test_the_advice_fits_the_error_of_a_task(error, advice):
-    assert advice in remedy(error, "web")
-
-
-def test_there_is_advice_for_each_reason_in_the_docs():
-    page = Path(__file__).parents[4] / "docs/services.md"
-    table = page.read_text().partition("## Why a task does not run")[2].partition("\n## ")[0]
-    reasons = [
-        reason
-        for row in re.findall(r"^\| (`.*?) \| ", table, re.MULTILINE)
-        for reason in re.findall("`(.+?)`", row)
-    ]
-    assert len(reasons) > 8
-    general = remedy("something else", "web")
-    assert [reason for reason in reasons if remedy(reason, "web") == general] == []
-
-
-@pytest.mark.parametrize(
-    ("error", "advice"),
-    [
-        ("no suitable node (max replicas per node limit exceeded on 3 nodes)",
-         "--replicas-max-per-node N web"),
-        ("no suitable node (not near service exit on 3 nodes)", "--near '' web"),
-        ("no suitable node (service_rights does not allow privileged on 3 nodes)", "shoald.toml"),
-        ("waits for service denied (healthy)", "--depends-on '' web"),
-        ("waits for volume data, which is being moved to another node", "wait: "),
-    ],
-)  # fmt: skip
-def test_the_advice_does_not_depend_on_names_in_the_error(error, advice):
-    assert advice in remedy(error, "web")
-
-
-def test_the_advice_is_to_wait_if_an_earlier_task_frees_the_port():
-    waits = "waiting for the earlier task of the service to stop: it has the host-mode port"
-    assert remedy(waits, "web").startswith("wait: it stops by itself")
-    taken = "host-mode port already in use on 2 nodes: 80/tcp by service api"
-    assert remedy(taken, "web").startswith("free the port")
+def test_the_advice_fits_the_error_that_a_node_reports(error, advice):
+    web = build.service("web")
+    task = build.task(web, status=TaskStatus(state=TaskState.FAILED, err=error))
+    assert advice in str(ways_out(web, task, "m1"))

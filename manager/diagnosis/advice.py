@@ -1,0 +1,76 @@
+"""Defines what a diagnosis says about a cause, and builds the texts that all causes need."""
+
+import shlex
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from common.model.service import Service
+from manager.specs import defaults, extensions
+from manager.specs.local_volumes import has_local_data
+
+NAMES_MAX = 3  # maximum number of names in a list; the others are counted
+
+
+class Advice(msgspec.Struct, frozen=True):
+    """Why something waits or fails, and the ways out.
+
+    Each way is enough by itself, and the best comes first. A way ends with its commands, which are
+    separated by "; ". With `passes`, nothing is wrong, and the wait ends without the user.
+    """
+
+    reasons: tuple[str, ...] = ()
+    ways: tuple[str, ...] = ()
+    passes: bool = False
+
+    @property
+    def remedy(self) -> str:
+        return "; or ".join(self.ways)
+
+
+def all_of(steps: Sequence[Advice]) -> Advice:
+    """Return the advice for several obstacles, each of which has to be mended."""
+    if len(steps) == 1:
+        return steps[0]
+    return Advice(
+        tuple(reason for step in steps for reason in step.reasons),
+        ("; then ".join(step.ways[0] for step in steps),),
+        all(step.passes for step in steps),
+    )
+
+
+def command(*words: object) -> str:
+    """Return a `shoal` command that can be pasted into a shell."""
+    return shlex.join(["shoal", *map(str, words)])
+
+
+def update(service: Service, *flags: object) -> str:
+    """Return the command that changes `service` with `flags`."""
+    return command("service", "update", *flags, service.spec.name)
+
+
+def start(node: str) -> str:
+    """Return the way to get a node back that is down."""
+    return f"start {node}; if it runs, see there: systemctl status shoald; journalctl -u shoald"
+
+
+def fewer(service: Service, missing: int) -> tuple[str, ...]:
+    """Return the way to do without `missing` tasks, unless they have files or none would remain."""
+    spec = service.spec
+    if spec.mode.replicated is None or has_local_data(spec.task_template):
+        return ()
+    left = defaults.replicas(spec) - missing
+    if left < 1 or extensions.parse_stored(spec).autoscale is not None:
+        return ()
+    return (f"run fewer tasks: {update(service, '--replicas', left)}",)
+
+
+def listed(names: Iterable[str], most: int = NAMES_MAX) -> str:
+    """Return a text such as "a, b, c and 4 more"."""
+    unique = list(dict.fromkeys(names))
+    more = f" and {len(unique) - most} more" if len(unique) > most else ""
+    return ", ".join(unique[:most]) + more
+
+
+def counted(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

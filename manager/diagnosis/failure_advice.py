@@ -1,0 +1,73 @@
+"""Says what to do about a task that has ended, although its service should run.
+
+Only its node knows the cause, and reports it as a text. That text is read only where the product
+has written it: after "task: ", it ends with what the container has printed.
+"""
+
+import re
+
+from common.errors import PortTaken
+from common.model.service import Service
+from common.model.task import SECOND, Task, TaskState
+from manager.diagnosis.advice import command, update
+from manager.diagnosis.placement_advice import other_ports
+from manager.scheduler.task_demand import demand
+
+_MIB = 1 << 20
+_OUT_OF_MEMORY = re.compile(r"task: (non-zero exit \(\d+\)|container failed): out of memory")
+_NO_IMAGE = re.compile(
+    "no such image|manifest unknown|not found.*(image|manifest)|(image|manifest).*not found"
+)
+
+
+def ways_out(service: Service, task: Task, node: str) -> tuple[str, ...]:
+    """Return the ways to prevent the end that `task` had on the node named `node`."""
+    error = task.status.err
+    logs = "see what the containers print: "
+    logs += command("service", "logs", "--tail", 50, service.spec.name)
+    if task.status.state is TaskState.COMPLETE:
+        return ("keep its command in the foreground; what should run only once is a job", logs)
+    if _OUT_OF_MEMORY.match(error):
+        return (_more_memory(service, task, node),)
+    if error.startswith("task: unhealthy"):
+        container = task.spec.container_spec
+        check = container.healthcheck if container is not None else None
+        seconds = max(2 * check.start_period // SECOND if check is not None else 0, 60)
+        longer = update(service, "--health-start-period", f"{seconds}s")
+        return logs, f"give them more time to start: {longer}"
+    if error.startswith("task: ") and 'exec: "' not in error:
+        return (logs,)
+    return _not_started(service, task, node)
+
+
+def _more_memory(service: Service, task: Task, node: str) -> str:
+    limits = task.spec.resources.limits if task.spec.resources is not None else None
+    if limits is None or not limits.memory_bytes:
+        return f"it has no limit, so {node} itself lacks memory; see what uses it: shoal top"
+    limit = -(-limits.memory_bytes // _MIB)
+    return f"raise its limit of {limit} MiB: {update(service, '--limit-memory', f'{2 * limit}M')}"
+
+
+def _not_started(service: Service, task: Task, node: str) -> tuple[str, ...]:
+    """Return the ways out if the node could not pull the image, or start the container."""
+    error, container = task.status.err.lower(), task.spec.container_spec
+    if container is not None and container.image:  # a name may contain any of the words below
+        error = error.replace(container.image.lower().partition("@")[0], "")
+    if 'exec: "' in error:
+        return ("correct the command, or make its file executable in the image",)
+    if any(words in error for words in PortTaken.WORDS):
+        ports = set(demand(task).ports)
+        named = {port for port in ports if re.search(rf"\b{port[1]}\b", error)} or ports
+        other = (other_ports(service, task, named),) if named else ()
+        return f"stop the program that has the port on {node}; to find it: ss -tulpn", *other
+    if "bind source path" in error:
+        return (f"put the directory on {node}, with its files if another node has them",)
+    if "cannot reach registry" in error:
+        return (f"check the image's name, and whether {node} can reach its registry",)
+    image = f"correct the image's name or tag: {update(service, '--image', 'IMAGE')}"
+    if re.search("unauthorized|authentication|access.*denied|denied: ", error):
+        # Registries also answer like this for a repository that does not exist.
+        return f"log in to the registry, then: {update(service, '--with-registry-auth')}", image
+    if _NO_IMAGE.search(error):
+        return (image,)
+    return (f"correct what the error names; {node} logs more: journalctl -u shoald",)

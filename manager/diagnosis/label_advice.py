@@ -1,0 +1,126 @@
+"""Explains constraints that nodes do not meet, and finds the labels that would meet them."""
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from common.errors import Invalid
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task
+from common.node_labels import Slip, slips
+from manager.diagnosis.advice import NAMES_MAX, Advice, command, listed, update
+from manager.specs import constraint
+from manager.specs.constraint import NODE_LABEL
+from manager.specs.homes import name_of
+from manager.specs.task_dirty import constraints
+from manager.store.view import View
+
+_WORDS = re.compile(r"[^\s<>=~!(),]+")
+_TRIED_MAX = 20  # maximum number of nodes for which labels are tried
+
+
+def slips_of(view: View, node: Node) -> list[Slip]:
+    """Return the mistyped labels of `node`. Those on which a task relies are not mistyped."""
+    return [
+        slip
+        for slip in slips(node.spec.labels)
+        if slip.meant_name == slip.name or slip.meant_name not in node.spec.labels
+        if _keeps_tasks(view, _corrected(node, [slip]))
+    ]
+
+
+def correction(node: Node, found: Iterable[Slip]) -> str:
+    """Return the command that corrects the labels `found` of `node`."""
+    flags = (flag for slip in found for flag in slip.flags)
+    return command("node", "update", *flags, name_of(node))
+
+
+def unmet(
+    view: View, service: Service, task: Task, nodes: Sequence[Node], *, may_move: bool
+) -> Advice:
+    """Return the advice for `nodes`, none of which meets all constraints of `task`.
+
+    Without `may_move`, the constraints stay, because they keep the task where its files are.
+    """
+    texts = constraints(task.spec)
+
+    def missed(node: Node) -> list[str]:
+        return [text for text in texts if not constraint.fits((text,), node)]
+
+    closest = sorted(nodes, key=lambda node: len(missed(node)))
+    wrong = missed(closest[0])
+    reasons = [_values(view, text) for text in wrong[:NAMES_MAX]]
+    for node in (node for node in nodes if any(slips(node.spec.labels))):
+        if (found := slips_of(view, node)) and constraint.fits(texts, _corrected(node, found)):
+            reasons += [f"on {name_of(node)}, {slip.text}" for slip in found]
+            return Advice(tuple(reasons), (f"correct the label: {correction(node, found)}",))
+    ways = (way for node in closest[:_TRIED_MAX] for way in _labelling(view, node, texts))
+    first = next(ways, "")
+    removal = update(service, *(word for text in wrong for word in ("--constraint-rm", text)))
+    rest = f"drop the constraint: {removal}" if may_move else ""
+    if not first:
+        first, rest = rest, "add a node that meets it"
+    return Advice(tuple(reasons), tuple(filter(None, (first, rest))))
+
+
+def _values(view: View, text: str) -> str:
+    """Return which values the nodes have for the key of the constraint `text`."""
+    try:
+        key = constraint.parse(text).key
+    except Invalid as error:
+        return str(error)
+    having: dict[str, list[str]] = {}
+    nodes = view.find(Node)
+    for node in nodes:
+        if (value := constraint.value_of(key, node)) is not None:
+            having.setdefault(value, []).append(name_of(node))
+    if having:
+        shown = (v if [v] == names else f"{v} ({listed(names)})" for v, names in having.items())
+        return f"it needs {text}; the nodes have {listed(shown, 2 * NAMES_MAX)}"
+    is_own = key.lower().startswith(NODE_LABEL)
+    labels = (node.spec.labels if is_own else node.description.engine.labels for node in nodes)
+    others = listed(sorted({name for each in labels for name in each}), 2 * NAMES_MAX)
+    return f"it needs {text}; no node has this label" + (f", only {others}" if others else "")
+
+
+def _labelling(view: View, node: Node, texts: Sequence[str]) -> Iterator[str]:
+    """Yield the way to let `node` meet all constraints by its labels, if there is a safe one."""
+    labels, flags = dict(node.spec.labels), list[str]()
+    for text in texts:
+        key, *words = _WORDS.findall(text) or [""]
+        if constraint.fits((text,), node) or not key.lower().startswith(NODE_LABEL):
+            continue
+        name = key[len(NODE_LABEL) :]
+        # The constraint's own words are tried, the last first, so that no operator is parsed again.
+        for value in ("true", *reversed(words), None):
+            tried = {k: v for k, v in (labels | {name: value}).items() if v is not None}
+            if constraint.fits((text,), _with_labels(node, tried)):
+                flags += (
+                    ["--label-rm", name] if value is None else ["--label-add", f"{name}={value}"]
+                )
+                labels = tried
+                break
+    changed = _with_labels(node, labels)
+    if constraint.fits(texts, changed) and _keeps_tasks(view, changed):
+        yield f"label a node that suits: {command('node', 'update', *flags, name_of(node))}"
+
+
+def _corrected(node: Node, found: Iterable[Slip]) -> Node:
+    labels = dict(node.spec.labels)
+    for slip in found:
+        labels.pop(slip.name, None)
+        labels[slip.meant_name] = slip.meant_value
+    return _with_labels(node, labels)
+
+
+def _with_labels(node: Node, labels: dict[str, str]) -> Node:
+    return replace(node, spec=replace(node.spec, labels=labels))
+
+
+def _keeps_tasks(view: View, changed: Node) -> bool:
+    """Whether all tasks may stay on a node that becomes `changed`. Files would not follow them."""
+    tasks = view.find(Task, node_id=changed.id)
+    wanted = {constraints(task.spec) for task in tasks if task.desired_state.to_run}
+    return all(constraint.fits(texts, changed) for texts in wanted)

@@ -1,0 +1,286 @@
+"""Explains why tasks have no node: what the nodes that come closest lack, and how to mend that."""
+
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from common.model.node import Availability, Node, NodeState
+from common.model.service import Service
+from common.model.task import Task, TaskState, TaskStatus
+from manager.diagnosis import cluster_volume_advice, label_advice, resource_advice
+from manager.diagnosis.advice import Advice, all_of, command, fewer, listed, start, update
+from manager.diagnosis.survey import Case, Refusal, Survey
+from manager.orchestrator.update import is_under_way, starts_first
+from manager.scheduler.filters import Filter, Need
+from manager.scheduler.task_demand import demand
+from manager.specs import extensions, homes
+from manager.specs.homes import name_of
+from manager.specs.local_volumes import has_local_data
+from manager.store.view import View
+
+GROUPS_MAX = 2  # advice is given for so many groups of nodes that lack the same
+
+
+def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
+    """Return the advice for `tasks`, which have the same spec and wait for the scheduler."""
+    view, task = survey.view, tasks[0]
+    files_on = _node_with_files(view, task)
+    among = [t.node_id for t in tasks if t.node_id] or ([files_on.id] if files_on else [])
+    refusals = survey.refusals(task, among)
+    if own := _blocked_by_own_task(survey, service, task):
+        return own
+    if not refusals:
+        return Advice(("the cluster has no node for it",), ("add a node",))
+    refusals = [refusal for refusal in refusals if refusal.failed or not task.node_id]
+    if not refusals or not refusals[0].failed:
+        return Advice((), ("wait: a node can take it now",), passes=True)
+    # If some node meets the constraints, it is not they that have to change.
+    refusals = [r for r in refusals if r.distance[0] == refusals[0].distance[0]]
+    groups: dict[object, list[Refusal]] = {}
+    for refusal in refusals:
+        state = refusal.node.status.state, refusal.node.spec.availability
+        groups.setdefault((state, *map(id, refusal.failed)), []).append(refusal)
+    found = []
+    for group in itertools.islice(groups.values(), 1 if refusals[0].distance[0] else GROUPS_MAX):
+        cases = (Case(view, service, tasks, group, f, not files_on) for f in group[0].failed)
+        found.append(all_of([ADVISERS[case.filter.need](case) for case in cases]))
+    reasons = [reason for each in found for reason in each.reasons]
+    if files_on is not None:
+        reasons.append(f"its files are on {name_of(files_on)}")
+    ways = dict.fromkeys(way for each in found for way in each.ways)
+    return Advice(tuple(dict.fromkeys(reasons)), tuple(ways), found[0].passes)
+
+
+def nowhere(survey: Survey, service: Service) -> Advice:
+    """Return the advice for a global service that has no task, because no node is meant for it."""
+    task = Task(
+        id="",
+        service_id=service.id,
+        spec=service.spec.task_template,
+        status=TaskStatus(state=TaskState.PENDING),
+        desired_state=TaskState.RUNNING,
+    )
+    return without_node(survey, service, [task])
+
+
+def _node_with_files(view: View, task: Task) -> Node | None:
+    """Return the node on which the last task of the slot may have left files."""
+    if not task.slot or not has_local_data(task.spec):
+        return None
+    earlier = filter(
+        homes.was_on_node, reversed(view.find(Task, slot=(task.service_id, task.slot)))
+    )
+    return next((view.get(Node, other.node_id) for other in earlier), None)
+
+
+def _blocked_by_own_task(survey: Survey, service: Service, task: Task) -> Advice | None:
+    """Return the advice if only the task that `task` replaces is in its way."""
+    for old in survey.view.find(Task, slot=(service.id, task.slot)):
+        if not old.status.state.on_node or task.node_id not in ("", old.node_id):
+            continue
+        node = survey.view.get(Node, old.node_id)
+        if node is None or not survey.fits_without(task, old):
+            continue
+        if not old.desired_state.to_run:
+            reason = f"the earlier task on {name_of(node)} is stopping, and then makes room"
+            return Advice((reason,), ("wait: it stops by itself",), passes=True)
+        if is_under_way(service) and starts_first(service):
+            is_back = service.update_status and service.update_status.state == "rollback_started"
+            order = update(service, f"--{'rollback' if is_back else 'update'}-order", "stop-first")
+            reason = f"the old task on {name_of(node)} has what the new one needs, and stops last"
+            return Advice((reason,), (f"let the old task stop first: {order}",))
+    return None
+
+
+def _not_ready(case: Case) -> Advice:
+    node = case.nodes[0]
+    name, state = name_of(node), node.status.state
+    what = homes.obstacle(case.view, node.id, case.task.spec)
+    steps = []
+    if state is not NodeState.READY:
+        steps.append(start(name) if state is NodeState.DOWN else f"wait until {name} has connected")
+    if node.spec.availability is not Availability.ACTIVE:
+        steps.append(f"let {name} take tasks: {command('node', 'activate', name)}")
+    fits = " would fit, but" if len(case.refusals[0].failed) == 1 else ""
+    others = listed(map(name_of, case.nodes[1:]))
+    return Advice(
+        (f"{name}{fits} {what}" + (f" (also {others})" if others else ""),),
+        ("; then ".join(steps),),
+        passes=state is NodeState.UNKNOWN and len(steps) == 1,
+    )
+
+
+def _constraints(case: Case) -> Advice:
+    return label_advice.unmet(
+        case.view, case.service, case.task, case.nodes, may_move=case.may_move
+    )
+
+
+def _plugins(case: Case) -> Advice:
+    spec, node = case.task.spec, case.nodes[0]
+    has = [plugin.name.removesuffix(":latest") for plugin in node.description.engine.plugins]
+    drivers = spec.container_spec.volume_drivers if spec.container_spec is not None else frozenset()
+    if missing := listed(sorted(drivers.difference(has))):
+        reason = f"the volume plugin {missing} is missing on {case.names}"
+        return Advice((reason,), (f"start the plugin {missing} on {name_of(node)}",))
+    logs = [p.name for p in node.description.engine.plugins if p.type.lower() == "log"]
+    wanted = spec.log_driver.name if spec.log_driver is not None else ""
+    return Advice(
+        (f"{name_of(node)} has no log driver {wanted}, only {listed(logs, 10)}",),
+        (f"use another one: {update(case.service, '--log-driver', 'json-file')}",),
+    )
+
+
+def _rights(case: Case) -> Advice:
+    container, node = case.task.spec.container_spec, case.nodes[0]
+    wanted = container.rights if container is not None else frozenset()
+    rights = ", ".join(
+        f'"{right}"' for right in sorted({*wanted, *node.description.service_rights})
+    )
+    return Advice(
+        (f"it needs {' and '.join(sorted(wanted))}, which is not allowed on {case.names}",),
+        (
+            f"on {name_of(node)}, set service_rights = [{rights}] in shoald.toml, and run: "
+            "systemctl reload shoald",
+        ),
+    )
+
+
+def _network_configs(case: Case) -> Advice:
+    node = case.nodes[0]
+    wanted = {item.config for item in case.task.networks_attachments if item.config}
+    missing = sorted(wanted.difference(node.description.network_configs))
+    create = (
+        command("network", "create", "--config-only", "--subnet", "SUBNET", m) for m in missing
+    )
+    return Advice(
+        (f"the network configuration {listed(missing)} is missing on {case.names}",),
+        (f"create it on {name_of(node)}, with that node's settings: {'; '.join(create)}",),
+    )
+
+
+def _platform(case: Case) -> Advice:
+    placement = case.task.spec.placement
+    wanted = (f"{p.os}/{p.architecture}" for p in (placement.platforms if placement else ()))
+    has = ((node.description.platform, name_of(node)) for node in case.nodes)
+    nodes = listed(f"{name} is {p.os}/{p.architecture}" for p, name in has)
+    return Advice(
+        (f"its image is for {listed(wanted)}; {nodes}",),
+        (
+            f"use an image for these nodes: {update(case.service, '--image', 'IMAGE')}",
+            "add a node that fits the image",
+        ),
+    )
+
+
+def _encryption(case: Case) -> Advice:
+    networks = listed(a.network_name for a in case.task.networks_attachments if a.encrypted)
+    return Advice(
+        (f"the network {networks} is encrypted, and WireGuard is missing on {case.names}",),
+        (f"on {name_of(case.nodes[0])}, run: modprobe wireguard; systemctl restart shoald",),
+    )
+
+
+def _host_ports(case: Case) -> Advice:
+    wanted = set(demand(case.task).ports)
+    users = [
+        (port, other, node)
+        for node in case.nodes
+        for other in case.view.find(Task, node_id=node.id)
+        if other.status.state.on_node
+        for port in sorted(wanted.intersection(demand(other).ports))
+    ]
+    taken = listed(
+        f"{number}/{protocol} on {name_of(node)} by {other.service_annotations.name}"
+        for (protocol, number), other, node in users
+    )
+    reasons = (f"its host-mode port is in use: {taken}",)
+    if not any(other.desired_state.to_run for _, other, _ in users):
+        return Advice(reasons, ("wait: the task that has the port is stopping",), passes=True)
+    ways = (other_ports(case.service, case.task, {port for port, _, _ in users}), "add a node")
+    return Advice(reasons, (*ways, *fewer(case.service, len(case.tasks))))
+
+
+def other_ports(service: Service, task: Task, taken: set[tuple[str, int]]) -> str:
+    """Return the way to replace the host-mode ports `taken` (protocol, number) of `task`."""
+    flags: list[str] = []
+    for port in task.ports:
+        if (port.protocol, port.published_port) in taken:
+            flags += ["--publish-rm", f"{port.target_port}/{port.protocol}", "--publish-add"]
+            flags.append(f"mode=host,target={port.target_port},protocol={port.protocol}")
+    return f"let each node choose a free port: {update(service, *flags)}"
+
+
+def _max_replicas(case: Case) -> Advice:
+    placement = case.task.spec.placement
+    most = placement.max_replicas if placement is not None else 0
+    fullest = max(refusal.info.active_of.get(case.service.id, 0) for refusal in case.refusals)
+    limit = fullest + -(-len(case.tasks) // len(case.refusals))
+    return Advice(
+        (f"its limit of {most} per node is reached on {case.names}",),
+        (
+            f"raise the limit: {update(case.service, '--replicas-max-per-node', limit)}",
+            "add a node",
+            *fewer(case.service, len(case.tasks)),
+        ),
+    )
+
+
+def _affinity(case: Case) -> Advice:
+    rule, view = case.filter.rule, case.view
+    assert rule is not None
+    there = (t for t in view.find(Task, service_id=rule.service_id) if t.status.state.on_node)
+    nodes = (view.get(Node, task.node_id) for task in there if task.desired_state.to_run)
+    where = listed(name_of(node) for node in nodes if node is not None)
+    state = f"runs on {where}" if where else "has no task on a node"
+    zone = f" by {rule.label}" if rule.label else ""
+    reason = (
+        f"it has to be {'apart from' if rule.apart else 'near'} service {rule.name}{zone}, which "
+        f"{state if rule.service_id else 'does not exist'}"
+    )
+    other = view.get(Service, rule.service_id)
+    # A rule to stay apart also binds the service that it names.
+    pairs = [(case.service, other)]
+    pairs += [(other, case.service)] if rule.apart and other and other.id != case.service.id else []
+    changes = "; ".join(c for owner, named in pairs for c in _softened(owner, named, case.filter))
+    ways = [f"make the rule a preference: {changes}"]
+    if rule.apart:
+        ways += ["add a node", *fewer(case.service, len(case.tasks))]
+    elif other is not None and not where:
+        ways.insert(0, f"get {rule.name} running; see: {command('why', other.spec.name)}")
+    return Advice((reason,), tuple(ways))
+
+
+def _softened(owner: Service, named: Service | None, filter: Filter) -> Iterator[str]:
+    """Yield the command that turns the rules of `owner` about `named` into preferences."""
+    assert filter.rule is not None
+    found, word = extensions.parse_stored(owner.spec), "apart" if filter.rule.apart else "near"
+    must, should = (
+        (found.apart, found.apart_preferred)
+        if word == "apart"
+        else (found.near, found.near_preferred)
+    )
+    name = (named.spec.name if named is not None else filter.rule.name).lower()
+    soft = [rule for rule in must if name in extensions.candidates(owner.spec, rule.name)]
+
+    def flag(option: str, rules: Sequence[extensions.ServiceAffinity]) -> tuple[str, str]:
+        return option, ",".join(f"{r.name}:{r.label}".removesuffix(":") for r in rules)
+
+    if soft:
+        kept = flag(f"--{word}", [rule for rule in must if rule not in soft])
+        yield update(owner, *kept, *flag(f"--prefer-{word}", [*soft, *should]))
+
+
+ADVISERS: Mapping[Need, Callable[[Case], Advice]] = {
+    Need.READY: _not_ready,
+    Need.RESOURCES: resource_advice.too_little,
+    Need.PLUGINS: _plugins,
+    Need.RIGHTS: _rights,
+    Need.NETWORK_CONFIGS: _network_configs,
+    Need.CONSTRAINTS: _constraints,
+    Need.PLATFORM: _platform,
+    Need.ENCRYPTION: _encryption,
+    Need.HOST_PORTS: _host_ports,
+    Need.MAX_REPLICAS: _max_replicas,
+    Need.VOLUMES: cluster_volume_advice.unusable,
+    Need.AFFINITY: _affinity,
+}

@@ -1,0 +1,140 @@
+"""Asks the scheduler's filters which needs of a task each node does not meet."""
+
+import functools
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task
+from common.model.volume import ClusterVolume
+from manager.diagnosis.advice import listed
+from manager.scheduler.filters import Filter, Need, filters
+from manager.scheduler.nodeinfo import NodeInfo
+from manager.scheduler.nodeset import NodeSet
+from manager.specs.cluster_volumes import mounts
+from manager.specs.homes import name_of
+from manager.store.view import View
+
+# Only so many nodes are examined with all their tasks, because this runs on the event loop.
+NODES_MAX = 100
+
+
+class Refusal(msgspec.Struct, frozen=True):
+    """A node, and all filters that it does not pass."""
+
+    node: Node
+    info: NodeInfo
+    failed: tuple[Filter, ...]
+
+    @property
+    def distance(self) -> tuple[bool, int, int]:
+        """Return how far the node is from taking the task; lower is closer.
+
+        Constraints say where the user wants the task, so they count most. A node that is only
+        drained, paused or down is closest.
+        """
+        needs = [each.need for each in self.failed]
+        return Need.CONSTRAINTS in needs, len(needs) - needs.count(Need.READY), len(needs)
+
+
+class Case(NamedTuple):
+    """Tasks of one spec, and nodes that all fail the same filters, among them `filter`."""
+
+    view: View
+    service: Service
+    tasks: Sequence[Task]
+    refusals: Sequence[Refusal]
+    filter: Filter
+    may_move: bool  # False: the tasks have files that another node would lack
+
+    @property
+    def task(self) -> Task:
+        return self.tasks[0]
+
+    @property
+    def nodes(self) -> list[Node]:
+        return [refusal.node for refusal in self.refusals]
+
+    @property
+    def names(self) -> str:
+        return listed(map(name_of, self.nodes))
+
+
+class Survey:
+    """The scheduler's records for one state of the cluster, read as far as they are needed.
+
+    Managers that do not lead have no scheduler, so its own records cannot be used.
+    """
+
+    def __init__(self, view: View) -> None:
+        self.view = view
+        self._read: set[str] = set()  # ids of the nodes and services whose tasks are recorded
+
+    @functools.cached_property
+    def _nodes(self) -> NodeSet:
+        nodes = NodeSet()
+        for service in self.view.find(Service):
+            nodes.put_service(service)
+        for node in self.view.find(Node):
+            nodes.put_node(node)
+        for volume in self.view.find(ClusterVolume):
+            nodes.volumes.put(volume)
+        return nodes
+
+    def refusals(self, task: Task, among: Sequence[str] = ()) -> list[Refusal]:
+        """Return what the nodes lack for `task`, the closest first. `among` are ids of nodes."""
+        nodes = self._nodes
+        # The scheduler ignores these rules for tasks that are bound to a node.
+        rules = () if task.node_id else nodes.placing(task.service_id).must
+        for id in (task.service_id, *(rule.service_id for rule in rules if rule.service_id)):
+            self._record("service_id", id)
+        if mounts(task.spec):
+            self._record_volumes()
+        # The first task of a service that has to be near itself may go anywhere.
+        rules = tuple(
+            rule
+            for rule in rules
+            if rule.apart or rule.service_id != task.service_id or nodes.tasks_by_zone(rule)
+        )
+        asked = filters(task, nodes.demand(task), nodes, rules)
+        infos = [info for id in among if (info := nodes.get(id))] if among else nodes.all()
+        closest = _judged(asked, infos)[:NODES_MAX]
+        for refusal in closest:
+            self._record("node_id", refusal.node.id)
+        return _judged(asked, (refusal.info for refusal in closest))
+
+    def fits_without(self, task: Task, old: Task) -> bool:
+        """Whether the node of `old` would take `task` if `old` had stopped."""
+        self.refusals(task, [old.node_id])
+        nodes = self._nodes
+        nodes.remove_task(old.id)
+        nodes.volumes.remove_task(old.id)
+        found = self.refusals(task, [old.node_id])
+        nodes.put_task(old)
+        nodes.volumes.put_task(old)
+        return any(not refusal.failed for refusal in found)
+
+    def _record(self, index: str, id: str) -> None:
+        if f"{index}/{id}" not in self._read:
+            self._read.add(f"{index}/{id}")
+            for task in self.view.find(Task, **{index: id}):
+                self._nodes.put_task(task)
+
+    def _record_volumes(self) -> None:
+        if "volumes" not in self._read:
+            self._read.add("volumes")
+            for task in self.view.all(Task):
+                if task.volumes:
+                    self._nodes.volumes.put_task(task)
+
+
+def _judged(asked: Sequence[Filter], infos: Iterable[NodeInfo]) -> list[Refusal]:
+    found = [
+        Refusal(node, info, tuple(each for each in asked if not each.check(info, node)))
+        for info in infos
+        if (node := info.node) is not None
+    ]
+    return sorted(found, key=lambda refusal: refusal.distance)

@@ -1,0 +1,247 @@
+"""Finds the step at which the tasks of a service are held up, and returns the advice for it.
+
+The steps are: dependencies, addresses, a node, the end of the earlier task and of the restart
+delay, the pull, and the health check.
+"""
+
+import datetime as dt
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
+
+from common import volume_wait
+from common.model.network import Network
+from common.model.node import Node, NodeState
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from manager.control.chunked import by_age
+from manager.diagnosis import failure_advice, placement_advice
+from manager.diagnosis.advice import Advice, command, counted, fewer, listed, start, update
+from manager.diagnosis.survey import Survey
+from manager.orchestrator import dependencies
+from manager.orchestrator.reconcile_state import (
+    ServiceContext,
+    TaskPlan,
+    has_completed,
+    has_exited,
+    key_of,
+    node_is_down,
+)
+from manager.orchestrator.restart import has_given_up, stop_limit
+from manager.specs import extensions
+from manager.specs.homes import name_of
+from manager.specs.local_volumes import has_local_data
+from manager.specs.task_dirty import is_dirty
+from manager.store.view import View
+
+CHAIN_MAX = 50  # maximum number of services through which dependencies are followed
+LONG_DELAY = dt.timedelta(seconds=30)  # a shorter restart delay is not worth a command
+
+
+def waits(task: Task) -> bool:
+    """Whether `task` should run, but does not run yet."""
+    return task.desired_state.to_run and task.status.state < TaskState.RUNNING
+
+
+def advice_for(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
+    """Return why `tasks`, which are all tasks of `service`, do not all run, and what to do."""
+    found = [*_causes(survey, service, tasks)]
+    found = [cause for cause in found if not cause.passes] or found
+    if not found:
+        return Advice((), (_watch(service),), passes=True)
+    reasons = dict.fromkeys(reason for cause in found for reason in cause.reasons)
+    return Advice(tuple(reasons), found[0].ways, found[0].passes)
+
+
+def _causes(survey: Survey, service: Service, tasks: Sequence[Task]) -> Iterator[Advice]:
+    view = survey.view
+    waiting = [task for task in tasks if waits(task)]
+    held: dict[tuple[object, ...], list[Task]] = {}
+    for task in waiting:
+        if task.status.err and not task.status.state.has_node:
+            step = task.status.state, bool(task.waits_for), task.spec_version, task.status.err
+            held.setdefault(step, []).append(task)
+    for group in sorted(held.values(), key=len, reverse=True)[:2]:
+        found = _before_node(survey, service, group)
+        said = f"{group[0].status.err} ({counted(len(group), 'task')})"
+        yield Advice((said, *found.reasons), found.ways, found.passes)
+    yield from _on_lost_nodes(view, service, tasks)
+    if (ended := _last_ended(view, service, tasks)) is not None:
+        yield after_end(view, service, tasks, ended)
+    coming = [task for task in waiting if task.status.state.has_node or not task.status.err]
+    if coming:
+        steps = Counter(_step(view, task) for task in coming)
+        reasons = (f"{counted(count, 'task')} {step}" for step, count in steps.most_common())
+        yield Advice(tuple(reasons), (_watch(service),), passes=True)
+
+
+def _before_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
+    task, move = tasks[0], service.volume_move
+    if move is not None and task.status.err == move.waiting_reason:
+        if move.error:
+            return Advice((), ("correct the cause of this error; the move then goes on",))
+        return Advice((), ("wait: the tasks start when the volume is ready",), passes=True)
+    if task.waits_for:
+        return for_dependencies(survey.view, service)
+    if task.status.state is TaskState.NEW:
+        return _without_addresses(survey.view, service, tasks)
+    return placement_advice.without_node(survey, service, tasks)
+
+
+def for_dependencies(view: View, service: Service) -> Advice:
+    """Return the advice for a service whose tasks or update wait for other services."""
+    wishes = extensions.parse_stored(service.spec)
+    if wishes.backup_of and wishes.before_backup and not dependencies.is_prepared(service):
+        if service.prepared_run is None or not service.prepared_run.error:
+            return Advice((), ("wait: the backup starts when the command has ended",), passes=True)
+        return Advice((), (f"correct the command --backup-before of service {wishes.backup_of}",))
+    unmet = dict(dependencies.unmet(view, service))
+    kept = ",".join(f"{d.name}:{d.condition}" for d in wishes.depends_on if d not in unmet)
+    without = f"do not wait for it: {update(service, '--depends-on', kept)}"
+    if missing := listed(dep.name for dep, found in unmet.items() if found is None):
+        return Advice((), (f"create the service {missing}", without))
+    queue, seen = deque(filter(None, unmet.values())), {service.id}
+    while queue and len(seen) <= CHAIN_MAX:
+        other = queue.popleft()
+        if other.id in seen:
+            continue
+        seen.add(other.id)
+        further = [found for _, found in dependencies.unmet(view, other)]
+        if None in further or _is_stuck(view, other):
+            name = other.spec.name
+            way = f"get {name} running; see: {command('why', name)}"
+            return Advice((f"{name} does not get ready by itself",), (way, without))
+        queue += filter(None, further)
+    names = listed(found.spec.name for found in unmet.values() if found is not None)
+    return Advice((), (f"wait until {names or 'the other service'} is ready",), passes=True)
+
+
+def _is_stuck(view: View, service: Service) -> bool:
+    """Whether tasks of `service` fail, or have no place. Waiting for a service does not count."""
+    tasks = view.find(Task, service_id=service.id)
+    return _last_ended(view, service, tasks) is not None or any(
+        waits(task) and task.status.err and not task.waits_for and not task.status.state.has_node
+        for task in tasks
+    )
+
+
+def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> Advice:
+    """Return the advice for tasks to which the allocator cannot give addresses or ports."""
+    task = tasks[0]
+    wishes = task.spec.networks or service.spec.networks
+    networks = [network for wish in wishes if (network := view.get(Network, wish.target))]
+    for network in networks:
+        name = network.spec.name
+        if network.allocation_error or f"network {name}:" in task.status.err:
+            new = f"{name}-2"
+            steps = (
+                command("network", "create", "--driver", "overlay", new),
+                update(service, "--network-rm", name, "--network-add", new),
+            )
+            way = (
+                f"move it, and the services that it talks to, to a new network: {'; '.join(steps)}"
+            )
+            if network.allocation_error:
+                return Advice((), (f"remove the network that is in the way of {name}", way))
+            return Advice((), (way, *fewer(service, len(tasks))))
+    ports = service.spec.endpoint_spec.ports if service.spec.endpoint_spec is not None else ()
+    used = {
+        (port.protocol, port.published_port)
+        for other in (view.all(Service) if ports else ())
+        if other.id != service.id
+        for port in other.endpoint.ports
+    }
+    for port in ports:
+        if port.publish_mode != "host" and (port.protocol, port.published_port) in used:
+            target = f"{port.target_port}/{port.protocol}"
+            change = update(service, "--publish-rm", target, "--publish-add", target)
+            return Advice((), (f"let the cluster choose a free port: {change}",))
+    return Advice((), ("free what is named, or change the service's networks or ports",))
+
+
+def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Advice]:
+    """Yield the advice for tasks that stay on a node that is down, for their `loss_grace`."""
+    ids = {t.node_id for t in tasks if t.desired_state.to_run and t.status.state.on_node}
+    nodes = (view.get(Node, id) for id in sorted(ids))
+    if down := [name_of(n) for n in nodes if n is not None and n.status.state is NodeState.DOWN]:
+        ways = [start(down[0])]
+        if service.spec.mode.replicated and not has_local_data(service.spec.task_template):
+            ways.append(f"replace them without waiting: {update(service, '--loss-grace', '0s')}")
+        yield Advice((f"it has tasks on a node that is down: {listed(down)}",), tuple(ways))
+
+
+def _last_ended(view: View, service: Service, tasks: Sequence[Task]) -> Task | None:
+    """Return the last task that ended by itself, and that no task has followed that ran.
+
+    If the service has been changed since, and a new task is on its way, the end does not count.
+    """
+    newest = {key_of(task): task for task in sorted(tasks, key=by_age) if not waits(task)}
+    coming = {key_of(task) for task in tasks if waits(task)}
+    run = service.job_status.job_iteration if service.job_status is not None else None
+    ended = [
+        task
+        for key, task in newest.items()
+        if has_exited(task) and not has_completed(task) and task.job_iteration == run
+        if task.desired_state is not TaskState.REMOVE
+        if key not in coming or not is_dirty(service, task, view.get(Node, task.node_id))
+    ]
+    return max(ended, key=lambda task: task.status.timestamp, default=None)
+
+
+def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) -> Advice:
+    """Return the advice for the task `ended`, and for the restart that follows it, or does not."""
+    node = view.get(Node, ended.node_id)
+    place = name_of(node) if node is not None else "a removed node"
+    is_done = ended.status.state is TaskState.COMPLETE
+    error = ended.status.err or ended.status.message or "no reason was reported"
+    reasons = [
+        f"the last task ended with exit code 0, on {place}"
+        if is_done
+        else f"the last task that failed, on {place}: {error}"
+    ]
+    ways = failure_advice.ways_out(service, ended, place)
+    slot = TaskPlan(task for task in tasks if key_of(task) == key_of(ended)).slots()[key_of(ended)]
+    context = ServiceContext(
+        service, lambda id: view.get(Node, id), now=ended.updated_at, new_id=str
+    )
+    again = update(service, "--force")
+    delays = [t.start_after - t.created_at for t in slot.active if t.start_after and waits(t)]
+    if has_given_up(context, slot):
+        way = f"if the cause is gone, start it again: {again}"
+        if is_done:  # as its restart policy wants it
+            return Advice(tuple(reasons), (f"to run it again: {again}",), passes=True)
+        ways += (way,)
+    elif delays and delays[0] >= LONG_DELAY and slot.latest.desired_state is TaskState.READY:
+        reasons.append(f"the next task waits for the restart delay of {_seconds(delays[0])}")
+        ways += (f"if the cause is gone, start it now: {again}",)
+    return Advice(tuple(reasons), ways)
+
+
+def _step(view: View, task: Task) -> str:
+    """Return what a task that is on its way does now, as the end of a sentence."""
+    state, node = task.status.state, view.get(Node, task.node_id)
+    if node is None or not state.has_node:
+        return state.value
+    where = f"on {name_of(node)}"
+    if task.status.message == volume_wait.MESSAGE:
+        return f"{where}: {task.status.err}"
+    if state is TaskState.PREPARING:
+        return f"preparing {where}: the image is pulled, and the container created"
+    if state is TaskState.STARTING:
+        return f"starting {where}: it counts as running when its health check has passed"
+    for old in (
+        view.find(Task, slot=(task.service_id, task.slot)) if state is TaskState.READY else ()
+    ):
+        stops = not old.desired_state.to_run and old.status.state.on_node
+        if stops and key_of(old) == key_of(task) and not node_is_down(view.get(Node, old.node_id)):
+            return (
+                f"ready {where}: the earlier task stops first, within {_seconds(stop_limit(old))}"
+            )
+    return f"{state.value} {where}"
+
+
+def _watch(service: Service) -> str:
+    return f"wait a moment, or watch them: {command('service', 'ps', service.spec.name)}"
+
+
+def _seconds(time: dt.timedelta) -> str:
+    return f"{time.total_seconds():.0f} s"

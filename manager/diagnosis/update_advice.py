@@ -1,0 +1,59 @@
+"""Explains updates and rollbacks that are paused, or that wait although all tasks run."""
+
+from collections.abc import Sequence
+
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task
+from manager.diagnosis import failure_advice, task_advice
+from manager.diagnosis.advice import Advice, command, update
+from manager.diagnosis.survey import Survey
+from manager.orchestrator import dependencies
+from manager.orchestrator.reconcile_state import has_exited
+from manager.orchestrator.update import is_under_way
+from manager.specs.homes import name_of
+from manager.specs.task_dirty import is_dirty
+from manager.store.view import View
+
+
+def paused(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
+    """Return the advice for a paused update or rollback, from the task that has paused it."""
+    view, status = survey.view, service.update_status
+    new = [task for task in tasks if not is_dirty(service, task, view.get(Node, task.node_id))]
+    reasons: tuple[str, ...] = (status.message,) if status is not None and status.message else ()
+    ways: tuple[str, ...] = ()
+    if failed := max(filter(has_exited, new), key=lambda t: t.status.timestamp, default=None):
+        ways = failure_advice.ways_out(service, failed, _place(view, failed))
+    elif not (found := task_advice.advice_for(survey, service, new)).passes:
+        reasons, ways = (*reasons, *found.reasons), found.ways
+    again = f"if the cause is gone, try again: {update(service, '--force')}"
+    return Advice(reasons, (*ways, again, *_back(service)))
+
+
+def stuck(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice | None:
+    """Return the advice for an update that does not go on by itself, or None."""
+    if not is_under_way(service):
+        return None
+    if any(map(task_advice.waits, tasks)):
+        found = task_advice.advice_for(survey, service, tasks)
+    elif waits := dependencies.waits(survey.view, service).update:
+        found = task_advice.for_dependencies(survey.view, service)
+        found = Advice((waits, *found.reasons), found.ways, found.passes)
+    else:
+        return None
+    return None if found.passes else Advice(found.reasons, (*found.ways, *_back(service)))
+
+
+def _back(service: Service) -> tuple[str, ...]:
+    """Return the way back, if there is one. That of a rollback would lead to the failed spec."""
+    status = service.update_status
+    if service.previous_spec is None or status is None or status.rebalancing:
+        return ()
+    if status.state not in ("updating", "paused"):
+        return ()
+    return (f"go back: {command('service', 'rollback', service.spec.name)}",)
+
+
+def _place(view: View, task: Task) -> str:
+    node = view.get(Node, task.node_id)
+    return name_of(node) if node is not None else "a removed node"

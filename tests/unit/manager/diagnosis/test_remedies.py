@@ -1,0 +1,464 @@
+"""Causes each problem, runs the commands of each of its remedies, and sees the problem go."""
+
+import re
+
+import pytest
+from aiohttp.test_utils import TestServer
+from msgspec.structs import replace
+
+from common import generic_resources
+from common.model.node import Availability, EngineDescription, EnginePlugin, Node, VolumeInventory
+from common.model.task import Platform, TaskState, TaskStatus
+from manager.diagnosis.placement_advice import ADVISERS
+from manager.scheduler.filters import Need
+from node.api.app import make_app
+from tests.support import build
+from tests.support.api_daemon import api_daemon
+from tests.support.memory_proposer import LoopClock
+from tests.unit.manager.diagnosis.cluster import Cluster
+
+pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
+
+WEB = "service create --name web"
+DB = "service create --name db"
+DATA = "--mount type=volume,source=data,target=/data"
+# These commands only show something.
+SHOWING = ("why ", "service logs ", "service ps ", "volume homes", "top")
+
+
+@pytest.fixture
+async def cluster(tmp_path, monkeypatch):
+    async with api_daemon(tmp_path, monkeypatch) as daemon, TestServer(make_app(daemon)) as server:
+        cluster = Cluster(daemon, f"tcp://127.0.0.1:{server.port}")
+        monkeypatch.setattr(LoopClock, "now", lambda _: cluster.now)
+        await cluster.begin()
+        yield cluster
+
+
+def fails(error, when=lambda task: True, state=TaskState.FAILED):
+    """Return a step after which the tasks for which `when` is true end with `error`."""
+
+    async def step(cluster):
+        cluster.outcome = lambda task: TaskStatus(state=state, err=error) if when(task) else None
+        await cluster.put()
+
+    return step
+
+
+def down(name):
+    return lambda cluster: cluster.power(name, on=False)
+
+
+def put(*objects):
+    return lambda cluster: cluster.put(*objects)
+
+
+def describe(name, **description):
+    return lambda cluster: cluster.describe(name, **description)
+
+
+def image(name):
+    return lambda task: task.spec.container_spec.image.startswith(name)
+
+
+CURED = fails("", lambda task: False)
+GPU = replace(
+    build.node().description.resources, generic_resources=(generic_resources.counted("gpu", 1),)
+)
+JSON_ONLY = EngineDescription(plugins=(EnginePlugin(type="Log", name="json-file"),))
+ON_M1 = "--constraint node.hostname==m1"
+CLUSTER_VOLUME = "--mount type=cluster,source=data,target=/data"
+PLUGGED = put(build.node("m1", zone="a", index=1))
+
+# Name -> the steps that cause a problem of `web`, words of its explanation, and the number of its
+# ways out that consist of commands.
+SITUATIONS = {
+    "label with the prefix of constraints": (
+        [
+            "node update --label-add node.labels.db=mysql m2",
+            f"{WEB} --constraint node.labels.db==mysql web:1",
+        ],
+        "on m2, the label node.labels.db begins with node.labels.",
+        1,
+    ),
+    "label with two equal signs": (
+        ["node update --label-add db==mysql m2", f"{WEB} --constraint node.labels.db==mysql web:1"],
+        "the nodes have =mysql (m2)",
+        1,
+    ),
+    "other labels": (
+        [
+            "node update --label-add disc=ssd m3",
+            f"{WEB} --constraint 'node.labels.disk in (ssd, nvme)' "
+            "--constraint 'node.labels.cores>=8' --constraint node.role==worker web:1",
+        ],
+        "no node has this label, only disc",
+        2,
+    ),
+    "unknown host": (
+        [f"{WEB} --constraint node.hostname==m4 web:1"],
+        "the nodes have m1, m2, m3",
+        1,
+    ),
+    "global service for no node": (
+        [f"{WEB} --mode global --constraint 'node.labels.gpu exists' web:1"],
+        "runs on no node",
+        2,
+    ),
+    "drained": (
+        ["node update --availability drain m1", f"{WEB} {ON_M1} web:1"],
+        "m1 would fit, but is drained",
+        1,
+    ),
+    "paused and too small": (
+        ["node update --availability pause m1", f"{WEB} {ON_M1} --reserve-cpu 5 web:1"],
+        "m1 is paused",
+        1,
+    ),
+    "memory and CPUs": (
+        [f"{WEB} --replicas 5 --reserve-memory 9G --reserve-cpu 3 web:1"],
+        "free are 8192 MiB of 8192 MiB on m1",
+        1,
+    ),
+    "some replicas have no room": (
+        [f"{WEB} --replicas 5 --reserve-cpu 3 web:1"],
+        "reserves 3 CPUs; free are 1 of 4 on m1",
+        1,
+    ),
+    "global service without room": (
+        [f"{DB} {ON_M1} --reserve-cpu 3 db:1", f"{WEB} --mode global --reserve-cpu 2 web:1"],
+        "1 of 4 on m1",
+        1,
+    ),
+    "GPUs": (
+        [describe("m2", resources=GPU), f"{WEB} --generic-resource gpu=2 web:1"],
+        "1 of 1 on m2",
+        1,
+    ),
+    "limit per node": (
+        [f"{WEB} --replicas 7 --replicas-max-per-node 1 web:1"],
+        "limit of 1 per node",
+        2,
+    ),
+    "host port": (
+        [f"{WEB} --replicas 4 -p mode=host,published=80,target=8080 web:1"],
+        "80/tcp on m1 by web",
+        2,
+    ),
+    "log driver": (
+        [describe("m1", engine=JSON_ONLY), f"{WEB} {ON_M1} --log-driver syslog web:1"],
+        "m1 has no log driver syslog, only json-file",
+        1,
+    ),
+    "near": (
+        [f"{DB} --constraint node.hostname==m2 db:1", f"{WEB} {ON_M1} --near db web:1"],
+        "near service db, which runs on m2",
+        1,
+    ),
+    "apart from itself": ([f"{WEB} --replicas 4 --apart web web:1"], "apart from service web", 2),
+    "apart by the rule of another service": (
+        [f"{DB} {ON_M1} --apart web db:1", f"{WEB} {ON_M1} web:1"],
+        "which runs on m1",
+        1,
+    ),
+    "paused cluster volume": (
+        [
+            PLUGGED,
+            put(build.volume(availability=Availability.PAUSE)),
+            f"{WEB} {CLUSTER_VOLUME} web:1",
+        ],
+        "volume data has availability pause",
+        1,
+    ),
+    "cluster volume in use": (
+        [PLUGGED, put(build.volume()), f"{WEB} {ON_M1} --replicas 2 {CLUSTER_VOLUME} web:1"],
+        "sharing none, and is in use by web",
+        1,
+    ),
+    "full network": (
+        [
+            "network create -d overlay --subnet 10.9.0.0/29 net",
+            f"{WEB} --replicas 9 --network net web:1",
+        ],
+        "no free address in network net",
+        2,
+    ),
+    "missing dependency": (
+        [f"{DB} db:1", f"{WEB} --depends-on db:healthy --depends-on cache web:1"],
+        "--depends-on db:healthy web",
+        1,
+    ),
+    "dependency whose own dependency fails": (
+        [
+            fails("task: non-zero exit (1)", image("db")),
+            f"{DB} db:1",
+            "service create --name api --depends-on db:healthy api:1",
+            f"{WEB} --depends-on api web:1",
+        ],
+        "shoal why db",
+        1,
+    ),
+    "grace for a lost node": (
+        [f"{WEB} --replicas 3 --loss-grace 1h web:1", down("m2")],
+        "a node that is down: m2",
+        1,
+    ),
+    "out of memory": (
+        [
+            fails(
+                "task: non-zero exit (137): out of memory",
+                lambda task: task.spec.resources.limits.memory_bytes < 100 << 20,
+            ),
+            f"{WEB} --limit-memory 64M web:1",
+        ],
+        "its limit of 64 MiB",
+        1,
+    ),
+    "slow start": (
+        [
+            fails(
+                "task: unhealthy container: out of memory",
+                lambda task: task.spec.container_spec.healthcheck.start_period < 100 * 10**9,
+            ),
+            f"{WEB} --health-cmd true --health-start-period 60s web:1",
+        ],
+        "120s",
+        1,
+    ),
+    "port of another program": (
+        [
+            fails(
+                "port 80: address already in use",
+                lambda task: task.ports[0].published_port,
+                TaskState.REJECTED,
+            ),
+            f"{WEB} {ON_M1} -p mode=host,published=80,target=80 web:1",
+        ],
+        "has the port on m1",
+        1,
+    ),
+    "wrong image": (
+        [
+            fails("denied:1 was not found: manifest unknown", image("denied"), TaskState.REJECTED),
+            f"{WEB} denied:1",
+        ],
+        "correct the image's name",
+        1,
+    ),
+    "no attempt left": (
+        [fails("task: non-zero exit (1)"), f"{WEB} --restart-max-attempts 1 web:1", CURED],
+        "start it again",
+        1,
+    ),
+    "long restart delay": (
+        [fails("task: non-zero exit (1)"), f"{WEB} --restart-delay 1h web:1", CURED],
+        "restart delay of 3600 s",
+        1,
+    ),
+    "paused update": (
+        [
+            f"{WEB} --replicas 2 web:1",
+            fails("task: non-zero exit (1)", image("web:2")),
+            "service update --image web:2 web",
+            CURED,
+        ],
+        "its update is paused",
+        2,
+    ),
+    "update that its old task blocks": (
+        [
+            f"{WEB} {ON_M1} --reserve-cpu 3 --update-order start-first web:1",
+            "service update --image web:2 web",
+        ],
+        "its update waits",
+        2,
+    ),
+    "update that waits for a service": (
+        [f"{WEB} web:1", "service update --depends-on db --image web:2 web"],
+        "its update waits",
+        2,
+    ),
+    "job without a node": (
+        [f"{WEB} --mode replicated-job --reserve-cpu 5 web:1"],
+        "has 1 waiting task",
+        1,
+    ),
+    "label lost by the node with the files": (
+        [
+            "node update --label-add db=1 m2",
+            f"{WEB} --constraint node.labels.db==1 --mount type=bind,source=/srv,target=/srv web:1",
+            "node update --label-rm db m2",
+        ],
+        "--label-add db=1 m2",
+        1,
+    ),
+}
+
+
+async def cause(cluster, steps):
+    await cluster.begin()
+    for step in steps:
+        await (cluster.run(step) if isinstance(step, str) else step(cluster))
+
+
+def ways(problem):
+    """Return the commands of each way out that changes something."""
+    found = (re.findall(r"\bshoal ([^;]+)", way) for way in problem["Remedy"].split("; or "))
+    changing = ([line for line in way if not line.startswith(SHOWING)] for way in found)
+    return [way for way in changing if way]
+
+
+def said(problem):
+    return " | ".join((problem["Text"], *problem["Reasons"], problem["Remedy"]))
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+async def test_each_way_out_ends_the_problem(cluster, name):
+    steps, words, count = SITUATIONS[name]
+    await cause(cluster, steps)
+    [problem] = await cluster.problems("web")
+    assert words in said(problem)
+    assert len(ways(problem)) == count, said(problem)
+    for number, way in enumerate(ways(problem)):
+        if number:
+            await cause(cluster, steps)
+        await cluster.run(*(line.replace("IMAGE", "web:1") for line in way))
+        assert await cluster.problems("web") == [], way
+
+
+def test_each_filter_of_the_scheduler_has_a_remedy():
+    assert set(ADVISERS) == set(Need)
+
+
+ARM = Platform(os="linux", architecture="arm64")
+# What has to be done on a machine: the steps, words of the remedy, and the machine's new report
+ON_MACHINES = {
+    "down": (
+        [down("m1"), f"{WEB} {ON_M1} web:1"],
+        "m1 would fit, but is down | start m1;",
+        lambda cluster: cluster.power("m1", on=True),
+    ),
+    "rights": (
+        [f"{WEB} --privileged on web:1"],
+        'on m1, set service_rights = ["privileged"]',
+        describe("m1", service_rights=("privileged",)),
+    ),
+    "platform": (
+        [put(build.service("web", platforms=[ARM]))],
+        "is for linux/arm64; m1 is linux/x86_64",
+        describe("m3", platform=ARM),
+    ),
+    "plugin": (
+        [f"{WEB} {DATA},volume-driver=nas web:1"],
+        "start the plugin nas on m1",
+        describe(
+            "m1", engine=EngineDescription(plugins=(EnginePlugin(type="Volume", name="nas"),))
+        ),
+    ),
+    "encryption": (
+        ["network create -d overlay -o encrypted net", f"{WEB} --network net web:1"],
+        "on m1, run: modprobe wireguard",
+        describe("m1", tunnel_key="key"),
+    ),
+    "storage plugin": (
+        [put(build.volume()), f"{WEB} {CLUSTER_VOLUME} web:1"],
+        "start the plugin fake on m1",
+        PLUGGED,
+    ),
+    "network configuration": (
+        [
+            "network create -d macvlan --scope swarm --config-from lan net",
+            f"{WEB} --network net web:1",
+        ],
+        "network create --config-only --subnet SUBNET lan",
+        describe("m1", network_configs=("lan",)),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", ON_MACHINES)
+async def test_the_machine_that_has_to_change_is_named(cluster, name):
+    steps, words, change = ON_MACHINES[name]
+    await cause(cluster, steps)
+    [problem] = await cluster.problems("web")
+    assert words in said(problem)
+    assert (problem["Severity"], "--constraint-rm" in problem["Remedy"]) == ("error", False)
+    await change(cluster)
+    assert await cluster.problems("web") == []
+
+
+async def test_mistyped_labels_are_reported_at_once_and_until_they_are_corrected(cluster):
+    done = await cluster.run("node update --label-add node.labels.db=1 --label-add a==b m2")
+    assert "To correct it: shoal node update --label-add a=b m2" in done.stderr
+    [problem] = await cluster.problems()
+    assert (problem["Name"], problem["Severity"], len(problem["Reasons"])) == ("m2", "warning", 2)
+    assert (await cluster.run(*ways(problem)[0])).stderr == ""
+    assert cluster.store.view().get(Node, "m2").spec.labels == {"db": "1", "a": "b"}
+    assert await cluster.problems() == []
+
+
+async def test_no_remedy_changes_a_label_that_keeps_a_task_on_its_node(cluster):
+    await cluster.run(
+        "node update --label-add zone=a --label-add node.labels.db=1 m1",
+        f"{DB} --constraint node.labels.zone==a --constraint node.labels.node.labels.db==1 db:1",
+        f"{WEB} --constraint node.labels.zone==b web:1",
+    )
+    [problem] = await cluster.problems()
+    assert ways(problem)[0] == ["node update --label-add zone=b m2"]
+
+
+@pytest.mark.parametrize("mode", ["replicated", "global"])
+async def test_a_node_is_to_be_removed_only_if_no_files_go_with_it(cluster, mode):
+    await cluster.run(f"{WEB} --mode {mode} {ON_M1} {DATA} web:1")
+    m1 = cluster.store.view().get(Node, "m1")
+    await cluster.put(replace(m1, volumes=VolumeInventory(plain=("data",))))
+    for name in ("m1", "m2"):
+        await cluster.power(name, on=False)
+    found = {problem["Name"]: problem for problem in await cluster.problems()}
+    assert found["m1"]["Reasons"] == ["it has the only files of data"]
+    assert ways(found["m1"]) == []
+    assert "--constraint-rm" not in found["web"]["Remedy"]
+    await cluster.run(*ways(found["m2"])[0], "volume homes")
+    assert "m2" not in [problem["Name"] for problem in await cluster.problems()]
+
+
+async def test_a_starting_database_and_those_that_wait_for_it_are_no_errors(cluster):
+    starting = fails("", image("db"), TaskState.STARTING)
+    await cause(cluster, [starting, f"{DB} db:1", f"{WEB} --depends-on db:healthy web:1"])
+    found = {problem["Name"]: problem for problem in await cluster.problems()}
+    assert [problem["Severity"] for problem in found.values()] == ["warning", "warning"]
+    assert "starting on m1: it counts as running when its health check" in said(found["db"])
+    assert found["web"]["Remedy"] == "wait until db is ready"
+
+
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [("", "stops first, within 60 s"), ("-p mode=host,published=80,target=80", "is stopping")],
+)
+async def test_waiting_for_the_earlier_task_is_no_error(cluster, flags, words):
+    await cluster.run(f"{WEB} {ON_M1} {flags} web:1")
+    cluster.stops = False
+    await cluster.run("service update --force web")
+    [problem] = await cluster.problems()
+    assert (problem["Severity"], ways(problem)) == ("warning", [])
+    assert words in said(problem)
+
+
+async def test_why_takes_a_service_a_stack_or_a_node(cluster):
+    stack = "--label com.docker.stack.namespace=shop"
+    await cluster.run(
+        f"service create --name shop_db {stack} --constraint node.hostname==m3 db:1",
+        f"service create --name shop_web {stack} --reserve-cpu 9 {ON_M1} web:1",
+        f"{WEB} --depends-on nothing web:1",
+    )
+    await cluster.power("m3", on=False)
+
+    async def names(subject):
+        return sorted(problem["Name"] for problem in await cluster.problems(subject))
+
+    assert await names("shop") == ["shop_db", "shop_web"]
+    assert await names("m3") == ["m3", "shop_db"]
+    assert await names("web") == ["web"]
+    assert (await cluster.run("why m2")).stdout == "m2 has no problems.\n"
+    unknown = await cluster.attempt("why nix")
+    assert "no service, stack or node nix" in str(unknown.exception)
