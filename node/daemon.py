@@ -147,6 +147,7 @@ class Daemon:
                 ),
                 make_api=lambda: self._make_app(self),
                 make_parts=self._make_parts,
+                machine=self._worker.machine,
                 read_layer=self._worker.images.offer,
                 read_volume=self._worker.volume_offers.read,
                 usage=UsageHistory(

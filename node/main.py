@@ -151,7 +151,6 @@ async def _serve(
     from node.api.app import make_app
     from node.daemon import Daemon
 
-    settings = msgspec.structs.replace(settings, hostname=settings.hostname or socket.gethostname())
     stopping, background, is_reload = asyncio.Event(), BackgroundTasks(), False
     reloading = asyncio.Lock()
     loop = asyncio.get_running_loop()
@@ -199,7 +198,7 @@ async def _serve(
     )  # a shutdown without systemd
     freeze()
     try:
-        with log.fields(host=settings.hostname):
+        with log.fields(host=settings.hostname or socket.gethostname()):
             await daemon.run(stopping)
     finally:
         await background.close()

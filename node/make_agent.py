@@ -45,7 +45,7 @@ def make_agent(
             networks=networks,
             routes=routes,
             addresses6=addresses6,
-            warnings=(*worker.networks.warnings, *worker.disk.warnings),
+            warnings=(*membership.warnings, *worker.networks.warnings, *worker.disk.warnings),
             network_configs=tuple(found.spec.name for found in worker.networks.configs.all()),
             tunnel_key=worker.networks.tunnel_key,
             csi_info=volumes.info,
@@ -82,6 +82,7 @@ def make_agent(
         on_role=membership.on_role,
         address=lambda: membership.state.data_address,
         listener=lambda: membership.state.address,
+        known_managers=lambda: membership.state.manager_addresses,
         holders=holders,
         local_volumes=VolumeRequestHandler(
             worker.engine.volumes,

@@ -6,6 +6,7 @@
 import errno
 import ipaddress
 import socket
+from collections import defaultdict
 from collections.abc import Sequence
 
 import msgspec
@@ -23,6 +24,8 @@ class Interface(msgspec.Struct, frozen=True):
     has_default_route: bool = False
     is_bridge: bool = False
     mtu: int = 0
+    mac: str = ""
+    prefix_lengths: tuple[int, ...] = ()  # of the subnets of `addresses`
 
     @property
     def leads_out(self) -> bool:
@@ -157,14 +160,19 @@ def machine_interfaces() -> list[Interface]:
         routes = [rtnl.parse_route(found) for found in netlink.dump(rtnl.get_routes())]
     finally:
         netlink.close()
+    own = defaultdict(list)
+    for address in addresses:
+        own[address.index].append(address.interface)
     default = {route.index for route in routes if route.destination.prefixlen == 0}
     return [
         Interface(
             link.name,
-            tuple(str(found.interface.ip) for found in addresses if found.index == link.index),
+            tuple(str(found.ip) for found in own[link.index]),
             link.index in default,
             link.kind == "bridge",
             link.mtu,
+            link.mac,
+            tuple(found.network.prefixlen for found in own[link.index]),
         )
         for link in links
         if link.up and link.kind != "vxlan" and not link.name.startswith("shoal")

@@ -4,6 +4,7 @@ import base64
 import os
 import platform
 import random
+import socket
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -36,7 +37,7 @@ def describe(
     """
     plugins = (*_PLUGINS, *(("Volume", name) for name in volume_drivers))
     return NodeDescription(
-        hostname=config.hostname or platform.node(),
+        hostname=config.hostname or socket.gethostname(),
         platform=Platform(architecture=platform.machine(), os="linux"),
         resources=Resources(
             nano_cpus=(os.cpu_count() or 1) * SECOND,

@@ -47,18 +47,33 @@ class ClusterServer:
         self._strangers = Strangers(connections_max())
         self._listening: socket.socket | None = None
         self._accepting: asyncio.Task[None] | None = None
+        self._context: ssl.SSLContext | None = None
+        self.address = ""  # HOST:PORT at which connections are accepted now
+        self.is_closed = False
 
-    async def start(self, listening: socket.socket, context: ssl.SSLContext) -> None:
-        self._listening = listening
+    async def start(self, listening: socket.socket | None, context: ssl.SSLContext) -> None:
+        """Start the server. Without `listening`, it gets no connections until `accept`."""
+        self._listening, self._context = listening, context
         await self._runner.setup()
+        if listening is not None:
+            self.accept(listening)
+
+    def accept(self, listening: socket.socket) -> None:
+        """Accept connections on `listening`. `stop_accepting` must have closed an earlier one."""
+        if self.is_closed:
+            listening.close()
+            return
+        assert self._context is not None
+        self._listening, self.address = listening, "{}:{}".format(*listening.getsockname())
         listening.setblocking(False)
         listening.listen(tls_accept.WAITING_MAX)
         self._accepting = asyncio.get_running_loop().create_task(
-            tls_accept.accept(listening, partial(self._serve, context)), name="listener"
+            tls_accept.accept(listening, partial(self._serve, self._context)), name="listener"
         )
 
     async def stop_accepting(self) -> None:
         """Close the socket, and the connections of strangers. Safe to repeat."""
+        self.address = ""
         try:
             if self._accepting is not None:
                 await cancel_and_wait(self._accepting)
@@ -67,6 +82,7 @@ class ClusterServer:
                 self._listening.close()
 
     async def close(self) -> None:
+        self.is_closed = True
         await self.stop_accepting()
         await self._runner.cleanup()
 

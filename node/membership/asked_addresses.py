@@ -38,6 +38,7 @@ class Addresses(NamedTuple):
     advertise: str
     data_path: str
     has_own_address: bool
+    listen_interface: str
 
 
 def is_listen_asked(asked: str) -> bool:
@@ -109,7 +110,13 @@ def addresses(
         advertise=given,
         data_path=data_path,
         has_own_address=is_here(host, interfaces),
+        listen_interface=interface_in(config.listen_addr or asked.listen_addr, interfaces),
     )
+
+
+def interface_in(given: str, interfaces: Sequence[Interface]) -> str:
+    """Return the name of the interface in HOST[:PORT], or "" if HOST is an address."""
+    return next((one.name for one in interfaces if one.name == given.partition(":")[0]), "")
 
 
 def bind_asked(listen: str, config: DaemonConfig) -> socket.socket:

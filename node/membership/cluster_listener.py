@@ -38,7 +38,7 @@ from manager.manager import Manager
 from node.host.limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, keep_connection
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
-from node.membership import revoked_certificates, volume_route
+from node.membership import copied_machine, revoked_certificates, volume_route
 from node.membership.layer_route import PATH, LayerRoute
 from node.membership.notice_route import NoticeRoute
 from node.membership.usage_route import UsageRoute
@@ -80,6 +80,7 @@ class Listener:
         notices: NoticeRoute | None = None,
         usage: UsageRoute | None = None,
         revoked: Callable[[], Revoked] = Revoked,
+        copies: copied_machine.Copies | None = None,
     ) -> None:
         """Create a listener that is not open yet.
 
@@ -95,6 +96,7 @@ class Listener:
         self._notices = notices
         self._usage = usage
         self._revoked = revoked
+        self._copies = copies
         self._server: ClusterServer | None = None
         self._doubtful_joins = 0  # number of open requests with a token that seems to be wrong
         self._closing: asyncio.Task[None] | None = None
@@ -102,7 +104,7 @@ class Listener:
         # None until this manager is a member of the Raft group; the listener starts earlier.
         self.manager: Manager | None = None
 
-    async def start(self, listening: socket.socket, context: ssl.SSLContext) -> None:
+    async def start(self, listening: socket.socket, context: ssl.SSLContext) -> ClusterServer:
         app = web.Application(middlewares=[self._guard], client_max_size=BODY_LIMIT)
         app.add_routes(
             [
@@ -126,9 +128,21 @@ class Listener:
         )
         if self._usage is not None:
             app.add_routes([web.get(usage_history.PATH, self._usage_history)])
+        if self._copies is not None:
+            app.add_routes([web.post(copied_machine.PATH, self._copy)])
         app.add_subapp("/forward", self._api())
         self._server = ClusterServer(app, self._role_of, CLOSE_S)
         await self._server.start(listening, context)
+        return self._server
+
+    def drop_streams_at(self, host: str) -> None:
+        """Break the streams that came to the address `host`, which this node has given up.
+
+        They would only fall silent, and the leader would not tell their nodes the new address.
+        """
+        for transport in list(self._streams):
+            if (transport.get_extra_info("sockname") or ("",))[0] == host:
+                abort(transport)
 
     async def close(self) -> None:
         """Close the socket and all connections, even if cancelled meanwhile. Safe to repeat.
@@ -145,6 +159,7 @@ class Listener:
             await asyncio.wait([self._closing])
 
     async def _close(self, server: ClusterServer) -> None:
+        server.is_closed = True
         await server.stop_accepting()
         await self._end_streams()
         await server.close()
@@ -440,6 +455,11 @@ class Listener:
         self._caller(request, MANAGER)
         assert self._usage is not None
         return await self._usage.get(request)
+
+    async def _copy(self, request: web.Request) -> web.StreamResponse:
+        self._caller(request, *ROLES)
+        assert self._copies is not None
+        return await self._copies.post(request)
 
     async def _notice(self, request: web.Request) -> web.StreamResponse:
         self._caller(request, MANAGER)

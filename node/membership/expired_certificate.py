@@ -13,7 +13,7 @@ from common.csr import new_csr
 from common.errors import Invalid
 from common.model.cluster import Cluster
 from common.model.node import Node, Role
-from common.tls import MANAGER, Credentials, Expired, Identity
+from common.tls import MANAGER, Credentials, Expired, Identity, inspect
 from common.to_process import run_in_process
 from manager.ca import certificates
 from manager.force_new_cluster import stored_state
@@ -50,9 +50,15 @@ async def create_credentials(
     signer = ca.certificate.encode(), ca.key.encode()
     certificate = await run_in_process(certificates.sign, *signer, request, identity, clock.now())
     made = Credentials(root=ca.trusted.encode(), certificate=certificate, key=key)
+    await asyncio.to_thread(inspect, made)  # with a wrong clock, not even the root is valid
     await asyncio.to_thread(files.save_credentials, made, sealed=True)
     log.warning("created a new certificate for this manager, because the old one was not usable")
     return made
+
+
+def is_early(error: BaseException) -> bool:
+    """Whether `error` says that this node's certificate is not valid yet."""
+    return getattr(error.__cause__, "verify_code", 0) == _NOT_YET_VALID
 
 
 async def replace_credentials(
@@ -64,7 +70,7 @@ async def replace_credentials(
 
     Raises `trouble` or another ShoalError if this node cannot create new credentials.
     """
-    if getattr(trouble.__cause__, "verify_code", 0) == _NOT_YET_VALID:
+    if is_early(trouble):
         raise trouble  # this machine's clock is wrong, so a new certificate would not help
     try:
         return await create_credentials(files, state, clock)

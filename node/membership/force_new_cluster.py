@@ -24,7 +24,7 @@ from node.host.address import (
     join_address,
     split_port,
 )
-from node.membership.asked_addresses import is_here, is_listen_asked, listen_address
+from node.membership.asked_addresses import interface_in, is_here, is_listen_asked, listen_address
 from node.membership.identity import IdentityFiles, NodeIdentity
 from node.membership.requests import InitRequest
 
@@ -56,6 +56,7 @@ def readdressed(
         listen = listen_address(asked.listen_addr, config, interfaces)
         port = listen[1] if is_here(host, interfaces) else port
         state = replace(state, listen=join_address(*listen), address=join_address(host, port))
+        state = replace(state, listen_interface=interface_in(asked.listen_addr, interfaces))
     if asked.advertise_addr and not config.advertise_addr:
         before, (host, port) = host, advertised(asked.advertise_addr, port, interfaces)
         state = replace(

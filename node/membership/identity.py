@@ -66,6 +66,12 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
     # of release 0.1.0, until the daemon has checked it.
     has_own_address: bool = False
     revoked: Revoked = Revoked()  # from the last session with the leader
+    # The interface that the user gave to listen on; "": an address. None: from before 0.3.0.
+    listen_interface: str | None = None
+    first_address: str = ""  # `address` before the machine's addresses changed; "": still the same
+    interface: str = ""  # the interface that last had `address`
+    beside: tuple[str, ...] = ()  # the other addresses that this interface had then
+    hardware: tuple[str, ...] = ()  # MAC addresses of the machine on which the node first ran
 
     @property
     def manager_addresses(self) -> list[str]:

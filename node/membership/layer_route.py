@@ -25,7 +25,7 @@ from common.protocol.layer_peers import ImagePeer
 from common.tls import ROLES, Identity, outdated_fingerprint, peer_identity, require, start_of
 from common.transports import abort
 from node.listeners.cluster_server import ClusterServer
-from node.membership import revoked_certificates, volume_route
+from node.membership import copied_machine, revoked_certificates, volume_route
 from node.membership.asked_addresses import bind_in_thread
 from node.membership.notice_route import NoticeRoute
 from node.membership.usage_route import UsageRoute
@@ -40,7 +40,7 @@ IDLE_S = 30.0  # a transfer is cancelled if no byte moves for this long
 _DIGITS = 15  # the longest offset that is accepted, in digits
 PATH = "/layers/{digest}"
 # Beginnings of the paths that the listener of a worker answers
-_FOR_NODES = ("/layers/", "/volumes/")
+_FOR_NODES = (copied_machine.PATH, "/layers/", "/volumes/")
 _FOR_MANAGERS = (manager_notice.PATH, usage_history.PATH)
 
 
@@ -159,12 +159,13 @@ async def serving(
     notices: NoticeRoute | None = None,
     usage: UsageRoute | None = None,
     revoked: Callable[[], Revoked] = Revoked,
-) -> AsyncIterator[None]:
+    copies: copied_machine.Copies | None = None,
+) -> AsyncIterator[ClusterServer]:
     """Run the cluster listener of a worker. Managers run `cluster_listener.Listener` instead.
 
     The listener serves the node's layers, volumes and resource usage. It also receives the
-    managers' addresses in a `ManagerNotice`. If the port is in use, a warning is logged, and the
-    node works without this listener.
+    managers' addresses in a `ManagerNotice`. If the port is in use, the server is yielded without
+    a socket.
     """
     callers = _Callers(cluster_id, revoked)
     app = web.Application(middlewares=[callers.guard])
@@ -175,12 +176,13 @@ async def serving(
         app.add_routes([web.post(manager_notice.PATH, notices.post)])
     if usage is not None:
         app.add_routes([web.get(usage_history.PATH, usage.get)])
+    if copies is not None:
+        app.add_routes([web.post(copied_machine.PATH, copies.post)])
     server = ClusterServer(app, callers.role_of, CLOSE_S)
     try:
-        try:
-            await server.start(await bind_in_thread(bind), context)
-        except ShoalError as error:
-            log.warning("cannot listen for requests from other nodes", extra={"reason": str(error)})
-        yield
+        await server.start(None, context)
+        with contextlib.suppress(ShoalError):  # the caller tries again, and reports the reason
+            server.accept(await bind_in_thread(bind))
+        yield server
     finally:
         await server.close()

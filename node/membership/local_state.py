@@ -20,7 +20,20 @@ class LocalNodeState:
         self._member: ClusterMembership | None = None
         self._joining = False
         self._locked = False
-        self.error = ""
+        self._error = ""
+
+    @property
+    def error(self) -> str:
+        """Why this node cannot take part in its cluster, for good or for now; "" if it can."""
+        return self._error or (self._member.follower.obstacle if self._member else "")
+
+    @error.setter
+    def error(self, text: str) -> None:
+        self._error = text
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return self._member.warnings if self._member else ()
 
     @property
     def state(self) -> str:

@@ -9,8 +9,7 @@ import contextlib
 import logging
 import random
 import socket
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Protocol
 
 import msgspec
@@ -20,7 +19,7 @@ from common.asyncio_tasks import cancel_and_wait, run_as_task
 from common.backoff import Backoff
 from common.clock import Clock
 from common.config import BACKUPS_FOLDER, DaemonConfig
-from common.errors import Forbidden, Invalid, ShoalError, Unavailable
+from common.errors import Forbidden, ShoalError, Unavailable
 from common.ids import Ids
 from common.message_stream import Stream
 from common.model.cluster import Cluster
@@ -39,20 +38,17 @@ from manager.component_types import MakeComponents
 from manager.manager import Manager
 from manager.manager_notices import ManagerNotices
 from manager.raft.keyring import guard_of
-from node.host.address import (
-    Interface,
-    advertised,
-    local_address,
-    machine_interfaces,
-    source_address,
-)
+from node.host.address import local_address
+from node.host.machine_watch import Fact, MachineWatch
+from node.listeners.cluster_server import ClusterServer
 from node.membership import revoked_certificates, volume_route
-from node.membership.address_change import moved
-from node.membership.asked_addresses import bind_in_thread, bind_set
+from node.membership.address_change import host_of, with_own_address
 from node.membership.autolock import LockFollower
 from node.membership.cluster_listener import Listener
+from node.membership.copied_machine import Copies
 from node.membership.identity import IdentityFiles, NodeIdentity
 from node.membership.layer_route import LayerRoute, Read, ask, serving
+from node.membership.machine_follower import IsCopy, MachineFollower
 from node.membership.notice_route import NoticeRoute
 from node.membership.security_config import SecurityConfig
 from node.membership.usage_route import UsageRoute
@@ -90,6 +86,10 @@ class Agent(Protocol):
     """Runs the tasks that the managers assign to this node (`worker/agent/agent.py`)."""
 
     async def run(self) -> None: ...
+    def reconnect(self) -> None:
+        """Make the agent open a new session at once, because this node's address has changed."""
+        ...
+
     def try_managers(self, addresses: Iterable[str], *, leave: bool = False) -> str:
         """Make the agent try the managers at `addresses` next, unless it has a session.
 
@@ -106,6 +106,8 @@ class AgentMembership(Protocol):
     def state(self) -> NodeIdentity: ...
     @property
     def tls_info(self) -> TLSInfo: ...
+    @property
+    def warnings(self) -> tuple[str, ...]: ...
     async def connect(self, address: str) -> Stream: ...
     def ask_layer(
         self, node: ImagePeer, digest: str, offset: int, whole: bool
@@ -130,6 +132,7 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     read_layer: Read
     read_volume: volume_route.ReadVolume = volume_route.refuse
     usage: UsageHistory | None = None
+    machine: MachineWatch = msgspec.field(default_factory=MachineWatch)
     # Sends the cluster's events to the clients that follow `docker events` on this node.
     relay: Callable[[Manager], Coroutine[Any, Any, None]]
 
@@ -176,12 +179,19 @@ class ClusterMembership:
         self._membership_news = asyncio.Event()
         self._unsaved = asyncio.Event()
         self._saving = asyncio.Lock()
-        self._address_lock = asyncio.Lock()
         self._cluster_exists = asyncio.Event()
         if not new:
             self._cluster_exists.set()
         self._listener: Listener | None = None
-        self._listens_at = ""  # HOST:PORT of the last listener that was opened; "": none yet
+        self._copies = Copies(state.node_id, deps.ids.new())
+        self.follower = MachineFollower(
+            deps.config,
+            deps.files,
+            self.trust,
+            self._copies,
+            lambda: self.state,
+            self._use_addresses,
+        )
         self._layers = LayerRoute(deps.read_layer)
         self._volumes = VolumeRoute(deps.read_volume, state.cluster_id)
         self._notices = NoticeRoute(self._take_notice, state.cluster_id)
@@ -197,6 +207,10 @@ class ClusterMembership:
     def tls_info(self) -> TLSInfo:
         return self.trust.tls_info
 
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return self.follower.warnings
+
     def _revoked(self) -> Revoked:
         return self.state.revoked
 
@@ -208,17 +222,28 @@ class ClusterMembership:
         Raises an exception group with a ShoalError if the node cannot continue, for example because
         its Raft log is damaged.
         """
-        await self.follow_address()
         try:
+            try:
+                await self.follower.check_mark()
+                await self.follower.follow_address()
+                await run_as_task(self._take_part())
+            except* IsCopy:
+                pass
+            await self.follower.stay_out()
+        finally:
+            await self.close()
+
+    async def _take_part(self) -> None:
+        machine = self._deps.machine
+        with machine.subscribe(self.trust.clock_was_set, Fact.CLOCK):
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._run_roles(), name="role")
+                group.create_task(self.follower.run(machine), name="addresses")
                 group.create_task(self.trust.renew_in_time(), name="renewal")
                 group.create_task(self.trust.apply_roots(), name="trust")
                 group.create_task(self._save_news(), name="save")
                 group.create_task(self._run_agent(), name="agent")
                 group.create_task(self._record_usage(), name="usage history")
-        finally:
-            await self.close()
 
     async def _record_usage(self) -> None:
         if self._deps.usage is None:
@@ -292,15 +317,14 @@ class ClusterMembership:
                 await run_as_task(self._manage_while_manager())
             else:
                 await self._forget_log()
-                async with self._serving_layers():
+                async with self._serving_layers() as server:
+                    self.follower.keep_listening(server)
                     await self._until_role(MANAGER)
 
-    def _serving_layers(self) -> contextlib.AbstractAsyncContextManager[None]:
+    def _serving_layers(self) -> contextlib.AbstractAsyncContextManager[ClusterServer]:
         cluster, context = self.state.cluster_id, self.trust.server_context
-        self._listens_at = self.state.listen
-        listen = partial(bind_set, self.state.listen, self._deps.config)
-        others = self._volumes, self._notices, self._usage
-        return serving(self._layers, cluster, listen, context, *others, self._revoked)
+        others = self._volumes, self._notices, self._usage, self._revoked, self._copies
+        return serving(self._layers, cluster, self.follower.bind, context, *others)
 
     async def _manage_while_manager(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -336,7 +360,7 @@ class ClusterMembership:
     async def listen(self, bound: socket.socket | None = None) -> None:
         """Start the cluster listener, on the socket `bound` if given.
 
-        Raises Invalid if the port is in use.
+        Otherwise, wait until the machine has the address, and the port is free.
         """
         listener = Listener(
             self.state.cluster_id,
@@ -348,11 +372,11 @@ class ClusterMembership:
             self._notices,
             self._usage,
             self._revoked,
+            self._copies,
         )
         if bound is None:
-            bound = await bind_in_thread(partial(bind_set, self.state.listen, self._deps.config))
-        self._listens_at = self.state.listen
-        await listener.start(bound, self.trust.server_context)
+            bound = await self.follower.bind_when_possible()
+        self.follower.keep_listening(await listener.start(bound, self.trust.server_context))
         self._listener = listener
 
     async def _manage(self) -> None:
@@ -463,54 +487,23 @@ class ClusterMembership:
 
     # --- changes of this node's addresses
 
-    async def follow_address(self) -> None:
-        """Update this node's addresses if the machine's addresses have changed.
-
-        If the machine has no suitable address at the moment, the node keeps its old ones.
-        """
-        async with self._address_lock:
-            before = self.state
-            try:
-                interfaces = await asyncio.to_thread(machine_interfaces)
-                found = await asyncio.to_thread(
-                    moved, before, self._deps.config, interfaces, lambda: self._source(interfaces)
-                )
-            except (ShoalError, OSError) as error:
-                log.warning("cannot find out this node's address", extra={"reason": str(error)})
-                return
-            if found != before:
-                self._use_addresses(before, found)
-
-    def _use_addresses(self, before: NodeIdentity, found: NodeIdentity) -> None:
-        """Replace the addresses in `before` by those in `found`, and log the change."""
-        if (found.address, found.data_address) != (before.address, before.data_address):
-            log.warning(
-                "this node's address has changed",
-                extra={"address": found.address, "before": before.address},
-            )
-        if found.listen != before.listen and self._listens_at not in ("", found.listen):
-            log.warning(
-                "restart the daemon, so that it listens at the new address",
-                extra={"address": found.listen},
-            )
-        kept = found if self.state is before else _with_addresses(self.state, found)
-        if self.manager is not None:
-            self.manager.address = kept.address
-        self.state = kept
+    def _use_addresses(self, found: NodeIdentity) -> None:
+        """Take the addresses of `found`, and let the manager and the agent follow."""
+        before, self.state = self.state, _with_addresses(self.state, found)
         self._unsaved.set()
+        if (found.address, found.data_address) == (before.address, before.data_address):
+            return
+        log.warning(
+            "this node's address has changed",
+            extra={"address": found.address, "before": before.address, "data": found.data_address},
+        )
+        if self.manager is not None:
+            self.manager.address = found.address
+        if self._listener is not None and found.address != before.address:
+            self._listener.drop_streams_at(host_of(before.address))
+        if self._agent is not None:
+            self._agent.reconnect()
         self._membership_news.set()
-
-    def _source(self, interfaces: Sequence[Interface]) -> str:
-        """Return the address from which this machine reaches the other managers.
-
-        If there is no route to any of them, this is the machine's default address. Call it in a
-        thread: it blocks. Raises Invalid.
-        """
-        for manager in self.state.managers:
-            if manager.node_id != self.state.node_id:
-                with contextlib.suppress(Invalid):
-                    return source_address(manager.address)
-        return advertised("", 1, interfaces)[0]
 
     async def _watch_own_membership(self, manager: Manager) -> None:
         """Keep this manager's address in the Raft log up to date.
@@ -599,7 +592,10 @@ class ClusterMembership:
         self.ingress = update.ingress
         self._role_wanted = update.role
         self._role_news.set()
-        managers = update.managers or self.state.managers
+        # The leader may not know yet that this node's address has changed.
+        managers = with_own_address(
+            update.managers or self.state.managers, self.state.node_id, self.state.address
+        )
         revoked = revoked_certificates.updated(self.state.revoked, update, self.state.node_id)
         if (managers, revoked) != (self.state.managers, self.state.revoked):
             self.state = msgspec.structs.replace(self.state, managers=managers, revoked=revoked)
@@ -644,8 +640,6 @@ class ClusterMembership:
         # removed. So use the error that an earlier renewal has stored.
         if self.trust.removed is not None:
             raise self.trust.removed
-        # The last session may have ended because this machine's address has changed.
-        await self.follow_address()
         address = self._reachable(address)
         return await self.trust.client.stream(address, "/session", limit=ASSIGN_LIMIT)
 
@@ -679,4 +673,9 @@ def _with_addresses(state: NodeIdentity, found: NodeIdentity) -> NodeIdentity:
         data_address=found.data_address,
         listen=found.listen,
         has_own_address=found.has_own_address,
+        managers=with_own_address(state.managers, state.node_id, found.address),
+        first_address=found.first_address,
+        interface=found.interface,
+        beside=found.beside,
+        hardware=found.hardware,
     )

@@ -103,6 +103,7 @@ class SecurityConfig:
         self._outdated: Certificate | None = None  # see `renew_soon`
         self._news = asyncio.Event()
         self._changing = asyncio.Lock()
+        self._clock_set = asyncio.Event()
 
     def _use_current_context(self, connection: ssl.SSLObject, _: object, __: object) -> None:
         connection.context = self._accepting
@@ -128,6 +129,10 @@ class SecurityConfig:
     def issuer(self) -> bytes:
         """The root certificate that signed this node's certificate, PEM."""
         return self._issuer
+
+    @property
+    def client_context(self) -> ssl.SSLContext:
+        return self._client_context
 
     @property
     def credentials(self) -> Credentials:
@@ -192,8 +197,7 @@ class SecurityConfig:
         try:
             return await self.ask(Issued, "/ca/renew", asked)
         except ShoalError:
-            is_over = self.certificate.not_after <= self._clock.now()
-            if not is_over or self.own_authority is None:
+            if self._is_valid() or self.own_authority is None:
                 raise
             return await self.own_authority(self.certificate.identity, asked)
 
@@ -276,10 +280,24 @@ class SecurityConfig:
             moment = renewal_moment(current, self._rng)
             while self.certificate is current:
                 left_s = (moment - self._clock.now()).total_seconds()
-                if left_s > 0 and self._outdated is not current:
-                    await asyncio.sleep(min(left_s, CLOCK_LOOK_S))
+                if left_s > 0 and self._outdated is not current and self._is_valid():
+                    await self._sleep(min(left_s, CLOCK_LOOK_S))
                 else:
                     await self._renew_or_wait()
+
+    def _is_valid(self) -> bool:
+        """False also if the certificate was signed while a manager's clock was ahead."""
+        return self.certificate.not_before <= self._clock.now() < self.certificate.not_after
+
+    def clock_was_set(self) -> None:
+        """Let `renew_in_time` check at once whether the certificate is still good."""
+        self._clock_set.set()
+
+    async def _sleep(self, seconds: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._clock_set.wait()
+        self._clock_set.clear()
 
     async def _renew_or_wait(self) -> None:
         try:
@@ -291,8 +309,12 @@ class SecurityConfig:
             log.warning(
                 "cannot renew the certificate", extra={"reason": str(error), "expires": ends}
             )
-            is_over = self.certificate.not_after <= self._clock.now()
-            await asyncio.sleep(EXPIRED_RETRY_S if is_over else RENEWAL_RETRY_S)
+            await self._sleep(RENEWAL_RETRY_S if self._is_valid() else EXPIRED_RETRY_S)
+        else:
+            # If this machine's clock is far ahead, each new certificate seems to be due at once.
+            new = self.certificate
+            if self._clock.now() - new.not_before > (new.not_after - new.not_before) / 2:
+                await self._sleep(RENEWAL_RETRY_S)
 
     def new_client(self) -> rpc.Client:
         """Return a client that uses this node's certificate. The caller has to close it."""

@@ -20,6 +20,7 @@ import msgspec
 
 from common import rpc, tls
 from common.asyncio_tasks import cancel_and_wait, first_error, run_in_thread_shielded
+from common.backoff import Backoff
 from common.csr import new_csr
 from common.errors import (
     DISK_ERRORS,
@@ -33,7 +34,7 @@ from common.errors import (
 )
 from common.protocol.ca import IssueRequest
 from common.protocol.dispatcher import Manager as ManagerAddress
-from common.tls import MANAGER, Credentials
+from common.tls import MANAGER, Credentials, Expired
 from common.to_process import run_in_process
 from manager.backup.restore import Backup
 from manager.ca import join_tokens
@@ -49,8 +50,9 @@ from node.host.address import (
     source_address,
     split_port,
 )
+from node.host.machine_watch import Fact
 from node.membership.asked_addresses import addresses, bind_asked, bind_in_thread, check_data_port
-from node.membership.expired_certificate import replace_credentials
+from node.membership.expired_certificate import create_credentials, is_early, replace_credentials
 from node.membership.force_new_cluster import (
     check_force,
     continue_alone,
@@ -83,6 +85,12 @@ STOP_S = 10.0  # how long the manager may take to hand over leadership when the 
 TELL_MANAGERS_S = 5.0
 # How long each manager may take to accept a connection; a manager without power never does.
 CONNECT_S = 1.0
+# Shortest and longest wait before the next attempt to continue the membership
+AGAIN_MIN_S = 0.5
+AGAIN_MAX_S = 15.0
+# If a manager's certificate is still not valid after this time, the clock is probably right, and
+# was ahead when the certificate was signed.
+CLOCK_WAIT_S = 120.0
 
 
 class Swarm(LocalNodeState):
@@ -98,6 +106,9 @@ class Swarm(LocalNodeState):
         self._forget = forget
         self._running: asyncio.Task[None] | None = None
         self._busy = asyncio.Lock()
+        self._retrying: asyncio.Task[None] | None = None
+        self._starting = asyncio.Lock()
+        self._is_early = False  # whether the last start found a certificate that is not valid yet
         # Set if this node's cluster membership ended because its Raft log is damaged.
         self._damage: LogCorrupted | None = None
 
@@ -106,29 +117,71 @@ class Swarm(LocalNodeState):
     async def start(self) -> None:
         """Continue the membership that is stored on disk, if any.
 
-        Errors are stored in `error`. If the manager is locked, it starts only after `unlock`.
+        Errors are stored in `error`. After one that may pass, such as a clock that is not set yet,
+        the node tries again by itself. If the manager is locked, it starts only after `unlock`.
+        """
+        if await self._start_once():
+            loop = asyncio.get_running_loop()
+            self._retrying = loop.create_task(self._start_again(), name="start again")
+
+    async def _start_once(self, *, trust_clock: bool = False) -> bool:
+        """Try to continue the membership. Return whether another attempt may do better.
+
+        With `trust_clock`, a manager replaces a certificate that is not valid yet.
         """
         files = self._deps.files
         try:
             found = await self._load()
             if found is None:
+                self.error = ""
                 # Files may remain from an interrupted join or leave. If the disk refuses to delete
                 # them, the next start tries again.
                 with contextlib.suppress(OSError):
                     await asyncio.to_thread(files.wipe)
-                return
-            await self._resume(*found)
+                return False
+            state, credentials = found
+            if trust_clock:
+                with contextlib.suppress(ShoalError):
+                    credentials = await create_credentials(files, state, self._deps.clock)
+            await self._resume(state, credentials)
         except Locked as error:
-            self._locked = True
+            self._locked, self.error = True, ""
             log.warning("this manager is locked", extra={"reason": str(error)})
         except ShoalError as error:
             self._set_error(error)
+            self._is_early = is_early(error)
+            return self._is_early or isinstance(error, Expired | Unavailable)
         except OSError as error:  # the API must start anyway, because it manages the containers
             self._set_error(self._unavailable(error, "restart shoald"))
+            return True
+        return False
+
+    async def _start_again(self) -> None:
+        loop, clock_set = asyncio.get_running_loop(), asyncio.Event()
+        backoff, trust_at = Backoff(AGAIN_MIN_S, AGAIN_MAX_S), loop.time() + CLOCK_WAIT_S
+        with self._deps.machine.subscribe(clock_set.set, Fact.CLOCK):
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(backoff.next_s()):
+                        await clock_set.wait()
+                clock_set.clear()
+                trust_clock = self._is_early and loop.time() >= trust_at
+                if trust_clock:
+                    trust_at = loop.time() + CLOCK_WAIT_S
+                async with self._starting:
+                    if not await self._start_once(trust_clock=trust_clock):
+                        return
+
+    async def _stop_retrying(self) -> None:
+        retrying, self._retrying = self._retrying, None
+        if retrying is not None:
+            async with self._starting:  # an attempt may be writing files
+                await cancel_and_wait(retrying)
 
     def _set_error(self, error: BaseException) -> None:
+        if str(error) != self.error:
+            log.error("cannot take part in the cluster", extra={"reason": str(error)})
         self.error = str(error)
-        log.error("cannot take part in the cluster", extra={"reason": self.error})
 
     def _unavailable(self, error: OSError, then: str) -> Unavailable:
         """Return the error to show to users for `error`. Its text ends with the advice `then`."""
@@ -201,6 +254,7 @@ class Swarm(LocalNodeState):
 
         The node stays in the cluster.
         """
+        await self._stop_retrying()
         member, running = self._member, self._running
         self._running = None
         if member is not None and running is not None and not running.done():
@@ -551,6 +605,8 @@ class Swarm(LocalNodeState):
             await self.close()
             if member is not None:
                 await self._announce_leaving(member)
+                if member.follower.original:
+                    await member.follower.take_leave()
             # The membership's files are deleted last. If the daemon is killed before, the node is
             # still in the cluster, and the user can repeat the command.
             try:
@@ -616,6 +672,8 @@ class Swarm(LocalNodeState):
 
         If none does, this is only logged.
         """
+        if member.follower.original:
+            return  # the managers would apply it to the original
         client = member.trust.new_client()
         try:
             async with asyncio.timeout(TELL_MANAGERS_S):

@@ -602,10 +602,11 @@ async def test_a_running_manager_logs_its_new_address_at_once(
         await only.init()
         elsewhere = f"127.0.0.22:{only.port}"
         monkeypatch.setattr(
-            "node.membership.member.moved", lambda old, *_: replace(old, address=elsewhere)
+            "node.membership.machine_follower.moved",
+            lambda old, *_: replace(old, address=elsewhere),
         )
         assert only.swarm.member is not None
-        await only.swarm.member.follow_address()
+        await only.swarm.member.follower.follow_address()
         await until("the log says so", lambda: members_at(only) == {elsewhere})
 
 

@@ -153,6 +153,9 @@ class FakeAgent:
         self._manager = ""
         self._leaves = False
 
+    def reconnect(self) -> None:
+        self._leaves = True
+
     def try_managers(self, addresses: Iterable[str], *, leave: bool = False) -> str:
         if leave or not self._manager:
             self._hints, self._leaves = list(addresses), leave

@@ -15,6 +15,7 @@
 #   systemd                    runs the package's unit; also systemd-networkd
 #   e2fsprogs                  makes a small disk that tests can fill
 #   binutils                   an assembler, to check machine code in Shoal
+#   libfaketime                gives one daemon a wrong clock
 #   containerd, podman         engines that run containers with shoal-runtime
 #   crun, runc, tini           other OCI runtimes, and an init program for containers
 # With the argument "base", only Python and what a lab needs. With "vm", also the packages for virtual machines
@@ -56,6 +57,7 @@ if [ "${1:-}" != base ]; then
     need systemctl systemd
     need mkfs.ext4 e2fsprogs
     need npm npm
+    compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || missing+=(libfaketime)
 fi
 if [ "${1:-}" = vm ]; then
     need qemu-system-x86_64 qemu-system-x86

@@ -117,6 +117,7 @@ class Agent:
         *,
         address: Callable[[], str],
         listener: Callable[[], str] = lambda: "",
+        known_managers: Callable[[], Iterable[str]] = tuple,
         holders: ImagePeerDirectory | None = None,
         local_volumes: VolumeRequestHandler | None = None,
         boot_id: str = "",
@@ -131,6 +132,7 @@ class Agent:
         - `connect` opens a stream to the manager at HOST:PORT.
         - `address` returns the node's address for overlay traffic.
         - `listener` returns the address at which other nodes get image layers from this one.
+        - `known_managers` returns the managers' addresses if they can change between sessions.
         - `holders` finds nodes from which this one can get image layers.
         - `local_volumes` answers the leader's requests about this node's volumes. None: this node
           has no local volumes.
@@ -149,6 +151,8 @@ class Agent:
         self._on_role = on_role
         self._address = address
         self._listener = listener
+        self._known_managers = known_managers
+        self._moved = asyncio.Event()  # set if this node's address has changed since the last hello
         self.holders = holders or ImagePeerDirectory()
         self._local_volumes = local_volumes
         self._paths = paths
@@ -188,6 +192,7 @@ class Agent:
         # number of redirects in a row, and the leader to connect to next
         redirects, leader = 0, None
         while True:
+            self._remotes.update(self._known_managers())
             hint = self._hints.pop() if self._hints else None
             address = hint or leader or self._remotes.pick(_now())
             answer = None if address is None else await run_as_task(self._one_session(address))
@@ -209,6 +214,12 @@ class Agent:
             async with asyncio.timeout(seconds):
                 await self._hinted.wait()
         self._hinted.clear()
+
+    def reconnect(self) -> None:
+        """Open a new session at once, because this node's address has changed."""
+        self._backoff.reset()
+        self._moved.set()
+        self._hinted.set()
 
     def try_managers(self, addresses: Iterable[str], *, leave: bool = False) -> str:
         """Make the agent try the managers at `addresses` next, unless it has a session.
@@ -259,6 +270,7 @@ class Agent:
         self._described, self._manager = self._describe(), address
         session = Session(stream, self, self._tasks.reporter, self._tasks.reports, self._rng)
         try:
+            self._moved.clear()
             hello = Hello(
                 description=self._described,
                 address=self._address(),
@@ -341,6 +353,10 @@ class Agent:
             waits = is_in_use() and now - told_at < HOLD_S
             if self._hints or (told_at < now and not waits):
                 raise _NewSessionNeeded
+
+    async def watch_address(self) -> None:
+        await self._moved.wait()
+        raise _NewSessionNeeded
 
     def digests(self) -> tuple[str, str]:
         return self._networks.digest(), self._tasks.digest

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import platform
+import socket
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -98,7 +99,7 @@ class SystemRoutes:
             **self._container_counts(),
             **limits,
             **proxy_config(daemon.images.proxies),
-            "ID": daemon.swarm.node_id or daemon.config.hostname,
+            "ID": daemon.swarm.node_id or daemon.config.hostname or socket.gethostname(),
             "Images": len(daemon.images.list()),
             "Plugins": {
                 "Volume": await daemon.engine.volumes.drivers(),
@@ -131,6 +132,7 @@ class SystemRoutes:
                 *self._upgrade_warnings(),
                 *damaged,
                 *daemon.disk_warnings,
+                *daemon.swarm.warnings,
             ],
         }
         response, manager = json_response(INFO.shown(request, shown)), daemon.manager
@@ -237,7 +239,7 @@ def _settings(config: DaemonConfig) -> dict[str, Any]:
         "LoggingDriver": config.log_driver,
         "RegistryConfig": registry_config(config),
         "DockerRootDir": str(config.state_dir),
-        "Name": config.hostname or platform.node(),
+        "Name": config.hostname or socket.gethostname(),
         "GenericResources": generic_resources.parse(config.node_generic_resources),
         "Labels": [f"{key}={value}" for key, value in config.labels.items()],
     }

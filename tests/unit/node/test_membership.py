@@ -109,19 +109,6 @@ async def test_a_manager_that_continues_with_a_part_of_its_log_counts_as_recover
     assert [member._recovered for member in started] == [True]
 
 
-async def test_a_worker_says_that_its_listener_has_lost_its_address(
-    deps: MembershipDeps, caplog: pytest.LogCaptureFixture
-) -> None:
-    member = ClusterMembership(deps, replace(STATE, listen="192.0.2.1:2377"), HELD)
-    moved = replace(member.state, address="192.0.2.9:2377", listen="192.0.2.9:2377")
-    member._use_addresses(member.state, moved)
-    assert "restart the daemon" not in caplog.text, "it has no listener yet"
-    member._serving_layers()
-    member._use_addresses(member.state, replace(moved, listen="192.0.2.1:2377"))
-    await member.close()
-    assert "restart the daemon" in caplog.text
-
-
 async def test_a_failed_swarm_init_closes_its_socket_after_the_listener_has_ended(
     deps: MembershipDeps, monkeypatch: pytest.MonkeyPatch
 ) -> None:

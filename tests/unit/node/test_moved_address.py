@@ -7,7 +7,7 @@ from common.config import DaemonConfig
 from common.errors import Invalid
 from common.protocol.dispatcher import Manager
 from node.host.address import Interface
-from node.membership.address_change import moved
+from node.membership.address_change import missing, moved
 from node.membership.identity import NodeIdentity
 
 OTHER = Manager(node_id="other", address="192.0.2.1:2377")
@@ -36,11 +36,17 @@ def stored_identity(
 
 
 def on(*addresses: str, name: str = "eth0") -> list[Interface]:
-    return [Interface("lo", ("127.0.0.1",)), Interface(name, addresses)]
+    lengths = (24,) * len(addresses)
+    return [Interface("lo", ("127.0.0.1",)), Interface(name, addresses, prefix_lengths=lengths)]
+
+
+def follow(before: NodeIdentity, interfaces: list[Interface], **config: str) -> NodeIdentity:
+    return moved(before, DaemonConfig(**config), interfaces, lambda: "192.0.2.13")  # type: ignore[arg-type]
 
 
 def after_start(before: NodeIdentity, interfaces: list[Interface], **config: str) -> NodeIdentity:
-    return moved(before, DaemonConfig(**config), interfaces, lambda: "192.0.2.13")  # type: ignore[arg-type]
+    """Like `follow`, but without what the node remembers for the next change."""
+    return replace(follow(before, interfaces, **config), first_address="", interface="", beside=())
 
 
 def test_a_node_keeps_an_address_that_its_machine_still_has() -> None:
@@ -51,20 +57,55 @@ def test_a_node_keeps_an_address_that_its_machine_still_has() -> None:
 
 
 def test_a_lost_address_is_replaced_by_the_source_address_to_managers() -> None:
-    found = after_start(stored_identity(listen="192.0.2.3:2377"), on("192.0.2.13"))
-    assert found == stored_identity("192.0.2.13:2377", "192.0.2.13", listen="192.0.2.13:2377")
+    before = stored_identity("100.64.0.1:2377", "100.64.0.1")
+    assert after_start(before, on("192.0.2.13")) == stored_identity("192.0.2.13:2377", "192.0.2.13")
+    back = follow(follow(before, on("192.0.2.13")), on("192.0.2.13", "100.64.0.1"))
+    assert (back.address, back.data_address) == ("100.64.0.1:2377", "100.64.0.1")
 
 
 def test_a_lost_address_is_used_again_when_the_machine_regains_it() -> None:
     """This includes nodes whose overlay traffic has another address of the same machine."""
-    before = stored_identity(
-        data="10.0.0.1", listen="192.0.2.3:2377", advertise="192.0.2.3", data_path="10.0.0.1"
-    )
+    before = stored_identity(data="10.0.0.1", advertise="192.0.2.3", data_path="10.0.0.1")
     assert after_start(before, on("192.0.2.3", "10.0.0.1")) == before
     found = after_start(before, on("10.0.0.1", "192.0.2.13"))
     assert (found.address, found.data_address) == ("192.0.2.13:2377", "10.0.0.1")
-    assert found.listen == "192.0.2.13:2377"
     assert after_start(found, on("192.0.2.3", "10.0.0.1", "192.0.2.13")) == before
+
+
+@pytest.mark.parametrize("setting", [{}, {"advertise_addr": "100.64.0.1"}])
+@pytest.mark.parametrize("vpn", ["wg0", "eth0"])
+def test_a_late_address_is_waited_for(vpn: str, setting: dict[str, str]) -> None:
+    public = on("192.0.2.13")
+    both = on("192.0.2.13", "100.64.0.1") if vpn == "eth0" else public + on("100.64.0.1", name=vpn)
+    asked = stored_identity("100.64.0.1:2377", "100.64.0.1", advertise="100.64.0.1")
+    before = follow(asked, both, **setting)
+    assert follow(before, public, **setting) == before
+    assert missing(before, both) == []
+    assert "waits for its address 100.64.0.1" in missing(before, public)[0]
+
+
+def test_a_late_interface_is_not_replaced_by_another() -> None:
+    with pytest.raises(Invalid, match="wg0"):
+        follow(stored_identity(advertise="wg0"), on("192.0.2.13"))
+
+
+def test_a_new_address_on_the_same_interface_replaces_the_one_that_the_user_gave() -> None:
+    before = follow(stored_identity(advertise="192.0.2.3"), on("192.0.2.3"))
+    assert follow(before, on("169.254.7.7")).address == "192.0.2.3:2377"
+    assert follow(before, on("198.51.100.7")).address == "198.51.100.7:2377"
+
+
+@pytest.mark.parametrize("given", [None, ""], ids=["stored by 0.2.0", "new"])
+def test_a_listen_address_is_never_replaced(given: str | None) -> None:
+    before = stored_identity(listen="192.0.2.3:2377", advertise="192.0.2.3")
+    before = replace(before, listen_interface=given)
+    assert after_start(before, on("192.0.2.13")) == replace(before, data_address="192.0.2.13")
+
+
+def test_a_listener_follows_the_interface_that_the_user_gave() -> None:
+    before = replace(stored_identity(listen="192.0.2.3:2377"), listen_interface="eth0")
+    found = follow(before, on("192.0.2.13"))
+    assert found.listen == found.address == "192.0.2.13:2377"
 
 
 def test_addresses_stored_by_release_0_1_0_are_also_updated() -> None:
@@ -118,9 +159,11 @@ def test_the_advertised_address_of_a_router_is_kept() -> None:
     assert (found.address, found.data_address) == ("203.0.113.5:2377", "192.0.2.13")
 
 
-def test_a_lost_data_path_address_is_an_error() -> None:
-    with pytest.raises(Invalid, match=r"10\.0\.0\.1 is no longer on this machine"):
-        after_start(stored_identity(data="10.0.0.1", data_path="10.0.0.1"), on("192.0.2.3"))
+@pytest.mark.parametrize("given", ["10.0.0.1", "wg0"])
+def test_a_late_data_path_address_is_waited_for(given: str) -> None:
+    found = follow(stored_identity(data="10.0.0.1", data_path=given), on("192.0.2.13"))
+    assert (found.address, found.data_address) == ("192.0.2.13:2377", "10.0.0.1")
+    assert "set data_path_addr for" in missing(found, on("192.0.2.13"))[0]
 
 
 def test_a_node_without_any_address_does_not_start() -> None:

@@ -7,6 +7,7 @@ that sends logs is imported only when a container needs it.
 
 import asyncio
 import logging
+import socket
 from collections.abc import Callable
 from pathlib import Path
 
@@ -73,7 +74,7 @@ class Forwarding:
                     created_at=record.created_at,
                     tag=options.tag(record) or record.id[:12],
                     extra=options.extra(record),
-                    hostname=self._hostname,
+                    hostname=self._hostname or socket.gethostname(),
                 )
                 driver = load(log.type, options.own(log.config or {}), source)
                 folder = self._folder(container.id)
