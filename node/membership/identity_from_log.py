@@ -12,7 +12,8 @@ from manager.raft.recover_cluster import load_state
 from manager.raft.storage import FileDisk
 from manager.raft.wal_segments import owner_of
 from manager.store.store import Store
-from node.host.address import join_address, split_port
+from node.host.address import join_address, machine_interfaces, split_port
+from node.membership.asked_addresses import is_here
 from node.membership.identity import IdentityFiles, NodeIdentity
 
 
@@ -38,12 +39,16 @@ async def rebuild_identity(files: IdentityFiles, clock: Clock, trouble: Invalid)
         raise trouble
     host, port = split_port(own.address, 0, "address")
     node = store.view().get(Node, own.node_id)
+    data_address = (node and node.status.addr) or host
+    # Where the user asked to listen is lost, and it may not have been everywhere. But `host` may
+    # belong to a router.
+    is_own = data_address == host or is_here(host, await asyncio.to_thread(machine_interfaces))
     return NodeIdentity(
         node_id=own.node_id,
         cluster_id=clusters[0].id,
         address=own.address,
-        listen=join_address("0.0.0.0", port),
-        data_address=(node and node.status.addr) or host,
+        listen=join_address(host if is_own else "0.0.0.0", port),
+        data_address=data_address,
         managers=tuple(
             Manager(node_id=one.node_id, address=one.address) for one in configuration.members
         ),

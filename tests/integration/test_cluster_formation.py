@@ -938,8 +938,7 @@ async def test_a_manager_restores_its_state_file_from_the_raft_log(
             await until("it leads again", lambda: machine.leads)
             member = machine.swarm.member
             assert member is not None
-            expected = replace(state, listen="", advertise="", data_path="")
-            assert replace(member.state, listen="") == expected
+            assert member.state == replace(state, listen_interface=None, advertise="", data_path="")
         assert (folder / "state.json.damaged").read_bytes() == b"nonsense"
 
 

@@ -46,7 +46,9 @@ async def test_info_is_marked_as_stale_if_there_is_no_leader(
         images=SimpleNamespace(list=list, proxies=Proxies()),
         manager=manager,
         networks=SimpleNamespace(balances_sockets=False, counts=SimpleNamespace(differences={})),
-        swarm=SimpleNamespace(node_id="n1", address="", state="active", error="", managers=[]),
+        swarm=SimpleNamespace(
+            node_id="n1", address="", state="active", error="", managers=[], warnings=()
+        ),
         version="0.2.0",
     )
     request = make_mocked_request("GET", "/info")
