@@ -126,8 +126,9 @@ package-lock: setup ## write the newest versions of all dependencies to package/
 		--output-file package/requirements.txt pyproject.toml
 
 .PHONY: fuzz
-fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7
+fuzz: setup ## try many more mutated inputs on each parser, and on followers of logs: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7
 	INPUTS=$${INPUTS:-5000} $(BIN)/pytest -q --timeout 0 tests/unit/test_parsers.py -k withstands
+	[ -n "$$PARSER" ] || INPUTS=$${INPUTS:-5000} $(BIN)/pytest -q --timeout 0 tests/unit/worker/engine/test_exact_logs.py
 
 .PHONY: sim
 sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, or one: make sim SEED=7 TEST=stores

@@ -15,7 +15,7 @@ import errno
 import os
 import re
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
 
 STDOUT, STDERR = 1, 2
@@ -27,6 +27,9 @@ _LARGEST = 1 << 20
 _SIGNS = re.compile(rb"LS[\x01\x02]\0")  # the end of a frame's header: mark and stream
 _PAGE = 1 << 12  # if the disk cannot read a file at an offset, go on at the next multiple of this
 _CHUNK = 1 << 16  # after a damaged place, search for the next frame in steps of this many bytes
+# The keeper process reads at most 64 KiB at once. So frames that follow each other without a gap
+# for more than this many bytes are no output that only looks like frames.
+_SPAN = (1 << 16) + HEADER_SIZE
 _LEAST = 1 << 12  # output of up to this many bytes is never split, even if `max_size` is smaller
 # Search for the last frame in this many bytes at the end of a file. When the keeper process starts,
 # it has no time to read the whole files of all containers.
@@ -44,6 +47,10 @@ class Frame(NamedTuple):
     stream: int
     data: bytes
     end: int
+
+    @property
+    def start(self) -> int:
+        return self.end - len(self.data) - HEADER_SIZE
 
 
 class Writer:
@@ -70,51 +77,49 @@ class Writer:
     def _open(self) -> None:
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
         self._fd = os.open(self._path, flags, 0o640)
-        self._size = os.fstat(self._fd).st_size
 
     def write(self, stream: int, data: bytes | memoryview, time_ns: int) -> None:
         """Append output to the log, and rotate the files if necessary. Raises OSError.
 
         If the disk is full, a partly written frame is removed again.
         """
-        most = max(self._max_size, _LEAST)
-        if self._max_size and len(data) > most:
-            self._write_cut(stream, data, time_ns, most)
-            return
-        # Try again if the last rotation could not create a new file, for example on a full disk.
-        if self._fd < 0:
-            self._open()
-        if self._max_size and self._size and self._size + len(data) > self._max_size:
+        for piece_ns, piece in _split(data, time_ns, self._max_size):
+            self._append(stream, piece, piece_ns)
+
+    def _append(self, stream: int, data: bytes | memoryview, time_ns: int) -> None:
+        size = self._size()
+        if self._max_size and size and size + len(data) > self._max_size:
             self._rotate()
         header = _HEADER.pack(time_ns, len(data), _MARK, stream)
         written = os.writev(self._fd, (header, data))
         if written != len(header) + len(data):
-            os.ftruncate(self._fd, self._size)
-            raise OSError(28, "the disk is full")
-        self._size += written
+            os.ftruncate(self._fd, max(os.fstat(self._fd).st_size - written, 0))
+            raise OSError(errno.ENOSPC, "the disk is full")
 
-    def _write_cut(self, stream: int, data: bytes | memoryview, time_ns: int, most: int) -> None:
-        """Write data as frames of at most `most` bytes. If possible, split it at the end of a line.
+    def _size(self) -> int:
+        """Return the size of the newest file, and create the file if there is none.
 
-        Readers recognize a file by the header of its first frame. So each frame gets a different
-        time; the last one gets `time_ns`.
+        An administrator may have emptied or deleted it, or the disk was full at the last rotation.
         """
-        rest, pieces = bytes(data), []
-        while rest:
-            end = len(rest) if len(rest) <= most else rest.rfind(b"\n", 0, most) + 1 or most
-            pieces.append(rest[:end])
-            rest = rest[end:]
-        for following, piece in zip(reversed(range(len(pieces))), pieces, strict=True):
-            self.write(stream, piece, time_ns - following)
+        if self._fd >= 0 and (status := os.fstat(self._fd)).st_nlink:
+            return status.st_size
+        self.close()
+        self._open()
+        return os.fstat(self._fd).st_size
 
     def _rotate(self) -> None:
         self.close()
-        for number in range(self._max_files - 1, 0, -1):
-            older = f"{self._path}.{number - 1}" if number > 1 else self._path
-            with contextlib.suppress(FileNotFoundError):
-                os.rename(older, f"{self._path}.{number}")
-        if self._max_files == 1:
-            os.unlink(self._path)
+        # Stop at the first free number. So the gap that an interrupted rotation has left is closed.
+        free = 1
+        while free < self._max_files - 1 and os.path.lexists(f"{self._path}.{free}"):
+            free += 1
+        with contextlib.suppress(FileNotFoundError):
+            if self._max_files == 1:
+                os.unlink(self._path)
+            else:
+                for number in range(free, 1, -1):
+                    os.rename(f"{self._path}.{number - 1}", f"{self._path}.{number}")
+                os.rename(self._path, f"{self._path}.1")
         self._open()
         self._on_rotated()
 
@@ -122,6 +127,46 @@ class Writer:
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1  # another file may soon get this descriptor's number
+
+
+def _split(
+    data: bytes | memoryview, time_ns: int, max_size: int
+) -> list[tuple[int, bytes | memoryview]]:
+    """Return the times and data of frames that fit into a file. If possible, split at line ends.
+
+    Readers recognize a file by the header of its first frame. So each frame gets a different time;
+    the last one gets `time_ns`.
+    """
+    most = max(max_size, _LEAST)
+    if not max_size or len(data) <= most:
+        return [(time_ns, data)]
+    rest, pieces = bytes(data), []
+    while rest:
+        end = len(rest) if len(rest) <= most else rest.rfind(b"\n", 0, most) + 1 or most
+        pieces.append(rest[:end])
+        rest = rest[end:]
+    return list(enumerate(pieces, time_ns - len(pieces) + 1))
+
+
+def unwritten(
+    path: str, data: bytes, time_ns: int, max_size: int
+) -> list[tuple[int, bytes | memoryview]]:
+    """Repair a log whose writer was killed while it wrote `data`. Raises OSError.
+
+    Return the times and data of the frames that the log still lacks.
+    """
+    pieces = _split(data, time_ns, max_size)
+    times = [piece_ns for piece_ns, _ in pieces]
+    # The newest file has no frame if the writer was killed during a rotation.
+    last = repair(path, times) or _last_time(f"{path}.1")
+    return pieces[times.index(last) + 1 :] if last in times else pieces
+
+
+def _last_time(path: str) -> int:
+    with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+        if not is_packed(file.fileno()) and (last := _last_frame(file.fileno())):
+            return last.time_ns
+    return 0
 
 
 def is_packed(fd: int) -> bool:
@@ -161,7 +206,8 @@ def _piece(fd: int, size: int, offset: int) -> bytes:
     except OSError as error:
         if error.errno != errno.EIO:
             raise
-        return bytes(min(size, _PAGE - offset % _PAGE))
+        rest = max(os.fstat(fd).st_size - offset, 0)
+        return bytes(min(size, _PAGE - offset % _PAGE, rest))
 
 
 def read_frame(read: Read, offset: int) -> Frame | None:
@@ -181,15 +227,23 @@ def read_frame(read: Read, offset: int) -> Frame | None:
 def next_frame(read: Read, offset: int) -> Frame | None:
     """Return the first complete frame from `offset` on. Damaged bytes before it are skipped."""
     frame = read_frame(read, offset)
-    if frame is not None or len(read(HEADER_SIZE, offset)) < HEADER_SIZE:
+    if frame is not None or len(header := read(HEADER_SIZE, offset)) < HEADER_SIZE:
         return frame
+    time_ns, length, mark, _ = _HEADER.unpack(header)
+    # The frame may be incomplete, and its output may be a copy of a log. Such frames are older.
+    earliest = time_ns if mark == _MARK and length <= _LARGEST else 0
+    later = next((one for one in _search(read, offset) if one.time_ns >= earliest), None)
+    # The writer may have completed the frame meanwhile. It does so before it begins a later one.
+    return later and (read_frame(read, offset) or later)
+
+
+def _search(read: Read, offset: int) -> Iterator[Frame]:
+    """Yield all that looks like a complete frame, and begins after `offset`."""
     while len(data := read(_CHUNK, offset)) > HEADER_SIZE:
         for sign in _SIGNS.finditer(data, HEADER_SIZE - 3):
-            frame = read_frame(read, offset + sign.end() - HEADER_SIZE)
-            if frame is not None:
-                return frame
+            if frame := read_frame(read, offset + sign.end() - HEADER_SIZE):
+                yield frame
         offset += len(data) - HEADER_SIZE
-    return None
 
 
 def frames(fd: int, offset: int = 0) -> Iterator[Frame]:
@@ -200,10 +254,10 @@ def frames(fd: int, offset: int = 0) -> Iterator[Frame]:
         offset = frame.end
 
 
-def repair(path: str, again: int = -1) -> int:
+def repair(path: str, again: Collection[int] = ()) -> int:
     """Repair the last frame if it is incomplete, as after a power cut, so that others can follow.
 
-    Return the time of the last frame, or 0 if there is none. If the incomplete frame has the time
+    Return the time of the last frame, or 0 if there is none. If the incomplete frame has a time in
     `again`, it is removed, because the caller will write it again.
     """
     try:
@@ -224,7 +278,7 @@ def repair(path: str, again: int = -1) -> int:
         own_time, mark, stream = _head(torn)
         if mark != _MARK:
             own_time = time_ns
-        if not data or own_time == again:
+        if not data or own_time in again:
             os.ftruncate(fd, end)
             return time_ns
         stream = stream if stream in (STDOUT, STDERR) else STDOUT
@@ -236,14 +290,19 @@ def repair(path: str, again: int = -1) -> int:
 
 
 def frame_start(read: Read, offset: int) -> int:
-    """Return where the first frame after `offset` begins; 0 if no two frames follow there.
+    """Return where a frame soon after `offset` begins; 0 if no two frames follow there.
 
-    Output can look like a frame, but hardly like two frames without a gap.
+    Output can look like frames, but the header of the next real frame interrupts them.
     """
-    one = next_frame(read, offset)
-    two = next_frame(read, one.end) if one else None
-    if one and two and one.end == two.end - len(two.data) - HEADER_SIZE:
-        return one.end - len(one.data) - HEADER_SIZE
+    while first := next_frame(read, offset):
+        last = first
+        while (following := next_frame(read, last.end)) and following.start == last.end:
+            last = following
+            if last.start - first.start > _SPAN:
+                return first.start
+        if following is None:
+            return 0 if last is first else first.start
+        offset = last.start + 1
     return 0
 
 

@@ -10,7 +10,6 @@ So a search in ascending order misses no file.
 import contextlib
 import os
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -19,7 +18,6 @@ from worker.runtime import logfile
 
 _BATCH = 1 << 18  # bytes in a batch; the event loop would take too long to handle larger ones
 _MOST_FILES = 1001
-_RENAMED_S = 0.001  # wait this long while the keeper process renames the files one by one
 _ATTEMPTS = 100
 
 
@@ -43,10 +41,20 @@ class _File:
         return self._start
 
     def next_frame(self) -> logfile.Frame | None:
-        frame = logfile.next_frame(self.read, self.offset)
+        frame = logfile.next_frame(self.read, self.offset) if self.start else None
         if frame is not None:
             self.offset = frame.end
         return frame
+
+    def was_emptied(self) -> bool:
+        """Whether an administrator has truncated the file since `start` was read."""
+        if self.is_packed or not any(self._start):
+            return False
+        now = self.read(logfile.HEADER_SIZE, 0)
+        return now != self._start and (len(now) < logfile.HEADER_SIZE or any(now))  # zeros: EIO
+
+    def rewind(self) -> None:
+        self._start, self.offset = b"", 0
 
     def is_at(self, path: Path) -> bool:
         with contextlib.suppress(FileNotFoundError):
@@ -108,7 +116,7 @@ class Reader:
     batch's first frame.
 
     `lost` is the number of gaps. There is a gap if a file was removed before the reader opened the
-    next one, because more files may have been removed.
+    next one, because more files may have been removed. There is one, too, if a file was emptied.
     """
 
     def __init__(self, path: Path, size: int = _BATCH) -> None:
@@ -118,6 +126,7 @@ class Reader:
         self.lost = 0
         self._jumped = False  # whether there is a gap before the next frame
         self._file: _File | None = None
+        self._read_ns = 0  # time of the last frame that was read
         self._lock = threading.Lock()
         self._closed = False
 
@@ -181,14 +190,20 @@ class Reader:
             if self._file is None and not self._open_oldest():
                 break
             assert self._file is not None
-            before = self._file.offset
-            frame = self._file.next_frame()
-            if frame is not None:
-                if not found:
-                    self.began = Place(self._file.start, before)
-                found.append(frame)
+            file, before = self._file, self._file.offset
+            more: list[logfile.Frame] = []
+            while size < self._size and (frame := file.next_frame()):
+                more.append(frame)
                 size += logfile.HEADER_SIZE + len(frame.data)
-            elif not self._open_next():
+            if file.was_emptied():  # then the frames may come from the middle of its new content
+                file.rewind()
+                self._jumped, size = True, self._size if found else 0
+                continue
+            if more:
+                self.began = self.began if found else Place(file.start, before)
+                self._read_ns = more[-1].time_ns
+                found += more
+            if size < self._size and not self._open_next():
                 break
         return found
 
@@ -208,23 +223,47 @@ class Reader:
             elif (missing := missing + 1) > 1:
                 return
 
-    def _open_oldest(self) -> bool:
+    def _open_oldest(self, after_ns: int = 0) -> bool:
+        """Open the oldest file. Rotated files that began before `after_ns` are left out."""
         for _ in range(_ATTEMPTS):
-            oldest = max(self._numbers(), default=-1)
+            oldest = max((n for n in self._numbers() if self._is_after(n, after_ns)), default=-1)
             if oldest < 0:
                 return False
-            if self._open(oldest) and not self._at(oldest + 1).exists():
+            if (file := self._opened(oldest)) is None:
+                continue
+            # A rotation may have given the number to a newer file.
+            if not any(self._is_after(oldest + more, after_ns) for more in (1, 2)):
+                self._change_to(file)
                 return True
+            file.close()
         return False
 
-    def _open(self, number: int) -> bool:
-        try:
-            file = _File(self._at(number))
-        except FileNotFoundError:
+    def _is_after(self, number: int, time_ns: int) -> bool:
+        """Whether the file exists, and is the newest or began after `time_ns`."""
+        if not number or not time_ns:
+            return self._at(number).exists()
+        file = self._opened(number)
+        if file is None:
             return False
+        with contextlib.closing(file):
+            first = file.next_frame()
+            return first is not None and first.time_ns > time_ns
+
+    def _opened(self, number: int) -> _File | None:
+        try:
+            return _File(self._at(number))
+        except FileNotFoundError:
+            return None
+
+    def _open(self, number: int) -> bool:
+        file = self._opened(number)
+        if file is not None:
+            self._change_to(file)
+        return file is not None
+
+    def _change_to(self, file: _File) -> None:
         self._leave()
         self._file = file
-        return True
 
     def _open_next(self) -> bool:
         """Open the file that follows the current one, or the oldest if the current one was removed.
@@ -237,28 +276,30 @@ class Reader:
             number = self._number(own)
             if number == 0:
                 return False
-            if number < 0:
-                if os.fstat(own.fd).st_nlink or not self._open_oldest():
-                    return False
-                self._jumped = True
+            removed = number < 0 and not os.fstat(own.fd).st_nlink
+            # The keeper process may have written to the file before renaming or removing it.
+            if own.was_emptied() or (own.start and logfile.next_frame(own.read, own.offset)):
                 return True
-            try:
-                following = _File(self._at(number - 1))
-            except FileNotFoundError:
-                time.sleep(_RENAMED_S)
-                continue
-            # The keeper process may have written to the current file before renaming it.
-            if own.is_at(self._at(number)) and not self._has_more(own):
-                self._leave()
-                self._file = following
-                return True
-            following.close()
-            if self._has_more(own):
+            if removed:
+                # If an administrator has deleted the file, older ones are still there.
+                self._jumped = self._open_oldest(self._read_ns)
+                return self._jumped
+            if number > 0 and (following := self._following(own, number)):
+                self._change_to(following)
                 return True
         return False
 
-    def _has_more(self, own: _File) -> bool:
-        return logfile.next_frame(own.read, own.offset) is not None
+    def _following(self, own: _File, number: int) -> _File | None:
+        """Open the file after `own`. Return None if there is none, or `own` has lost `number`."""
+        file = self._opened(number - 1)
+        filled = False
+        if file is None and number > 1:  # a rotation is under way, or was interrupted
+            file = self._opened(number - 2)
+            filled = self._at(number - 1).exists()
+        if file is not None and (filled or not own.is_at(self._at(number))):
+            file.close()
+            return None
+        return file
 
     def _number(self, own: _File) -> int:
         """Return the current number of a file, or -1 if it was removed."""

@@ -59,12 +59,12 @@ def write_left(directory: str, unlogged: UnwrittenOutput) -> None:
     with contextlib.suppress(OSError):
         steps, path = _known_plan(folder), f"{folder}/{logfile.NAME}"
         log = _NO_LIMIT if steps is None else steps.log
-        # Check if the log already has the output. The earlier keeper process may have been killed
-        # just after it wrote the output.
-        if log is not None and logfile.repair(path, left.time_ns) != left.time_ns:
-            writer = logfile.Writer(path, log.max_size, log.max_files)
-            writer.write(left.stream, left.data, left.time_ns)
-            writer.close()
+        if log is not None:
+            # The earlier keeper process may have written a part of the output, or all of it.
+            missing = logfile.unwritten(path, left.data, left.time_ns, log.max_size)
+            with contextlib.closing(logfile.Writer(path, log.max_size, log.max_files)) as writer:
+                for time_ns, piece in missing:
+                    writer.write(left.stream, piece, time_ns)
     unlogged.logged()
 
 

@@ -1,5 +1,6 @@
 """Tests the records in log files: new files, incomplete ends, full disks."""
 
+import contextlib
 import errno
 import os
 from pathlib import Path
@@ -118,7 +119,7 @@ def test_repair_removes_a_truncated_record_that_is_written_again(tmp_path: Path)
         writer.write(1, b"a line\n", time_ns)
     writer.close()
     os.truncate(path, path.stat().st_size - 1)
-    assert logfile.repair(str(path), 6) == 5
+    assert logfile.repair(str(path), [6]) == 5
     assert read(path) == [(5, 1, b"a line\n")]
 
 
@@ -200,6 +201,37 @@ def test_a_bad_disk_block_hides_only_its_own_log_records(
     whole = [data for _, _, data in read(path) if b"\0" not in data]
     assert len(whole) >= 400 - 4096 // 56 - 2
     assert path.stat().st_size == size
+
+
+def test_reading_ends_if_the_whole_disk_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "log").write_bytes(bytes(10_000))
+    calls = iter(range(1000))
+
+    def fail(*_: int) -> bytes:
+        assert next(calls, None) is not None, "it reads for ever"
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(os, "pread", fail)
+    assert read(tmp_path / "log") == []
+
+
+@pytest.mark.parametrize("piece", [1000, 4093, 65_536])
+def test_output_that_is_a_copy_of_a_log_is_not_taken_for_frames(tmp_path: Path, piece: int) -> None:
+    inner, path = tmp_path / "inner", tmp_path / "log"
+    with contextlib.closing(logfile.Writer(str(inner), 0, 1)) as writer:
+        for number in range(300):
+            writer.write(1, b"%01500d\n" % number, number + 1)
+    copy = inner.read_bytes()[:-100]
+    with contextlib.closing(logfile.Writer(str(path), 0, 1)) as writer:
+        for begin in range(0, len(copy), piece):
+            writer.write(1, copy[begin : begin + piece], 1000 + begin)
+    whole, frames = path.read_bytes(), read(path)
+    assert logfile.repair(str(path)) == frames[-1][0]
+    assert path.read_bytes() == whole
+    os.truncate(path, len(whole) - 1)  # as a reader sees it while the last frame is written
+    assert read(path) == frames[:-1]
 
 
 def test_a_saved_process_record_says_whether_the_process_lives(tmp_path: Path) -> None:
