@@ -229,13 +229,10 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         for host, mirrors in self.registry_mirrors.items():
             for url in mirrors:
                 parts = urlsplit(url)
-                if (
-                    parts.scheme not in ("http", "https")
-                    or not parts.hostname
-                    or parts.path.strip("/")
-                ):
+                is_odd = parts.path.strip("/") and set(url) & set("@?#")
+                if parts.scheme not in ("http", "https") or not parts.hostname or is_odd:
                     raise ValueError(
-                        f"registry_mirrors: {url!r} of {host} must be http(s)://HOST[:PORT]"
+                        f"registry_mirrors: {url!r} of {host} must be http(s)://HOST[:PORT][/PATH]"
                     )
         if self.container_open_files < 0:
             raise ValueError(f"container_open_files is {self.container_open_files}; use 0 or more")

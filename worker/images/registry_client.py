@@ -5,9 +5,9 @@ import contextlib
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from email.utils import parsedate_to_datetime
-from typing import Any
+from functools import partial
 from urllib.parse import SplitResult, urljoin, urlsplit
 
 import aiohttp
@@ -31,11 +31,14 @@ Body = Callable[[], AsyncIterator[bytes]]
 _TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=30)
 # A longer timeout for requests that send data, because the registry can need time to copy the data.
 _PATIENT = aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=300)
+# The registry can answer in place of a mirror, so a mirror that drops packets is soon given up.
+_OF_MIRRORS = aiohttp.ClientTimeout(total=None, sock_connect=4, sock_read=30)
 _MAX_REDIRECTS = 5
 _SAME_METHOD, _REDIRECTS = (307, 308), (301, 302, 303, 307, 308)
 _MAX_TOKEN = 1024 * 1024
-_BUSY = (429, 502, 503, 504)
+_BUSY = (429, 500, 502, 503, 504)
 _TRIES = 5
+_TRIES_TO_CONNECT = 7  # the pauses add up to 16 seconds, in which a server can restart
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.25, 10.0
 _LONGEST_WAIT_S = 60.0  # a registry that asks for a longer pause is not tried again
 # Errors of OpenSSL if the server answers in plain HTTP: before OpenSSL 3.2, and since 3.2.
@@ -75,20 +78,30 @@ class Web:
 class Connection:
     """The connection to one registry for one user.
 
-    `scopes` are the rights that a token must have.
+    `scopes` are the rights that a token must have. `settings` returns the operator's settings for
+    another server to which the registry redirects; it may block.
     """
 
     def __init__(
-        self, web: Web, host: Host, scopes: Sequence[str], auth: RegistryAuth | None
+        self,
+        web: Web,
+        host: Host,
+        scopes: Sequence[str],
+        auth: RegistryAuth | None,
+        settings: Callable[[str], Host] | None = None,
     ) -> None:
+        self._settings = settings
+        self._others_tls: dict[str, ssl.SSLContext | bool] = {}
+        self._has_answered = False
         self._web = web
         self._host = host
         self._scopes = tuple(scopes)
         self._auth = auth or RegistryAuth()
         self._bases = host.bases
-        self._authorization = ""
+        # The header Authorization, by `_party`: each server gets only what it has asked for.
+        self._authorizations: dict[str, str] = {}
         if self._auth.registrytoken:
-            self._authorization = f"Bearer {self._auth.registrytoken}"
+            self._authorizations[""] = f"Bearer {self._auth.registrytoken}"
         self._login = asyncio.Lock()
         self.identity_token = ""  # token for later logins, if the token server gave one
 
@@ -118,10 +131,16 @@ class Connection:
         Forbidden for a redirect or a token server that is not allowed.
         """
         wanted = _Wanted(method, target, headers or {}, body)
-        used = self._authorization
-        response = await self._send_with_retries(wanted)
-        if response.status == 401:
-            response = await self._authorized(wanted, response, used)
+        used = dict(self._authorizations)
+        response = await self._with_retries(partial(self._send, wanted), wanted)
+        asked: set[str] = set()
+        # The registry may want a login, and then another registry to which it redirects.
+        while response.status == 401 and (party := self.party(response)) not in asked:
+            asked.add(party)
+            if len(asked) > _MAX_REDIRECTS or not await self._log_in(response, used.get(party, "")):
+                break
+            response.close()
+            response = await self._with_retries(partial(self._send, wanted), wanted)
         try:
             yield response
         finally:
@@ -131,67 +150,65 @@ class Connection:
         """Return the URL in a response's Location header. Raises Forbidden for a refused URL."""
         return self._checked(str(response.url), response.headers.get("Location", ""))
 
-    async def _authorized(
-        self, wanted: "_Wanted", refused: aiohttp.ClientResponse, used: str
-    ) -> aiohttp.ClientResponse:
+    def party(self, response: aiohttp.ClientResponse) -> str:
+        """Return the server that has answered after a redirect; "" for the registry itself."""
+        return self._party(urlsplit(str(response.url)))
+
+    def _party(self, target: SplitResult) -> str:
+        return "" if self._is_home(target) else _server(target)
+
+    async def _log_in(self, refused: aiohttp.ClientResponse, used: str) -> bool:
+        """Prepare credentials for one of the challenges in `refused`, a request with `used`.
+
+        Return False if there are no credentials, or if they were already tried. The user's login is
+        only for the registry itself.
+        """
         asked = refused.headers.getall("WWW-Authenticate", [])
         challenges = [one for value in asked for one in authentication.challenges(value)]
+        party = self.party(refused)
+        auth = RegistryAuth() if party else self._auth
         async with self._login:
-            if self._authorization == used and not await self._answer(challenges):
-                return refused
-        refused.close()
-        return await self._send_with_retries(wanted)
+            if self._authorizations.get(party, "") != used:
+                return True  # another request has just logged in
+            bearer = next((one for one in challenges if one.scheme == "bearer"), None)
+            if bearer is not None:
+                self._authorizations[party] = f"Bearer {await self._token(bearer, party)}"
+            elif any(one.scheme == "basic" for one in challenges):
+                self._authorizations[party] = authentication.basic(auth) or used
+            return self._authorizations.get(party, "") != used
 
-    async def _answer(self, challenges: list[Challenge]) -> bool:
-        """Prepare credentials for one of the challenges.
-
-        Return False if there are no credentials, or if they were already tried.
-        """
-        before = self._authorization
-        for challenge in sorted(challenges, key=lambda one: one.scheme != "bearer"):
-            if challenge.scheme == "bearer":
-                self._authorization = f"Bearer {await self._token(challenge)}"
-                break
-            if challenge.scheme == "basic" and (value := authentication.basic(self._auth)):
-                self._authorization = value
-                break
-        return self._authorization not in ("", before)
-
-    async def _token(self, challenge: Challenge) -> str:
+    async def _token(self, challenge: Challenge, party: str) -> str:
         authentication.check_realm(challenge.realm, self.host, self._host.insecure)
+        if party:
+            auth, scopes = RegistryAuth(), tuple(challenge.scope.split()) or self._scopes
+        else:
+            self._scopes = tuple(dict.fromkeys((*self._scopes, *challenge.scope.split())))
+            auth, scopes = self._auth, self._scopes
+        wanted = _token_request(challenge, scopes, auth)
         realm = urlsplit(challenge.realm)
         self._check_target(realm)
-        self._scopes = tuple(dict.fromkeys((*self._scopes, *challenge.scope.split())))
-        service = {"service": challenge.service}
-        # The registry's certificate settings also apply to its token server, as in Docker.
-        request: dict[str, Any] = {
-            "allow_redirects": False, "timeout": _TIMEOUT, "ssl": self._host.tls,
-            "proxy": self._web.proxy(realm),
-        }  # fmt: skip
-        trusted = self._host.local or self._is_home(realm)
-        session = self._web.session(realm, is_trusted=trusted)
-        try:
-            if self._auth.identitytoken:
-                known = {"refresh_token": self._auth.identitytoken, "client_id": _CLIENT}
-                fields = service | known | {"grant_type": "refresh_token"}
-                fields["scope"] = " ".join(self._scopes)
-                answer = session.post(challenge.realm, data=fields, **request)
-            else:
-                wanted = [*service.items(), *(("scope", scope) for scope in self._scopes)]
-                if value := authentication.basic(self._auth):
-                    request["headers"] = {"Authorization": value}
-                    # A login needs no scopes. Ask for a token that can replace the password later.
-                    if not self._scopes:
-                        wanted += [("offline_token", "true"), ("client_id", _CLIENT)]
-                answer = session.get(challenge.realm, params=wanted, **request)
-            async with answer as response:
-                return await self._read_token(response)
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise Unavailable(
-                f"the token server of registry {self.host} does not answer: {_reason(error)}"
-            ) from error
+        login = "" if auth.identitytoken else authentication.basic(auth)
 
-    async def _read_token(self, response: aiohttp.ClientResponse) -> str:
+        async def send() -> aiohttp.ClientResponse:
+            try:
+                return await self._follow(
+                    wanted, wanted.target, lambda url: login if _place(url) == _place(realm) else ""
+                )
+            except _NoAnswer as failed:
+                raise Unavailable(
+                    f"the token server of registry {self.host}, {_server(failed.url)}, does not "
+                    f"answer: {_reason(failed.error)}"
+                ) from failed.error
+
+        async with await self._with_retries(send, wanted) as response:
+            if party and response.status in (400, 401, 403):
+                raise refusal_of_other(self.host, party, response.status, "")
+            answer = await self._read_token(response)
+        if not party:
+            self.identity_token = answer.refresh_token
+        return answer.value
+
+    async def _read_token(self, response: aiohttp.ClientResponse) -> TokenAnswer:
         if response.status >= 400:
             _, message = await complaint(response)
             if response.status in (400, 401, 403):
@@ -206,38 +223,47 @@ class Connection:
             raise self._no_token(response) from error
         if not answer.value:
             raise self._no_token(response)
-        self.identity_token = answer.refresh_token
-        return answer.value
+        return answer
 
     def _no_token(self, response: aiohttp.ClientResponse, message: str = "") -> Unavailable:
         return Unavailable(
-            f"the token server of registry {self.host} answers with status {response.status} and "
-            f"no token{f': {message}' if message else ''}"
+            f"the token server of registry {self.host}, {_server(urlsplit(str(response.url)))}, "
+            f"answers with status {response.status} and no token{f': {message}' if message else ''}"
         )
 
-    async def _send_with_retries(self, wanted: "_Wanted") -> aiohttp.ClientResponse:
-        """Send the request, and repeat it if the registry is busy or the connection fails.
+    async def _with_retries(
+        self, send: Callable[[], Awaitable[aiohttp.ClientResponse]], wanted: "_Wanted"
+    ) -> aiohttp.ClientResponse:
+        """Call `send`, and repeat that if the server is busy or the connection fails.
 
-        After `_TRIES` attempts, return the last response, or raise its error.
+        After the last attempt, return its response, or raise its error.
         """
-        pause = _FIRST_PAUSE_S
-        for left in range(_TRIES - 1, -1, -1):
-            asked = 0.0
+        done = 0
+        while True:
+            done, asked = done + 1, 0.0
             try:
-                response = await self._send(wanted)
+                response = await send()
             except Unavailable as error:
-                hopeless = isinstance(error.__cause__, aiohttp.ClientConnectorError)
-                if left == 0 or hopeless or wanted.body is not None:
-                    # Do not repeat requests with a body, or to an unknown host or closed port.
+                if wanted.body is not None or done >= self._tries(error.__cause__, wanted):
                     raise
             else:
                 asked = retry_after(response.headers.get("Retry-After", ""), time.time())
-                if response.status not in _BUSY or left == 0 or asked > _LONGEST_WAIT_S:
+                if response.status not in _BUSY or done >= _TRIES or asked > _LONGEST_WAIT_S:
+                    self._has_answered = True
                     return response
                 response.close()
-            await asyncio.sleep(max(asked, min(pause, _LONGEST_PAUSE_S)))
-            pause *= 2
-        raise AssertionError("unreachable")
+            await asyncio.sleep(max(asked, min(_FIRST_PAUSE_S * 2 ** (done - 1), _LONGEST_PAUSE_S)))
+
+    def _tries(self, error: BaseException | None, wanted: "_Wanted") -> int:
+        """Return how often in all to send a request whose connection fails with `error`."""
+        if isinstance(error, aiohttp.ConnectionTimeoutError):
+            return 1 if self._host.mirror else 2  # the kernel has already repeated its packets
+        if not isinstance(error, aiohttp.ClientConnectorError):
+            return _TRIES
+        # An unknown name or a closed port is a mistake at first, but an outage within a download.
+        is_outage = self._has_answered and not isinstance(error, aiohttp.ClientSSLError)
+        is_download = wanted.method == "GET" and "/blobs/" in wanted.target
+        return _TRIES_TO_CONNECT if is_outage and is_download and not self._host.mirror else 1
 
     async def _send(self, wanted: "_Wanted") -> aiohttp.ClientResponse:
         """Send the request with TLS, or without if that is allowed.
@@ -246,41 +272,72 @@ class Connection:
         """
         error: Exception | None = None
         for base in self._bases:
+            prefix = urlsplit(base).path if wanted.target.startswith("/v2/") else ""
+            url = self._checked(base, prefix + wanted.target)
             try:
-                response = await self._follow(wanted, base)
-            except (aiohttp.ClientError, TimeoutError, OSError) as failed:
-                error = error or failed
+                response = await self._follow(
+                    wanted, url, lambda url: self._authorizations.get(self._party(url), "")
+                )
+            except _NoAnswer as failed:
+                if other := self._party(failed.url):
+                    self._bases = (base,)
+                    raise Unavailable(
+                        f"cannot reach {other}, to which registry {self.host} redirects: "
+                        f"{_reason(failed.error)}"
+                    ) from failed.error
+                error = error or failed.error
             else:
                 self._bases = (base,)
                 return response
         assert error is not None
         raise Unavailable(f"cannot reach registry {self.host}: {_reason(error)}") from error
 
-    async def _follow(self, wanted: "_Wanted", base: str) -> aiohttp.ClientResponse:
-        url = self._checked(base, wanted.target)
+    async def _follow(
+        self, wanted: "_Wanted", url: str, authorization: Callable[[SplitResult], str]
+    ) -> aiohttp.ClientResponse:
+        """Send a request, and follow redirects. `authorization` returns this header for a URL."""
+        reads, first = wanted.method in ("GET", "HEAD"), urlsplit(url)
         for _ in range(_MAX_REDIRECTS + 1):
-            at_home = self._is_home(urlsplit(url))
-            sent = dict(wanted.headers)
-            # Send credentials to the registry only, not to redirect targets.
-            if at_home and self._authorization:
-                sent["Authorization"] = self._authorization
-            session = self._web.session(urlsplit(url), is_trusted=at_home or self._host.local)
-            response = await session.request(
-                wanted.method,
-                URL(url, encoded=True),  # signed URLs must be sent exactly as they are
-                headers=sent,
-                data=wanted.body() if wanted.body is not None else None,
-                allow_redirects=False,
-                timeout=_TIMEOUT if wanted.method in ("GET", "HEAD") else _PATIENT,
-                ssl=self._host.tls if at_home else True,
-                proxy=self._web.proxy(urlsplit(url)),
-            )
-            followed = _REDIRECTS if wanted.method in ("GET", "HEAD") else _SAME_METHOD
-            if response.status not in followed:
+            target, sent = urlsplit(url), dict(wanted.headers)
+            if wanted.form and _place(target) != _place(first):
+                raise Forbidden(f"registry {self.host} redirects a login to {_server(target)}")
+            if value := authorization(target):
+                sent["Authorization"] = value
+            is_trusted = self._is_home(target) or self._host.local
+            try:
+                response = await self._web.session(target, is_trusted=is_trusted).request(
+                    wanted.method,
+                    URL(url, encoded=True),  # signed URLs must be sent exactly as they are
+                    headers=sent,
+                    data=wanted.body() if wanted.body is not None else wanted.form,
+                    allow_redirects=False,
+                    timeout=_OF_MIRRORS
+                    if self._host.mirror
+                    else _TIMEOUT
+                    if reads or wanted.form
+                    else _PATIENT,
+                    ssl=await self._tls(target),
+                    proxy=self._web.proxy(target),
+                )
+            except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                raise _NoAnswer(target, error) from error
+            if response.status not in (_REDIRECTS if reads else _SAME_METHOD):
                 return response
             response.close()
             url = self._checked(url, response.headers.get("Location", ""))
         raise Forbidden(f"registry {self.host} redirects more than {_MAX_REDIRECTS} times")
+
+    async def _tls(self, target: SplitResult) -> ssl.SSLContext | bool:
+        """Return the TLS settings for a URL: its server's own, or else the registry's."""
+        other = self._party(target)
+        if not other or self._settings is None or target.scheme != "https":
+            return self._host.tls
+        if other not in self._others_tls:
+            own = (await asyncio.to_thread(self._settings, other)).tls
+            # That the server is insecure counts less than an authority of the registry.
+            is_own = isinstance(own, ssl.SSLContext) or self._host.tls is True
+            self._others_tls[other] = own if is_own else self._host.tls
+        return self._others_tls[other]
 
     def _checked(self, url: str, location: str) -> str:
         """Return the absolute URL of `location`, a path or URL of the server at `url`.
@@ -336,6 +393,41 @@ class _Wanted(msgspec.Struct, frozen=True):
     target: str
     headers: Mapping[str, str]
     body: Body | None
+    form: dict[str, str] | None = None  # fields with credentials, in place of a body
+
+
+class _NoAnswer(Exception):
+    def __init__(self, url: SplitResult, error: Exception) -> None:
+        self.url = url
+        self.error = error
+
+
+def _server(url: SplitResult) -> str:
+    """Return HOST[:PORT] of a URL. Its other parts may have credentials."""
+    return url.netloc.rpartition("@")[2].lower().removesuffix(f":{_PORTS.get(url.scheme)}")
+
+
+def _token_request(challenge: Challenge, scopes: Sequence[str], auth: RegistryAuth) -> _Wanted:
+    """Return the request for a token, without the header for a password."""
+    realm, fields = str(URL(challenge.realm)), [("service", challenge.service)]
+    if auth.identitytoken:
+        form = {"refresh_token": auth.identitytoken, "client_id": _CLIENT}
+        form |= {"grant_type": "refresh_token", "scope": " ".join(scopes)}
+        return _Wanted("POST", realm, {}, None, dict(fields) | form)
+    fields += [("scope", scope) for scope in scopes]
+    # A login needs no scopes. Ask for a token that can replace the password later.
+    if not scopes and authentication.basic(auth):
+        fields += [("offline_token", "true"), ("client_id", _CLIENT)]
+    return _Wanted("GET", str(URL(realm).extend_query(fields)), {}, None)
+
+
+def refusal_of_other(registry: str, server: str, status: int, message: str) -> Forbidden:
+    """Return the error for a refusal by a `server` to which `registry` has redirected."""
+    return Forbidden(
+        f"registry {registry} redirects to {server}, which refuses with status {status}"
+        f"{f' ({message})' if message else ''}: allow {server} in firewalls and proxies; if it is "
+        "a registry that needs a login, pull from there"
+    )
 
 
 class _Guarded(AbstractResolver):
@@ -385,7 +477,7 @@ async def complaint(response: aiohttp.ClientResponse) -> tuple[str, str]:
     """Return the code and text of a registry's error, or ("", "") if there is none."""
     try:
         body = msgspec.json.decode(await bounded(response, 64 * 1024, "a complaint"))
-        first = body["errors"][0]
+        first = (body.get("errors") or [{"message": body["details"]}])[0]  # as Docker Hub does
         return str(first.get("code", "")), str(first.get("message", ""))[:200]
     except (
         msgspec.DecodeError, UnicodeDecodeError, RecursionError, ShoalError, LookupError, TypeError,

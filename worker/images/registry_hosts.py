@@ -1,6 +1,7 @@
 """The settings for each registry: TLS, trusted certificates and mirrors."""
 
 import ipaddress
+import socket
 import ssl
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -27,10 +28,11 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     # Whether HTTP without TLS is allowed: by the settings, or because the address is loopback.
     insecure: bool = False
     local: bool = False  # whether `name` is localhost or a loopback address
+    mirror: bool = False
 
 
 class Hosts:
-    """The operator's settings for registries. The methods read files, so they block."""
+    """The operator's settings for registries. The methods block: they read files and DNS."""
 
     def __init__(self, config: DaemonConfig) -> None:
         self._insecure = config.insecure_registries
@@ -43,7 +45,7 @@ class Hosts:
         Raises Invalid for a certificate with errors.
         """
         local = is_loopback(name)
-        listed = name in self._insecure or in_networks(name, self._insecure)
+        listed = name in self._insecure or self._is_in_insecure_network(name)
         # With a CA certificate, only a registry that is listed as insecure may also use plain HTTP.
         insecure = listed or (local and not self._authorities(name))
         server = _HUB if name == DEFAULT_HOST else name
@@ -68,9 +70,22 @@ class Hosts:
         host = self.host(parts.netloc)
         return msgspec.structs.replace(
             host,
-            bases=(f"{parts.scheme}://{parts.netloc}",),
+            bases=(f"{parts.scheme}://{parts.netloc}{parts.path.rstrip('/')}",),
+            mirror=True,
             insecure=host.insecure or parts.scheme == "http",
         )
+
+    def _is_in_insecure_network(self, name: str) -> bool:
+        networks = [entry for entry in self._insecure if "/" in entry]
+        if not networks or in_networks(name, networks):
+            return bool(networks)
+        if name == DEFAULT_HOST:
+            return False  # a forged answer of DNS must not get the login to Docker Hub
+        try:
+            found = socket.getaddrinfo(urlsplit(f"//{name}").hostname, None)
+        except (OSError, ValueError):  # perhaps only the proxy knows the name
+            return False
+        return any(in_networks(str(one[4][0]), networks) for one in found)
 
     def _authorities(self, name: str) -> list[Path]:
         return sorted((self._certificates / name).glob("*.crt"))

@@ -29,7 +29,9 @@ class Registries:
         """Return a repository for pulls, with its mirrors. Mirrors get no credentials."""
         scopes = (f"repository:{reference.path}:pull",)
         mirrors = await asyncio.to_thread(self._hosts.mirrors, reference.host)
-        sources = [Connection(self._web, mirror, scopes, None) for mirror in mirrors]
+        sources = [
+            Connection(self._web, mirror, scopes, None, self._hosts.host) for mirror in mirrors
+        ]
         return Repository(
             reference, [*sources, await self._connection(reference.host, scopes, auth)]
         )
@@ -75,4 +77,5 @@ class Registries:
     async def _connection(
         self, host: str, scopes: Sequence[str], auth: RegistryAuth | None
     ) -> Connection:
-        return Connection(self._web, await asyncio.to_thread(self._hosts.host, host), scopes, auth)
+        found = await asyncio.to_thread(self._hosts.host, host)
+        return Connection(self._web, found, scopes, auth, self._hosts.host)

@@ -20,7 +20,7 @@ from worker.images import manifest as manifests
 from worker.images.blob_writer import BlobWriter, receive
 from worker.images.content_store import DiskFull
 from worker.images.manifest import Descriptor
-from worker.images.registry_client import Connection, bounded, complaint
+from worker.images.registry_client import Connection, bounded, complaint, refusal_of_other
 from worker.images.singleflight import Report
 
 log = logging.getLogger(__name__)
@@ -205,6 +205,12 @@ class Repository:
         if response.status in (200, 206):
             return
         code, message = await complaint(response)
+        if other := source.party(response):
+            if response.status in (401, 403):
+                raise refusal_of_other(source.host, other, response.status, message)
+            if response.status != 404:
+                via = f"{source.host} (at {other})"
+                raise registry_error(via, response.status, message, what)
         if response.status in (401, 403) or code in ("NAME_UNKNOWN", "DENIED", "UNAUTHORIZED"):
             raise denied(self._reference.familiar_repository, message)
         if response.status == 404:

@@ -22,7 +22,7 @@ from common.model.image import RegistryAuth
 from common.proxies import proxy_for
 from tests.support.registry import TestImage, digest, index, layer
 from worker.images import manifest as manifests
-from worker.images import search
+from worker.images import registry_client, search
 from worker.images.image_service import Images
 from worker.images.registry_client import Connection, Web
 from worker.images.registry_hosts import Host
@@ -556,8 +556,9 @@ async def test_a_pull_on_a_full_disk_fails_and_leaves_no_files(
 
 
 async def test_invalid_answers_of_a_registry_are_errors(
-    images: Images, faulty: FaultyRegistry
+    images: Images, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(registry_client, "_FIRST_PAUSE_S", 0.001)
     for body in (b"", b"<html>", b"{}", b"[]", b'{"schemaVersion": 1}'):
         faulty.before = answer_path("/manifests/", lambda _, body=body: web.Response(body=body))
         await refused(images, faulty, Invalid, "web")

@@ -1,5 +1,6 @@
 """Tests the settings for registries, mirrors and proxies."""
 
+import socket
 import ssl
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -72,11 +73,24 @@ def test_proxy_settings_override_environment_variables() -> None:
 
 @pytest.mark.parametrize(
     ("name", "insecure"),
-    [("dev:5000", True), ("dev", False), ("10.200.0.1:5000", True), ("localhost:5000", True)],
+    [
+        ("dev:5000", True),
+        ("dev", False),
+        ("10.200.0.1:5000", True),
+        ("localhost:5000", True),
+        ("near:5000", True),
+        ("far", False),
+    ],
 )
 def test_insecure_registries_can_use_http_or_any_certificate(
-    name: str, insecure: bool, tmp_path: Path
+    name: str, insecure: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def resolve(host: str, port: None) -> list[tuple[object, ...]]:
+        if address := {"near": "10.0.0.5", "far": "192.0.2.5"}.get(host):
+            return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, 0))]
+        raise socket.gaierror
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
     config = DaemonConfig(insecure_registries=("dev:5000", "10.1.2.3/8"), registry_certs=tmp_path)
     host = Hosts(config).host(name)
     schemes = ("https", "http") if insecure else ("https",)
