@@ -174,7 +174,8 @@ async def _resolved(wanted: Source) -> Source:
         async with asyncio.timeout(_RESOLVE_S):
             found = await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, TimeoutError) as error:
-        raise Unavailable(f"volume option addr={name}: cannot resolve this name") from error
+        raise Unavailable(f"cannot resolve {name}, the name of the volume's server") from error
+    found.sort(key=lambda one: one[0] != socket.AF_INET)  # exports often admit only IPv4 clients
     return options.addressed(wanted, str(found[0][4][0]))
 
 

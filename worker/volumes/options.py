@@ -19,6 +19,9 @@ _REMOTE = ("nfs", "nfs4", "cifs", "smb3", "ceph")
 # These options only ask for the default behaviour, so bind mounts ignore them.
 _USUAL = ("async", "nolazytime", "nomand")
 ADDRESS = "addr"
+_SMB = ("cifs", "smb3")
+_WORD = re.compile(r"[^,]+")
+_SMB_WORD = re.compile(r"pass(?:word2?)?=(?:[^,]|,,)*|[^,]+")  # a password's commas are doubled
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,8 +51,11 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def address(self) -> str:
-        """The server's name or address in the option `addr`; "" if there is none."""
-        return (dict(self.data).get(ADDRESS) or "") if self.remote else ""
+        """The server's name or address in `addr`, or else in //SERVER/share; "" if it has none."""
+        data = dict(self.data)
+        if self.type in _SMB and not {ADDRESS, "ip"} & set(data):
+            return re.split(r"[/\\]", self.device.lstrip("/\\"))[0]
+        return (data.get(ADDRESS) or "") if self.remote else ""
 
 
 def source(options: dict[str, str]) -> Source | None:
@@ -72,7 +78,8 @@ def source(options: dict[str, str]) -> Source | None:
     for name, value in options.items():
         if "\0" in value or "\n" in value:
             raise Invalid(f"volume option {name!r}: {value!r} has more than one line")
-    words = [word for word in options.get("o", "").split(",") if word]
+    pattern = _SMB_WORD if options["type"] in _SMB else _WORD
+    words = [word.replace(",,", ",") for word in pattern.findall(options.get("o", ""))]
     if {"bind", "rbind"} & set(words):
         return _bind(options["device"], words)
     return _filesystem(options["type"], options["device"], words)
@@ -112,5 +119,5 @@ def _filesystem(kind: str, device: str, words: list[str]) -> Source:
 
 def addressed(wanted: Source, address: str) -> Source:
     """Return `wanted` with the IP address of its server. The kernel does not resolve names."""
-    data = tuple((k, address if k == ADDRESS else v) for k, v in wanted.data)
+    data = (*(pair for pair in wanted.data if pair[0] != ADDRESS), (ADDRESS, address))
     return msgspec.structs.replace(wanted, data=data)

@@ -100,3 +100,22 @@ def test_files_on_a_server_or_in_memory_do_not_stay_on_the_node(
     found = source(options)
     assert found is not None
     assert found.kept_here is here
+
+
+@pytest.mark.parametrize(
+    ("device", "more", "server"),
+    [
+        ("//nas.lan/share", "", "nas.lan"),
+        ("\\\\nas\\share", "", "nas"),
+        ("//nas.lan/share", ",addr=other", "other"),
+        ("//nas.lan/share", ",ip=10.0.0.1", ""),
+    ],
+)
+def test_a_share_names_its_server_and_its_password_may_have_commas(
+    device: str, more: str, server: str
+) -> None:
+    share = source({"type": "cifs", "device": device, "o": f"user=u,,password=a,,b,,,vers=3{more}"})
+    assert share is not None
+    assert share.address == server
+    assert share.data[:3] == (("user", "u"), ("password", "a,b,"), ("vers", "3"))
+    assert addressed(share, "10.0.0.9").data[-1] == ("addr", "10.0.0.9")
