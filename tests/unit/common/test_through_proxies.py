@@ -59,7 +59,9 @@ async def test_an_external_ca_is_called_through_the_proxy(tmp_path: Path) -> Non
     own = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     own.load_cert_chain(files / "cert.pem", files / "key.pem")
     server = await asyncio.start_server(_answer, "127.0.0.1", 0, ssl=own)
-    client = rpc.Client(ssl.create_default_context(cafile=str(files / "ca.pem")))
+    trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # the default one is strict since 3.13
+    trusting.load_verify_locations(files / "ca.pem")
+    client = rpc.Client(trusting)
     async with server, proxy(server.sockets[0].getsockname()[1]) as (proxies, asked):
         post = external.make_post(client, proxies)
         assert b"Implements" in await post(f"https://{FAR}/sign", {})
