@@ -66,6 +66,10 @@ def _tidy(value: Any, info: inspect.Type) -> Any:
             return None
         info = next((one for one in info.types if not isinstance(one, inspect.NoneType)), info)
     match info:
+        case inspect.StrType() if value is None:
+            return ""
+        case inspect.DictType() if value is None:
+            return {}
         case inspect.StructType(cls=kind) if isinstance(value, dict):
             exact, folded = _fields(kind)
             found = {}

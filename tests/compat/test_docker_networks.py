@@ -109,6 +109,15 @@ def test_networks_and_published_ports_support_ipv6(docker: Docker) -> None:
     docker("network", "rm", "six")
 
 
+def test_ports_are_shown_only_while_a_network_leads_to_them(docker: Docker) -> None:
+    box(docker, "left", "-p", "127.0.0.1:8089:80")
+    docker("network", "disconnect", "bridge", "left")
+    assert docker("port", "left") == ""
+    docker("network", "connect", "bridge", "left")
+    assert docker("port", "left") == "80/tcp -> 127.0.0.1:8089"
+    docker("rm", "-f", "left")
+
+
 def test_running_containers_can_be_connected_and_disconnected(docker: Docker) -> None:
     """The flags --ip, --alias and --link work.
 

@@ -15,7 +15,7 @@ from worker.engine.model.container import Container, ContainerRecord, MountPoint
 from worker.engine.model.container_store import CONFIG
 from worker.network.local.api_view import ID_LENGTH, endpoint_id
 from worker.network.local.networks import dns_names
-from worker.network.model import Attachment, Interface
+from worker.network.model import Attachment, HostPort, Interface, Sandbox
 from worker.runtime import logfile
 
 _DRIVER = "overlay2"
@@ -124,7 +124,7 @@ def mount(point: MountPoint) -> dict[str, Any]:
         "Source": point.source,
         "Destination": point.destination,
         "Mode": point.mode,
-        "RW": not point.read_only,
+        "RW": not (point.read_only or "ro" in point.options),
         "Propagation": point.propagation or ("rprivate" if point.type == "bind" else ""),
     }
     if point.type == "volume":
@@ -227,11 +227,19 @@ def ports(container: Container) -> dict[str, list[dict[str, str]] | None]:
     shown: dict[str, list[dict[str, str]] | None] = dict.fromkeys(
         single_ports(container.config.exposed_ports)
     )
-    for port in container.sandbox.host_ports if container.sandbox is not None else ():
+    for port in _published(container.sandbox):
         key = f"{port.target}/{port.protocol}"
         binding = {"HostIp": port.host_ip or "0.0.0.0", "HostPort": str(port.published)}
         shown[key] = [*(shown.get(key) or []), binding]
     return shown
+
+
+def _published(sandbox: Sandbox | None) -> tuple[HostPort, ...]:
+    """Return the ports that lead to a sandbox. None do after its last open network has gone."""
+    if sandbox is None:
+        return ()
+    is_open = sandbox.node_address or any(one.gateway or one.gateway6 for one in sandbox.interfaces)
+    return sandbox.host_ports if is_open else ()
 
 
 def summary(container: Container, now: dt.datetime) -> dict[str, Any]:

@@ -4,6 +4,7 @@ import datetime as dt
 
 import msgspec
 
+from common import go_json_reader
 from common.errors import Invalid
 from common.model.base import ZERO_TIME
 from common.model.image import ImageConfig
@@ -49,9 +50,8 @@ def details(raw: bytes, what: str) -> Details:
     `what` is the image's name for error messages.
     """
     parsed = manifests.parse_config(raw, None, what)
-    given = {key: value for key, value in (parsed.config or {}).items() if value is not None}
     try:
-        config = msgspec.convert(given, ImageConfig)
+        config = go_json_reader.convert(parsed.config or {}, ImageConfig)
     except msgspec.ValidationError as error:
         raise Invalid(f"the configuration of {what} is damaged: {error}") from error
     return Details(

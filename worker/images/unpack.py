@@ -22,6 +22,7 @@ from pathlib import Path
 import msgspec
 
 from common.errors import Invalid, ShoalError
+from worker.images import implied_folders
 from worker.images.tar_reader import ChunkReader, decompressed, members, plain_tar
 from worker.runtime.syscalls import RESOLVE_IN_ROOT, RESOLVE_NO_MAGICLINKS, openat2
 
@@ -44,6 +45,7 @@ _MACHINE_FAULTS = frozenset(
     )
 )
 _XATTR = "SCHILY.xattr."
+_ROOTS_XATTRS = ("security.capability", "system.posix_acl_access", "system.posix_acl_default")
 
 
 class TooLarge(Invalid):
@@ -231,12 +233,12 @@ class Tree:
                 self._set_xattr(descriptor, key.removeprefix(_XATTR), value)
 
     def _set_xattr(self, descriptor: int, name: str, value: str) -> None:
-        """Set an extended attribute `user.*`, or as root also `security.capability`.
+        """Set an extended attribute `user.*`, or as root also capabilities and ACLs.
 
         Other attributes are ignored, because some are harmful: `trusted.overlay.*` controls
         overlayfs.
         """
-        allowed = name.startswith("user.") or (name == "security.capability" and self._owner)
+        allowed = name.startswith("user.") or (name in _ROOTS_XATTRS and self._owner)
         if allowed:
             # Some file systems do not support attributes; Docker ignores this, too.
             with contextlib.suppress(OSError):
@@ -267,7 +269,7 @@ class Tree:
         above, _, base = folder.rpartition("/")
         parent = self._open_or_create(above)
         try:
-            self._create_parent(parent, base)
+            self._create_parent(parent, base, folder)
         finally:
             os.close(parent)
         try:
@@ -275,7 +277,7 @@ class Tree:
         except OSError as error:  # a part of the path is a file, or a link without a target
             raise Invalid(f"layer member in {folder!r}: {error.strerror}") from error
 
-    def _create_parent(self, parent: int, base: str) -> None:
+    def _create_parent(self, parent: int, base: str, name: str) -> None:
         """Create the folder `base` for members below it. If the name exists already, do nothing."""
         with contextlib.suppress(FileExistsError):
             os.mkdir(base, 0o755, dir_fd=parent)
@@ -297,6 +299,11 @@ class _Layer(Tree):
     def __init__(self, root: int, owner: bool, max_bytes: int) -> None:
         super().__init__(root, owner)
         self._max_bytes = max_bytes
+        self.implied: set[str] = set()  # folders that have members, but no entry of their own
+
+    def _finish_folder(self, descriptor: int, name: str, member: tarfile.TarInfo) -> None:
+        self.implied.discard(name)
+        super()._finish_folder(descriptor, name, member)
 
     def add(self, member: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
         """Add a member of the tar. Raises TooLarge if the layer is larger than `max_bytes`.
@@ -339,14 +346,18 @@ class _Layer(Tree):
         if _is_whiteout(there):
             _hide_below(parent, base)
 
-    def _create_parent(self, parent: int, base: str) -> None:
+    def _create_parent(self, parent: int, base: str, name: str) -> None:
         """Create the folder `base` for members below it, also in place of a deleted file's mark."""
         try:
             os.mkdir(base, 0o755, dir_fd=parent)
         except FileExistsError:
             there = os.stat(base, dir_fd=parent, follow_symlinks=False)
-            if _is_whiteout(there):
-                self._replace(parent, base, there)
+            if not _is_whiteout(there):
+                return
+            self._replace(parent, base, there)
+        else:
+            self.implied.add(name)
+        os.chmod(base, implied_folders.MODE, dir_fd=parent)  # whatever the umask is
 
 
 def _is_whiteout(there: os.stat_result) -> bool:
@@ -371,11 +382,10 @@ def unpack(archive: Path, folder: Path, max_bytes: int) -> Unpacked:
         plain = _Plain(decompressed(source), max_bytes)
         layer = _Layer(os.open(folder, _FOLDER), os.geteuid() == 0, max_bytes)
         try:
-            with plain_tar(plain) as tar:
-                for member in members(tar):
-                    layer.add(member, tar)
+            _add_all(layer, plain)
             plain.drain()
             layer.finish()
+            implied_folders.save(folder, layer.implied)
         except (tarfile.TarError, EOFError, ValueError, OverflowError) as error:
             raise Invalid(f"a layer is damaged: {error}") from error
         except OSError as error:
@@ -385,6 +395,18 @@ def unpack(archive: Path, folder: Path, max_bytes: int) -> Unpacked:
         finally:
             layer.close()
     return Unpacked(f"sha256:{plain.hash.hexdigest()}", layer.size)
+
+
+def _add_all(layer: _Layer, plain: _Plain) -> None:
+    try:
+        tar = plain_tar(plain)
+    except tarfile.ReadError:
+        if plain.hash.digest() == hashlib.sha256().digest():
+            return  # for Go, no bytes at all are an archive without members
+        raise
+    with tar:
+        for member in members(tar):
+            layer.add(member, tar)
 
 
 def _clean(name: str) -> str:

@@ -6,6 +6,7 @@ import hashlib
 import io
 import os
 import stat
+import struct
 import subprocess
 import sys
 import tarfile
@@ -324,3 +325,11 @@ def test_the_unpacking_program_returns_digest_size_and_exit_code(tmp_path: Path)
     refused = run(tar(member("../f", b"x")), "two")
     assert refused.returncode == 3
     assert refused.stderr.count("\n") == 1
+
+
+def test_access_control_lists_are_kept(place: Place) -> None:
+    entries = ((1, 6, -1), (2, 4, 7), (4, 4, -1), (16, 4, -1), (32, 0, -1))  # user 7 may read
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    headers = {"SCHILY.xattr.system.posix_acl_access": acl.decode(errors="surrogateescape")}
+    place.unpack(tar(member("f", mode=0o640, pax_headers=headers)))
+    assert os.getxattr(place.root / "f", "system.posix_acl_access") == acl

@@ -4,6 +4,7 @@ If Docker has a setting that this engine does not support, the error says which 
 """
 
 import ipaddress
+import posixpath
 import re
 import resource
 from typing import NamedTuple
@@ -68,11 +69,13 @@ def merged(body: ContainerCreate, image: ImageConfig) -> tuple[ContainerConfig, 
     if not entrypoint:
         command = command or image.cmd
         entrypoint = (image.entrypoint or ()) if entrypoint is None else ()
-    elif entrypoint == ("",):
+    if entrypoint == ("",):  # the usual way to clear an entrypoint, in images too
         entrypoint = ()
     line = (*entrypoint, *(command or ()))
     if not line:
         raise Invalid("no command specified: the image names none, so give one")
+    # A user cannot mend the relative path of an image's volume, so it counts from the root.
+    declared = {posixpath.join("/", path): v for path, v in (image.volumes or {}).items() if path}
     config = ContainerConfig(
         **{
             **{field: getattr(body, field) for field in ContainerConfig.__struct_fields__},
@@ -82,7 +85,7 @@ def merged(body: ContainerCreate, image: ImageConfig) -> tuple[ContainerConfig, 
             "cmd": command or None,
             "entrypoint": entrypoint or None,
             "healthcheck": health(body.healthcheck, image.healthcheck),
-            "volumes": {**(image.volumes or {}), **(body.volumes or {})} or None,
+            "volumes": {**declared, **(body.volumes or {})} or None,
             "working_dir": body.working_dir or image.working_dir,
             "labels": {**(image.labels or {}), **(body.labels or {})},
             "stop_signal": body.stop_signal or image.stop_signal or None,

@@ -25,6 +25,7 @@ from common import files, stored
 from common.remove_tree import remove_tree
 from worker.engine.model import docker_layout, rebuild_record
 from worker.engine.model.container import ContainerRecord, Damage, State
+from worker.images import implied_folders
 
 RECORD, STATE, CONFIG = "container.json", "state.json", "config.json"
 COPY = f"{RECORD}{stored.COPY}"
@@ -62,6 +63,7 @@ class Disk:
         # Programs look for this file to find out that they run in a container.
         (folder / "upper/.dockerenv").touch(0o755)
         _link_mtab(folder / "upper/etc", [layer / "etc" for layer in lower])
+        implied_folders.restore(folder / "upper", lower)
         with self._named_errors():
             stored.create(folder / RECORD, stored.encode(record), sync=not record.owner)
             docker_layout.add(folder)
