@@ -98,6 +98,7 @@ DEBIAN := 12
 vm-test: setup ## run the tests that depend on the kernel in a virtual machine: make vm-test DEBIAN=13 (root; slow without KVM)
 	@./tests/support/packages.sh vm
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) .venv/bin/pytest -q -rs --timeout 900 $(VM_TESTS)
+	$(BIN)/python -m lab.vm --debian $(DEBIAN) env SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -rs tests/integration/test_reachability.py
 
 .PHONY: vm-service
 vm-service: package ## test the Debian package in a virtual machine: restarts, an upgrade, a reboot, removal; also ARCH=arm64

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from lab import leaks
+from lab.api import patience
 from lab.cluster import Cluster
 from lab.machine import Machine
 
@@ -44,8 +45,8 @@ def missing_requirement() -> str:
         return "lab machines need root"
     if shutil.which("busybox") is None:
         return "lab images need busybox-static"
-    if "QEMU TCG" in Path("/proc/cpuinfo").read_text():
-        return "an emulated processor is too slow for the deadlines of a cluster"
+    if "QEMU TCG" in Path("/proc/cpuinfo").read_text() and patience() == 1:
+        return "an emulated processor needs longer deadlines: set SHOAL_LAB_PATIENCE=10"
     return ""
 
 

@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from lab.api import patience
 from lab.cluster import Cluster
 from tests.support.reachability import ENCRYPTED, Walk, World, documented, prepare
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300 * patience())]
 
 
 def test_packets_get_through_exactly_where_the_table_says(cluster: Cluster, tmp_path: Path) -> None:

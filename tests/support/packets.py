@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import resource
 import selectors
 import socket
 import struct
@@ -78,6 +79,9 @@ class Probes(contextlib.ExitStack):
 
     def __init__(self, places):
         super().__init__()
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)  # each probe has a socket
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+        self.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
         self.arrived, self.answered = set(), set()
         self._labels = []
         self._senders = {}
