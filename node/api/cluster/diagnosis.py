@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from common.apart import calculate
 from common.model.node import Node
 from common.model.task import Task
 from common.protocol.usage_history import STEP_S, UsageSeries
@@ -46,8 +47,10 @@ class DiagnosisRoutes:
         manager = leading_manager(self._daemon)
         service = request.query.get("service", "")
         wanted = manager.api.services.get(service) if service else None
-        found: list[Problem] = all_problems(
-            manager.store.view(), managers_of(manager.raft.status), manager.history.timeline
+        view, managers = manager.store.view(), managers_of(manager.raft.status)
+        history = list(manager.history.timeline)
+        found: list[Problem] = await calculate(
+            view.count(Task) * view.count(Node), lambda: all_problems(view, managers, history)
         )
         if wanted is not None:
             found = [
