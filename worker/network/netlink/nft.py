@@ -660,6 +660,12 @@ def dnat(address: int, port_register: int | None = None, *, ipv6: bool = False) 
     return _expression("nat", values)
 
 
+def snat(address: int, *, ipv6: bool = False) -> bytes:
+    """Return the expression `snat to`, with the address in this register."""
+    version = _IPV6 if ipv6 else _IPV4
+    return _expression("nat", {1: be32(0), 2: be32(version), 3: be32(_REGISTER + address)})
+
+
 def counter() -> bytes:
     """Return the expression `counter`, which counts the packets that reach it."""
     return _expression("counter", {})

@@ -85,7 +85,7 @@ _RTN_UNICAST, _RTN_LOCAL = 1, 2
 _SCOPE_UNIVERSE, _SCOPE_LINK = 0, 253
 _RTNH_ONLINK = 4
 _FRA_IIFNAME, _FRA_PRIORITY, _FRA_FWMARK, _FRA_TABLE, _FRA_FWMASK = 3, 6, 10, 15, 16
-_FRA_PROTOCOL = 21
+_FRA_SOURCE, _FRA_PROTOCOL = 2, 21
 # This number means that the kernel created a route or rule. Shoal sets it for its own routes and
 # rules, too, because systemd-networkd removes those of other programs when it starts.
 PROTO_KERNEL = 2
@@ -494,6 +494,22 @@ def mark_rule(rule: Rule, family: int = socket.AF_INET, *, delete: bool = False)
     if delete:
         return Message(DELRULE, NLM_F_REQUEST, body)
     return Message(NEWRULE, _CREATE, body)
+
+
+def source_rule(
+    source: IPv4Address | IPv6Address, priority: int, table: int, *, delete: bool = False
+) -> Message:
+    """Return the netlink message for `ip rule add pref PRIORITY from SOURCE lookup TABLE`.
+
+    With `delete`, it removes the rule with this priority and table, whatever its source is.
+    """
+    family = socket.AF_INET if source.version == 4 else socket.AF_INET6
+    values: dict[int, Value] = {_FRA_PRIORITY: u32(priority), _FRA_TABLE: u32(table)}
+    if not delete:
+        values |= {_FRA_SOURCE: source.packed, _FRA_PROTOCOL: u8(PROTO_KERNEL)}
+    bits = 0 if delete else source.max_prefixlen
+    body = _RULE.pack(family, 0, bits, 0, 0, 0, 0, _TO_TABLE, 0) + attributes(values)
+    return Message(DELRULE, NLM_F_REQUEST, body) if delete else Message(NEWRULE, _CREATE, body)
 
 
 def get_rules(family: int = socket.AF_INET) -> Message:

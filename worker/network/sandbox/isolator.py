@@ -14,9 +14,10 @@ from worker.network.netlink.connection import GONE, NETFILTER, ROUTE, NetlinkErr
 from worker.network.sandbox import isolation
 from worker.network.sandbox.isolation import FORWARD_TABLE, LINK_TABLE
 from worker.network.sandbox.sandbox import Endpoint, Namespace, SandboxRecord
+from worker.network.sandbox.way_back import ways_back
 
-# The container has deleted its link, or switched it off.
-_NO_LINK = GONE | {errno.ENETDOWN, errno.EINVAL}
+# The container has deleted its link, or switched it or its IPv6 off.
+_NO_LINK = GONE | {errno.ENETDOWN, errno.EINVAL, errno.EACCES}
 
 log = logging.getLogger(__name__)
 
@@ -72,9 +73,11 @@ class Isolator:
         """Tell the sandbox and the node how they reach each other. Raises NetlinkError."""
         if record.node_endpoint is not None:
             self._bridge.add_neighbour(record.node_endpoint)
-        if ways := isolation.ways(record, self._bridge.mac, self._bridge.subnets):
+        ways = isolation.ways(record, self._bridge.mac, self._bridge.subnets)
+        ways += (request for way in ways_back(record.legs) for request in way.routing())
+        if ways:
             with namespace.channel(ROUTE) as route:
-                route.send(ways, _NO_LINK)
+                route.send(ways, _NO_LINK | {errno.EEXIST})
 
     def differences(self, namespace: Namespace, container_id: str) -> list[Drift]:
         """Return where the sandbox has lost the rules that `isolate` wrote."""

@@ -47,6 +47,7 @@ from worker.network.sandbox.rules import (
     steps,
     table_of,
 )
+from worker.network.sandbox.way_back import WayBack, ways_back
 from worker.network.stale_flows import Earlier, Stale
 
 _FIRST_INDEX = 10  # first interface number in a sandbox, except for links that use `rtnl.AWAY`
@@ -101,6 +102,12 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
         """Return the interface number of the link in the sandbox."""
         first = _FIRST_INDEX if self.near and not self.away else rtnl.AWAY
         return first + int(self.name.removeprefix("eth"))
+
+    @property
+    def ways_out(self) -> list[tuple[str, str]]:
+        """Return (own address, gateway) for each default route that uses this endpoint."""
+        pairs = ((self.address, self.gateway), (self.address6, self.gateway6))
+        return [(cidr.partition("/")[0], gateway) for cidr, gateway in pairs if gateway]
 
     @property
     def overlay_subnets(self) -> list[Range]:
@@ -265,6 +272,7 @@ class Namespace:
         # addresses of removed tasks, to which connections are refused
         self.refused: set[str] = set()
         self._subnets: list[Range] = []  # of the overlays, at the last `load`
+        self._ways_back: list[WayBack] = []  # at the last `load`
         self.earlier = Earlier()
         # table of `isolation.py` -> its number of rules; None if that is not known
         self.isolating_rules: dict[str, int | None] = {}
@@ -440,6 +448,9 @@ class Namespace:
         subnets = [subnet for endpoint in endpoints for subnet in endpoint.overlay_subnets]
         for shape in self._layouts:
             requests += balancing(shape, subnets)
+        ways = [way for way in ways_back(endpoints) if way.shape in self._layouts]
+        for way in ways:
+            requests += way.udp_rules()
         wanted = {}
         for shape, counts, ready in self._own(steps(groups.everything())):
             wanted[shape] = counts
@@ -448,6 +459,7 @@ class Namespace:
             nft.transaction(channel, requests)
         self.earlier = Earlier(set() if self._new else None)
         self._chains, self._subnets, self._new = wanted, subnets, False
+        self._ways_back = ways
         self.refused = set()
 
     def balance(self, changes: Sequence[Step]) -> None:
@@ -485,6 +497,9 @@ class Namespace:
         rules = {shape: nft_maps.rules(balancing(shape, self._subnets)) for shape in self._layouts}
         for shape, chains in self._chains.items():
             rules[shape] += len(chains)
+        for way in self._ways_back:
+            if way.shape in rules:
+                rules[way.shape] += len(way.subnets)
         ipv4 = {key: value for key, value in groups.items() if len(key) == 4}
         own = nft_maps.rules(redirects(0, 0)) + rules.get(BY_ADDRESS, 0)
         found = drift.groups(ipv4) | {("rules", own)}

@@ -186,7 +186,9 @@ class SandboxManager:
             if tuple(legs) != record.legs:
                 # The load balancer's rules name the subnets, too.
                 self._attacher.balance(self.namespaces[container_id], legs)
-                self._keep(replace(record, legs=tuple(legs)))
+                record = replace(record, legs=tuple(legs))
+                self.isolator.introduce(self.namespaces[container_id], record)
+                self._keep(record)
 
     def finish_changes(self, table: Table) -> None:
         """Complete the interrupted changes of all sandboxes. Errors are only logged."""
@@ -427,6 +429,8 @@ class SandboxManager:
             sandbox = replace(record.sandbox, host_ports=ports)
             self._keep(replace(record, legs=endpoints, sandbox=sandbox))
             self.isolator.introduce(self.namespaces[record.spec.id], self.records[record.spec.id])
+            if free and any(one.address6 and one.overlay_subnets for one in endpoints):
+                self._attacher.balance(self.namespaces[record.spec.id], endpoints)  # `udp_rules`
             self._open_hosts(self.records[record.spec.id])
 
     def introduce_all(self) -> None:
