@@ -10,7 +10,7 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
 from node.host.disk_watch import DiskWatch
-from node.host.machine_watch import MachineWatch
+from node.host.machine_watch import Fact, MachineWatch
 from node.host.node_description import boot_id
 from worker.background_tasks import BackgroundTasks
 from worker.builder.build_service import Builds
@@ -82,8 +82,17 @@ class Worker:
             stack.push_async_callback(background.close)
             background.start(self.cleaner.run(), "removing old images")
             background.start(self.disk.run(), "watching the disk")
+            background.start(self._follow_name_servers(), "following resolv.conf")
             background.start(self.machine.run(), "watching the machine")
             yield
+
+    async def _follow_name_servers(self) -> None:
+        changed = asyncio.Event()
+        with self.machine.subscribe(changed.set, Fact.NAME_SERVERS):
+            while await changed.wait():
+                changed.clear()
+                if self.machine.facts.resolv_conf:  # else a program is just rewriting the file
+                    await self.engine.renew_resolv_confs()
 
     def _prepare(self) -> None:
         """Find out whether the machine has rebooted, and link the folder for cluster volumes."""

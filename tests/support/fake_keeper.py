@@ -137,6 +137,9 @@ class NoNetworks:
     async def share(self, sandbox_id: str) -> None:
         pass
 
+    async def renew_resolv_conf(self, sandbox_id: str, write: Callable[[str, str], None]) -> None:
+        pass
+
     async def rename(self, sandbox_id: str, name: str) -> None:
         raise NotImplementedError(sandbox_id)
 

@@ -126,6 +126,9 @@ class FakeNetworks:
     async def share(self, sandbox_id: str) -> None:
         self.log.append(f"share {sandbox_id}")
 
+    async def renew_resolv_conf(self, sandbox_id: str, write: Callable[[str, str], None]) -> None:
+        pass
+
     async def rename(self, sandbox_id: str, name: str) -> None:
         self.log.append(f"rename {sandbox_id} {name}")
 

@@ -16,6 +16,7 @@
 #   e2fsprogs                  makes a small disk that tests can fill
 #   binutils                   an assembler, to check machine code in Shoal
 #   libfaketime                gives one daemon a wrong clock
+#   musl-tools                 the C library of Alpine, to test its resolver
 #   containerd, podman         engines that run containers with shoal-runtime
 #   crun, runc, tini           other OCI runtimes, and an init program for containers
 # With the argument "base", only Python and what a lab needs. With "vm", also the packages for virtual machines
@@ -45,6 +46,7 @@ if [ "${1:-}" != base ]; then
     need redis-server redis-server
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
     need as binutils
+    need musl-gcc musl-tools
     need ctr containerd
     need podman podman
     need crun crun

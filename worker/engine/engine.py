@@ -502,6 +502,10 @@ class Engine:
         work = self._connections.connect(container, network, point)
         await self._finish(work, f"connect {container.name}")
 
+    async def renew_resolv_confs(self) -> None:
+        """Give running containers the machine's present DNS settings."""
+        await self._connections.renew_resolv_confs(list(self._containers.values()))
+
     async def disconnect(self, ref: str, network: str) -> None:
         """Disconnect a container from a network. This is also possible while it runs."""
         container = self.find(ref)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from common import driver_opts
 from common.errors import Forbidden, Invalid, NotFound, NotSupported
 from common.model.container import EndpointConfig, EndpointIPAM
+from worker.engine import resolv_files
 from worker.engine.config import etc_files, namespaces
 from worker.engine.config.container_settings import BRIDGE
 from worker.engine.model.container import Container
@@ -185,6 +186,10 @@ class Connections:
         if container.live and container.sandbox is not None:
             folder = self._disk.folder(container.id)
             await asyncio.to_thread(etc_files.write_hosts, folder, container, container.sandbox)
+            await resolv_files.renew(self._networks, self._disk, container)
+
+    async def renew_resolv_confs(self, containers: list[Container]) -> None:
+        await resolv_files.renew_all(self._networks, self._disk, containers)
 
     async def renamed(self, container: Container) -> None:
         """Let other containers find a renamed container by its new name."""

@@ -58,6 +58,10 @@ class Networks(Protocol):
         """
         ...
 
+    async def renew_resolv_conf(self, sandbox_id: str, write: Callable[[str, str], None]) -> None:
+        """Call `write(old, new)` in a thread if a sandbox's resolv.conf should change."""
+        ...
+
     async def rename(self, sandbox_id: str, name: str) -> None:
         """Change the container's name in a network sandbox, if the sandbox exists."""
         ...

@@ -754,6 +754,21 @@ class NetworkController:
             await self._store(record)
             self._resolvers.show(record)
 
+    async def renew_resolv_conf(self, sandbox_id: str, write: Callable[[str, str], None]) -> None:
+        """Call `write(old, new)` in a thread if a sandbox's resolv.conf should have another text.
+
+        Raises Unavailable if the disk refuses, and the errors of `write`.
+        """
+        await self._run_in_turn(self._renew_resolv_conf(sandbox_id, write))
+
+    async def _renew_resolv_conf(self, sandbox_id: str, write: Callable[[str, str], None]) -> None:
+        if (old := self._records.get(sandbox_id)) is None:
+            return
+        text = self._planner.resolv_conf(old.spec, self._settings.text)
+        if text != old.sandbox.resolv_conf:
+            await asyncio.to_thread(write, old.sandbox.resolv_conf, text)
+            await self._store(replace(old, sandbox=replace(old.sandbox, resolv_conf=text)))
+
     async def share(self, sandbox_id: str) -> None:
         """Record that another container will use this sandbox.
 
