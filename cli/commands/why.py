@@ -39,9 +39,7 @@ def why(client: Client, output: str, name: str | None) -> None:
     node, shows the problems that concern it, and its newest events of the last hour.
     """
     subject = find_subject(client, name) if name else None
-    query = subject.query if subject else {}
-    problems = client.get("/shoal/problems", **query)
-    problems = [problem for problem in problems if not subject or subject.has_problem(problem)]
+    problems = subject.problems(client) if subject else client.get("/shoal/problems")
     if output != "table":
         for problem in problems:
             fmt.show_one(problem, output)
@@ -50,10 +48,10 @@ def why(client: Client, output: str, name: str | None) -> None:
         draw("\n".join(lines_of(problem)) + "\n")
     if not problems:
         click.echo(f"{name or 'The cluster'} has no problems.")
-    if subject and (events := [*filter(subject.has_event, client.get("/shoal/history", **query))]):
+    if subject and (events := subject.events(client)):
         click.echo("In the last hour:")
         for event in events[-EVENTS:]:
-            click.echo(f"  {event_line(event, named=event['Name'] != name and not query)}")
+            click.echo(f"  {event_line(event, named=event['Name'] != name)}")
 
 
 def grouped(problems: list[dict[str, Any]]) -> list[dict[str, Any]]:

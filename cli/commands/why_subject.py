@@ -11,43 +11,52 @@ from common.model import extension_labels
 
 @dataclasses.dataclass(frozen=True)
 class Subject:
-    """The ids of services and nodes, and the name of the stack or node if they belong to one."""
+    """The ids of services, with the name of their stack, and the id and hostname of a node."""
 
-    ids: frozenset[str]
+    services: tuple[str, ...]
     stack: str = ""
+    node: str = ""
     hostname: str = ""
 
-    @property
-    def query(self) -> dict[str, str]:
-        """Return the parameters with which the daemon leaves out what cannot concern this."""
-        return {} if self.stack or self.hostname else {"service": min(self.ids)}
+    def problems(self, client: Client) -> list[dict[str, Any]]:
+        """Return the problems of the services and of the node, and those that name the node."""
+        found = [one for id in self.services for one in client.get("/shoal/problems", service=id)]
+        if self.node:
+            found += filter(self._is_of_node, client.get("/shoal/problems"))
+        # A problem of the network comes with each service.
+        unique = {(one["ID"], one["Name"], one["Text"]): one for one in found}
+        return sorted(unique.values(), key=lambda one: one["Severity"] != "error")
 
-    def has_problem(self, problem: dict[str, Any]) -> bool:
-        """Whether the problem is one of this subject, or of something that its node holds up."""
-        if problem["ID"] in self.ids:
-            return True
+    def _is_of_node(self, problem: dict[str, Any]) -> bool:
         named = re.compile(rf"(?<![\w.-]){re.escape(self.hostname)}(?![\w-])")
-        return bool(self.hostname) and any(
-            map(named.search, (problem["Text"], *problem["Reasons"]))
-        )
+        texts = (problem["Text"], *problem["Reasons"])
+        return problem["ID"] == self.node or any(map(named.search, texts))
 
-    def has_event(self, event: dict[str, Any]) -> bool:
-        is_stack = (event["Kind"], event["Name"]) == ("stack", self.stack)
-        return is_stack or not self.ids.isdisjoint((event["ID"], event.get("NodeID")))
+    def events(self, client: Client) -> list[dict[str, Any]]:
+        """Return the events of the last hour, oldest first. Failures on the node count, too."""
+        ids = {*self.services, self.node} - {""}
+        return [
+            event
+            for event in client.get("/shoal/history")
+            if not ids.isdisjoint((event["ID"], event.get("NodeID")))
+            or (event["Kind"], event["Name"]) == ("stack", self.stack)
+        ]
 
 
 def find_subject(client: Client, name: str) -> Subject:
     """Return everything that has this name, or else the service or node whose id begins so."""
     service, node = _get(client, f"/services/{name}"), _get(client, f"/nodes/{name}")
     members = client.get("/services", filters={"label": [f"{extension_labels.STACK}={name}"]})
-    hostname = (node["Description"].get("Hostname") or node["ID"]) if node else ""
     found = [each for each in (service, node) if each]
     named = [each for each in found if not each["ID"].startswith(name) or each["ID"] == name]
     chosen = [*members, *named] or found[:1]
     if not chosen:
         raise CliError(f"there is no service, stack or node {name}")
-    ids = frozenset(each["ID"] for each in chosen)
-    return Subject(ids, name if members else "", hostname if node in chosen else "")
+    ids = tuple(each["ID"] for each in chosen if each is not node)
+    stack = name if members else ""
+    if node is None or node not in chosen:
+        return Subject(ids, stack)
+    return Subject(ids, stack, node["ID"], node["Description"].get("Hostname") or node["ID"])
 
 
 def _get(client: Client, path: str) -> dict[str, Any] | None:

@@ -9,6 +9,7 @@ from common.model.task import Task, TaskState, TaskStatus
 from manager.diagnosis import cluster_volume_advice, label_advice, resource_advice
 from manager.diagnosis.advice import Advice, all_of, command, fewer, listed, start, update
 from manager.diagnosis.survey import Case, Refusal, Survey
+from manager.orchestrator.reconcile_state import key_of
 from manager.orchestrator.update import is_under_way, starts_first
 from manager.scheduler.filters import Filter, Need
 from manager.scheduler.task_demand import demand
@@ -23,7 +24,11 @@ GROUPS_MAX = 2  # advice is given for so many groups of nodes that lack the same
 def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
     """Return the advice for `tasks`, which have the same spec and wait for the scheduler."""
     view, task = survey.view, tasks[0]
-    files_on = _node_with_files(view, task)
+    if survey.is_spent:
+        return Advice((), (f"see what the nodes lack: {command('why', service.spec.name)}",))
+    located = homes.locate_all(view, service, task.slot, task.spec)
+    home = next((location for location in located if location.node_id), None)
+    files_on = view.get(Node, home.node_id) if home else _node_with_files(view, task)
     among = [t.node_id for t in tasks if t.node_id] or ([files_on.id] if files_on else [])
     refusals = survey.refusals(task, among)
     if own := _blocked_by_own_task(survey, service, task):
@@ -47,6 +52,8 @@ def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     if files_on is not None:
         reasons.append(f"its files are on {name_of(files_on)}")
     ways = dict.fromkeys(way for each in found for way in each.ways)
+    if home is not None and not found[0].passes:
+        ways[f"move the files: {command('volume', 'move', home.volume, 'NODE')}"] = None
     return Advice(tuple(dict.fromkeys(reasons)), tuple(ways), found[0].passes)
 
 
@@ -64,17 +71,18 @@ def nowhere(survey: Survey, service: Service) -> Advice:
 
 def _node_with_files(view: View, task: Task) -> Node | None:
     """Return the node on which the last task of the slot may have left files."""
-    if not task.slot or not has_local_data(task.spec):
+    if not has_local_data(task.spec):
         return None
-    earlier = filter(
-        homes.was_on_node, reversed(view.find(Task, slot=(task.service_id, task.slot)))
-    )
+    slot = view.find(Task, slot=(task.service_id, key_of(task)))
+    # `nowhere` asks for a global service as a whole.
+    tasks = slot if task.id else view.find(Task, service_id=task.service_id)
+    earlier = filter(homes.was_on_node, reversed(tasks))
     return next((view.get(Node, other.node_id) for other in earlier), None)
 
 
 def _blocked_by_own_task(survey: Survey, service: Service, task: Task) -> Advice | None:
     """Return the advice if only the task that `task` replaces is in its way."""
-    for old in survey.view.find(Task, slot=(service.id, task.slot)):
+    for old in survey.view.find(Task, slot=(service.id, key_of(task))):
         if not old.status.state.on_node or task.node_id not in ("", old.node_id):
             continue
         node = survey.view.get(Node, old.node_id)
@@ -196,7 +204,7 @@ def _host_ports(case: Case) -> Advice:
     reasons = (f"its host-mode port is in use: {taken}",)
     if not any(other.desired_state.to_run for _, other, _ in users):
         return Advice(reasons, ("wait: the task that has the port is stopping",), passes=True)
-    ways = (other_ports(case.service, case.task, {port for port, _, _ in users}), "add a node")
+    ways = (other_ports(case.service, case.task, {port for port, _, _ in users}), *case.more_nodes)
     return Advice(reasons, (*ways, *fewer(case.service, len(case.tasks))))
 
 
@@ -219,7 +227,7 @@ def _max_replicas(case: Case) -> Advice:
         (f"its limit of {most} per node is reached on {case.names}",),
         (
             f"raise the limit: {update(case.service, '--replicas-max-per-node', limit)}",
-            "add a node",
+            *case.more_nodes,
             *fewer(case.service, len(case.tasks)),
         ),
     )
@@ -244,7 +252,7 @@ def _affinity(case: Case) -> Advice:
     changes = "; ".join(c for owner, named in pairs for c in _softened(owner, named, case.filter))
     ways = [f"make the rule a preference: {changes}"]
     if rule.apart:
-        ways += ["add a node", *fewer(case.service, len(case.tasks))]
+        ways += [*case.more_nodes, *fewer(case.service, len(case.tasks))]
     elif other is not None and not where:
         ways.insert(0, f"get {rule.name} running; see: {command('why', other.spec.name)}")
     return Advice((reason,), tuple(ways))

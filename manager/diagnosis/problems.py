@@ -44,16 +44,19 @@ class Problem(Model, frozen=True, kw_only=True):
 
 
 def all_problems(
-    view: View, managers: Sequence[ManagerInfo], history: Iterable[TimelineEntry]
+    view: View,
+    managers: Sequence[ManagerInfo],
+    history: Iterable[TimelineEntry],
+    only: Service | None = None,
 ) -> list[Problem]:
-    """Return the problems of the whole cluster, the worst first."""
+    """Return the problems of the cluster, the worst first. `only` leaves out other services."""
     nodes = view.find(Node)
     found = [*manager_problems(managers, nodes), *between_nodes(view, nodes)]
     for node in nodes:
         found += node_problems(view, node)
     happened, survey = list(history), Survey(view)
     down = {node.id for node in nodes if node.status.state is NodeState.DOWN}
-    for service in view.find(Service):
+    for service in view.find(Service) if only is None else [only]:
         tasks = view.find(Task, service_id=service.id)
         status = status_of(service, tasks, down)
         found += service_problems(survey, service, tasks, status, happened)
@@ -207,7 +210,10 @@ def service_problems(
     elif running + explained < wanted:
         yield _too_few(survey, service, tasks, status, history)
     elif not wanted and service.spec.mode.global_ is not None:
-        yield _advised(service, "runs on no node", nowhere(survey, service), severity="warning")
+        if not (advice := nowhere(survey, service)).passes:
+            yield _advised(service, "runs on no node", advice, severity="warning")
+        elif not (advice := advice_for(survey, service, tasks)).passes:
+            yield _advised(service, "runs on no node", advice)
     elif state and not explained and (stuck := update_advice.stuck(survey, service, tasks)):
         what = "rollback" if state.state == "rollback_started" else "update"
         yield _advised(service, f"its {what} waits", stuck, state.started_at)

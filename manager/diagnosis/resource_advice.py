@@ -50,7 +50,8 @@ def too_little(case: Case) -> Advice:
             flags += resource.flags(amount)
         room = _room(free, room, amount)
     ways = (f"reserve less: {update(service, *flags)}",) if flags else ()
-    return Advice(tuple(reasons), (*ways, "add a node, or let other services reserve less"))
+    others = f"let other services reserve less on {case.names}"
+    return Advice(tuple(reasons), (*ways, *case.more_nodes, others))
 
 
 def _room(free: Sequence[int], room: Sequence[int], amount: int) -> list[int]:

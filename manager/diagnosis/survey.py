@@ -16,10 +16,14 @@ from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
 from manager.specs.cluster_volumes import mounts
 from manager.specs.homes import name_of
+from manager.specs.task_dirty import constraints
 from manager.store.view import View
 
-# Only so many nodes are examined with all their tasks, because this runs on the event loop.
+# Only so many nodes are examined with all their tasks, because the console asks on the event loop.
 NODES_MAX = 100
+# For the same reason, no more services are examined after so many checks of nodes, which take about
+# 0.1 s. Those left out get their advice when they are asked for by name.
+CHECKS_MAX = 20_000
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -59,6 +63,13 @@ class Case(NamedTuple):
         return [refusal.node for refusal in self.refusals]
 
     @property
+    def more_nodes(self) -> tuple[str, ...]:
+        """Return the way to add a node, unless the tasks could not go there."""
+        if not self.may_move or self.task.node_id:
+            return ()
+        return ("add a node" + (" that meets its constraints" * bool(constraints(self.task.spec))),)
+
+    @property
     def names(self) -> str:
         return listed(map(name_of, self.nodes))
 
@@ -72,6 +83,12 @@ class Survey:
     def __init__(self, view: View) -> None:
         self.view = view
         self._read: set[str] = set()  # ids of the nodes and services whose tasks are recorded
+        self._checks = 0
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether so many nodes were checked that no further service should be examined."""
+        return self._checks >= CHECKS_MAX
 
     @functools.cached_property
     def _nodes(self) -> NodeSet:
@@ -101,6 +118,7 @@ class Survey:
         )
         asked = filters(task, nodes.demand(task), nodes, rules)
         infos = [info for id in among if (info := nodes.get(id))] if among else nodes.all()
+        self._checks += len(infos)
         closest = _judged(asked, infos)[:NODES_MAX]
         for refusal in closest:
             self._record("node_id", refusal.node.id)

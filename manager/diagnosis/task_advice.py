@@ -228,14 +228,11 @@ def _step(view: View, task: Task) -> str:
         return f"preparing {where}: the image is pulled, and the container created"
     if state is TaskState.STARTING:
         return f"starting {where}: it counts as running when its health check has passed"
-    for old in (
-        view.find(Task, slot=(task.service_id, task.slot)) if state is TaskState.READY else ()
-    ):
+    for old in view.find(Task, slot=(task.service_id, key_of(task))):
         stops = not old.desired_state.to_run and old.status.state.on_node
-        if stops and key_of(old) == key_of(task) and not node_is_down(view.get(Node, old.node_id)):
-            return (
-                f"ready {where}: the earlier task stops first, within {_seconds(stop_limit(old))}"
-            )
+        if state is TaskState.READY and stops and not node_is_down(view.get(Node, old.node_id)):
+            limit = _seconds(stop_limit(old))
+            return f"ready {where}: the earlier task stops first, within {limit}"
     return f"{state.value} {where}"
 
 

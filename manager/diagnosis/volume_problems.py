@@ -9,8 +9,7 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import VolumeHome
-from manager.orchestrator.rebalance import is_busy
-from manager.specs import constraint, defaults, homes, local_volumes
+from manager.specs import constraint, homes, local_volumes
 from manager.specs.homes import Location, name_of
 from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
@@ -43,6 +42,8 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
     if len({location.node_id for location in known}) > 1:
         first, other = known[0], next(k for k in known if k.node_id != known[0].node_id)
         return Finding(text, f"shoal volume move {other.volume} {first.hostname}")
+    if known and not homes.obstacle(view, known[0].node_id, task.spec):
+        return None  # the home lacks something else, which `placement_advice.py` finds
     if known:
         return Finding(text, _reach_home(view, service, task, known))
     return _kept_by_constraints(view, service, task)
@@ -68,12 +69,7 @@ def _reach_home(view: View, service: Service, task: Task, known: list[Location])
     if node is not None and node.status.state is NodeState.READY:
         if node.spec.availability is not Availability.ACTIVE:
             return f"shoal node activate {home}; or {move}"
-        if not constraint.fits(constraints(task.spec), node):
-            return f"let {home} meet the constraint again, or remove the constraint; or {move}"
-        if defaults.update_rules(service.spec.update_config).start_first and is_busy(service):
-            update = f"shoal service update --update-order stop-first {service.spec.name}"
-            return f"let the old task stop first: {update}"
-        return f"make room for it on {home}; or {move}"
+        return f"let {home} meet the constraint again, or remove the constraint; or {move}"
     ways = [f"start {home}"] if node is not None else []
     if extension_labels.BACKUP_BY in service.spec.labels:
         ways.append(f"from a backup: shoal volume restore {service.spec.name} --to NODE")

@@ -50,7 +50,8 @@ class DiagnosisRoutes:
         view, managers = manager.store.view(), managers_of(manager.raft.status)
         history = list(manager.history.timeline)
         found: list[Problem] = await calculate(
-            view.count(Task) * view.count(Node), lambda: all_problems(view, managers, history)
+            view.count(Task) * view.count(Node),
+            lambda: all_problems(view, managers, history, wanted),
         )
         if wanted is not None:
             found = [

@@ -41,6 +41,7 @@ class Cluster:
         """Replace the cluster by a new one, whose objects get the same ids each time."""
         self.now, self.store, ids = START, memory_store(), Ids(random.Random(1))
         self._daemon.manager = manager_on(self.store, ids)
+        self.timeline = self._daemon.manager.history.timeline
         self.outcome: Callable[[Task], TaskStatus | None] = lambda task: None
         self.stops = True
         loops = Orchestrator(ids), ConstraintEnforcer(), HomeKeeper(), Allocator(), Scheduler()

@@ -2,6 +2,7 @@
 
 import re
 
+import msgspec
 import pytest
 from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
@@ -10,6 +11,7 @@ from common import generic_resources
 from common.model.node import Availability, EngineDescription, EnginePlugin, Node, VolumeInventory
 from common.model.task import Platform, TaskState, TaskStatus
 from manager.diagnosis.placement_advice import ADVISERS
+from manager.history.timeline import TimelineEntry
 from manager.scheduler.filters import Need
 from node.api.app import make_app
 from tests.support import build
@@ -24,6 +26,7 @@ DB = "service create --name db"
 DATA = "--mount type=volume,source=data,target=/data"
 # These commands only show something.
 SHOWING = ("why ", "service logs ", "service ps ", "volume homes", "top")
+MOVING = "volume move "  # needs the disks of real nodes
 
 
 @pytest.fixture
@@ -278,6 +281,37 @@ SITUATIONS = {
         "its update waits",
         2,
     ),
+    "no room at the home of its volume": (
+        [f"{WEB} {DATA} web:1", "service update --reserve-cpu 5 web"],
+        "free are 4 of 4 on m1 | its files are on m1",
+        1,
+    ),
+    "global service without attempts": (
+        [
+            fails("task: non-zero exit (1)"),
+            f"{WEB} --mode global --restart-condition none web:1",
+            CURED,
+        ],
+        "start it again",
+        1,
+    ),
+    "global update that its old task blocks": (
+        [
+            f"{WEB} --mode global --reserve-cpu 3 --update-order start-first web:1",
+            "service update --image web:2 web",
+        ],
+        "its update waits",
+        2,
+    ),
+    "global service that lost its label": (
+        [
+            "node update --label-add db=1 m2",
+            f"{WEB} --mode global --constraint node.labels.db==1 {DATA} web:1",
+            "node update --label-rm db m2",
+        ],
+        "--label-add db=1 m2",
+        1,
+    ),
     "job without a node": (
         [f"{WEB} --mode replicated-job --reserve-cpu 5 web:1"],
         "has 1 waiting task",
@@ -304,7 +338,7 @@ async def cause(cluster, steps):
 def ways(problem):
     """Return the commands of each way out that changes something."""
     found = (re.findall(r"\bshoal ([^;]+)", way) for way in problem["Remedy"].split("; or "))
-    changing = ([line for line in way if not line.startswith(SHOWING)] for way in found)
+    changing = ([line for line in way if not line.startswith((*SHOWING, MOVING))] for way in found)
     return [way for way in changing if way]
 
 
@@ -444,6 +478,16 @@ async def test_waiting_for_the_earlier_task_is_no_error(cluster, flags, words):
     assert words in said(problem)
 
 
+async def test_a_service_that_a_long_diagnosis_leaves_out_gets_its_advice_by_name(
+    cluster, monkeypatch
+):
+    monkeypatch.setattr("manager.diagnosis.survey.CHECKS_MAX", 1)
+    await cluster.run(f"{DB} --reserve-cpu 5 db:1", f"{WEB} --reserve-cpu 5 web:1")
+    [left_out] = [one for one in await cluster.problems() if "shoal why" in one["Remedy"]]
+    [problem] = await cluster.problems(left_out["Name"])
+    assert "--reserve-cpu 4" in problem["Remedy"]
+
+
 async def test_why_takes_a_service_a_stack_or_a_node(cluster):
     stack = "--label com.docker.stack.namespace=shop"
     await cluster.run(
@@ -460,5 +504,10 @@ async def test_why_takes_a_service_a_stack_or_a_node(cluster):
     assert await names("m3") == ["m3", "shop_db"]
     assert await names("web") == ["web"]
     assert (await cluster.run("why m2")).stdout == "m2 has no problems.\n"
+    entry = {"At": cluster.now, "FirstAt": cluster.now, "Index": 1, "Severity": "error"}
+    entry |= {"Kind": "service", "ID": "x", "Name": "api", "Text": "a task failed", "NodeID": "m2"}
+    cluster.timeline.load([msgspec.convert(entry, TimelineEntry)])
+    assert (await cluster.run("why m2")).stdout.endswith("api: a task failed\n")
+    assert "api" not in (await cluster.run("why shop")).stdout
     unknown = await cluster.attempt("why nix")
     assert "no service, stack or node nix" in str(unknown.exception)

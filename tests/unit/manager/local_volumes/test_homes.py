@@ -368,7 +368,7 @@ async def test_backups_go_on_without_the_volumes_that_they_cannot_find(disks: Di
 async def test_an_update_that_its_own_task_blocks_has_a_remedy(disks: Disks) -> None:
     db = await disks.create(cpus=3, update=UpdateConfig(order="start-first"))
     await disks.update(db)
-    assert disks.why(db).endswith("shoal service update --update-order stop-first db")
+    assert "shoal service update --update-order stop-first db" in disks.why(db)
     await disks.update(db, update_config=UpdateConfig(order="stop-first"))
     assert (disks.why(db), disks.world.images(db) != ["db:1"]) == ("", True)
 
