@@ -139,6 +139,11 @@ sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, o
 chaos: packages setup ## cause random faults on real daemons while users work: make chaos SEED=7 ARGS='--steps 40' (root)
 	@$(BIN)/python -m tests.support.lab_chaos $(if $(SEED),--seed $(SEED)) $(ARGS)
 
+.PHONY: compare
+compare: packages setup ## give generated Dockerfiles to Shoal and to dockerd 28 or newer, until Ctrl-C; or one: make compare SEED=7 (root)
+	@./tests/support/newest_docker.sh
+	@$(BIN)/python -m tests.support.compare $(if $(SEED),--seed $(SEED)) $(ARGS)
+
 .PHONY: demo
 demo: ## show a cluster of three machines on this computer: an update, lost machines (root)
 	@./tests/support/packages.sh base

@@ -117,9 +117,10 @@ def _packed(
 ) -> Iterator[bytes]:
     # Always send these files. The daemon needs them, and removes them itself if they are ignored.
     always = {dockerfile, FILE, *names(dockerfile)}
+    linked: dict[tuple[int, int], str] = {}
     try:
         for path in _walk(folder, "", ignored, always):
-            yield from _member(folder / path, path)
+            yield from _member(folder / path, path, linked)
     except OSError as error:
         name = error.filename or folder
         raise CliError(f"cannot read {name}: {error.strerror}; ignore it in {FILE}?") from error
@@ -146,7 +147,8 @@ def _walk(folder: Path, below: str, ignored: DockerIgnore, always: set[str]) -> 
                     yield inner
 
 
-def _member(path: Path, name: str) -> Iterator[bytes]:
+def _member(path: Path, name: str, linked: dict[tuple[int, int], str]) -> Iterator[bytes]:
+    """`linked` collects the first name of each file with hard links, by its device and inode."""
     info = path.lstat()
     member = tarfile.TarInfo(name)
     member.mode, member.mtime = stat.S_IMODE(info.st_mode), int(info.st_mtime)
@@ -155,8 +157,11 @@ def _member(path: Path, name: str) -> Iterator[bytes]:
     elif stat.S_ISDIR(info.st_mode):
         member.type = tarfile.DIRTYPE
     elif stat.S_ISREG(info.st_mode):
-        yield from _file(path, member)
-        return
+        first = linked.setdefault((info.st_dev, info.st_ino), name) if info.st_nlink > 1 else name
+        if first == name:
+            yield from _file(path, member)
+            return
+        member.type, member.linkname = tarfile.LNKTYPE, first
     else:
         return  # do not send sockets and similar files, which are useless on another machine
     yield _head(member)

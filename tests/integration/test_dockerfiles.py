@@ -34,7 +34,9 @@ class Builder:
         file = str(cases.write_dockerfile(name, self._folder))
         words, client = ["-t", image, "-f", file, *more], Client(self.machine.host)
         runner = CliRunner(env={"TOKEN": cases.SECRET})
-        done = runner.invoke(command, [*words, str(self._context)], obj=client)
+        done = runner.invoke(
+            command, [*words, str(self._context)], obj=client, standalone_mode=False
+        )
         assert (done.exit_code, done.return_value or 0) == (0, 0), done.output
         return cases.described(client.open("GET", f"/images/{image}/get").read())
 

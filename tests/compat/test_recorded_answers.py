@@ -1,0 +1,38 @@
+"""Gives cases of `make compare` to Shoal, and compares with the recorded answers of Docker."""
+
+import json
+from typing import Any
+
+import pytest
+
+from lab import images
+from lab.cluster import Cluster
+from lab.machine import Machine
+from tests.support.compare import KINDS, RECORDED
+from tests.support.compare.differences import differences
+from tests.support.docker_cli import newest
+
+pytestmark = pytest.mark.root
+
+ENTRIES = [
+    json.loads(line) | {"kind": kind}
+    for kind in KINDS
+    for line in (RECORDED / f"{kind}.jsonl").read_text().splitlines()
+]
+
+
+@pytest.fixture(scope="module")
+def machine(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Machine:
+    cluster.boot(1)
+    archive = images.busybox(tmp_path_factory.mktemp("images") / "box.tar", name="box:1")
+    cluster.machines[0].api.load(archive)
+    return cluster.machines[0]
+
+
+@pytest.mark.parametrize("entry", ENTRIES, ids=lambda entry: entry["name"])
+def test_a_user_sees_the_same_as_with_docker(machine: Machine, entry: dict[str, Any]) -> None:
+    kind, case = KINDS[entry["kind"]], entry["case"]
+    if case["client"] == "docker":
+        newest()
+    seen = kind.observe(case, machine, is_oracle=False)
+    assert differences(kind.text(case), entry["docker"], seen) == [], kind.text(case)

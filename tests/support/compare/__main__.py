@@ -1,0 +1,107 @@
+"""Gives generated cases to Docker Engine and to Shoal, and prints the differences: `make compare`.
+
+A kind of cases is a module with the functions `generate`, `observe`, `smaller` and `text`.
+"""
+
+import argparse
+import contextlib
+import itertools
+import json
+import os
+import random
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from bench.docker_swarm import DockerCluster
+from lab import images
+from lab.cluster import Cluster
+from lab.machine import Machine
+from tests.support.compare import KINDS, RECORDED
+from tests.support.compare.differences import differences
+
+
+class Pair:
+    """A machine with Docker and one with Shoal."""
+
+    def __init__(self, kind: ModuleType, docker: Machine, shoal: Machine) -> None:
+        self._kind, self._docker, self._shoal = kind, docker, shoal
+
+    def answer(self, case: dict[str, Any]) -> dict[str, Any]:
+        return self._kind.observe(case, self._docker, is_oracle=True)
+
+    def differences(self, case: dict[str, Any]) -> list[str]:
+        with ThreadPoolExecutor(1) as thread:
+            answer = thread.submit(self.answer, case)
+            seen = self._kind.observe(case, self._shoal, is_oracle=False)
+        return differences(self._kind.text(case), answer.result(), seen)
+
+    def shrunk(self, case: dict[str, Any]) -> dict[str, Any]:
+        """Return a smaller case that still differs. What could not be left out once, stays."""
+        needed = 0
+        while less := next(itertools.islice(self._kind.smaller(case), needed, None), None):
+            if self.differences(less):
+                case = less
+            else:
+                needed += 1
+        return case
+
+
+def _start(stack: contextlib.ExitStack, cluster: Cluster) -> Machine:
+    stack.callback(cluster.down)
+    cluster.boot(1)
+    with tempfile.TemporaryDirectory() as directory:
+        cluster.machines[0].api.load(images.busybox(Path(directory, "box.tar"), name="box:1"))
+    return cluster.machines[0]
+
+
+def _say(*lines: str) -> None:
+    print(*lines, sep="\n", flush=True)  # noqa: T201
+
+
+def _record(pair: Pair, file: Path) -> None:
+    entries = [json.loads(line) for line in file.read_text().splitlines()]
+    answered = [entry | {"docker": pair.answer(entry["case"])} for entry in entries]
+    file.write_text("".join(f"{json.dumps(entry)}\n" for entry in answered))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--kind", choices=KINDS, default="builds")
+    parser.add_argument("--seed", type=int, help="the first seed; default: a random one")
+    parser.add_argument("--count", type=int, help="default: 1 with --seed, or else without end")
+    parser.add_argument("--shrink", action="store_true", help="make cases that differ smaller")
+    parser.add_argument("--record", action="store_true", help=f"renew the answers in {RECORDED}")
+    given = parser.parse_args()
+    kind, failed = KINDS[given.kind], False
+    first = random.randrange(10**9) if given.seed is None else given.seed
+    count = given.count or (sys.maxsize - first if given.seed is None else 1)
+    with contextlib.ExitStack() as stack, contextlib.suppress(KeyboardInterrupt):
+        docker = _start(stack, DockerCluster(f"compare{os.getpid()}-d"))
+        version = docker.api.get("/version")["Version"]
+        if int(version.partition(".")[0]) < 28:
+            sys.exit(f"dockerd is {version}: put one of release 28 or newer first on the PATH")
+        pair = Pair(kind, docker, _start(stack, Cluster(f"compare{os.getpid()}-s")))
+        if given.record:
+            _record(pair, RECORDED / f"{given.kind}.jsonl")
+            return 0
+        for seed in range(first, first + count):
+            case = kind.generate(seed)
+            if not (found := pair.differences(case)):
+                _say(f"seed {seed}: the same")
+                continue
+            failed = True
+            if given.shrink:
+                case = pair.shrunk(case)
+                found = pair.differences(case)
+                _say(f"As a test: {json.dumps({'name': f'shrunk {seed}', 'case': case})}")
+            again = f"make compare SEED={seed} ARGS='--kind {given.kind} --shrink'"
+            _say(f"seed {seed} differs. Repeat it: {again}", kind.text(case), *found[:8], "")
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
