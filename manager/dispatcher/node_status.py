@@ -73,6 +73,7 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
             boot_id=hello.boot_id,
             listener=hello.listener,
             volumes=volumes,
+            checks=node.checks if hello.checks_paths else None,
         )
         tx.put(told)
         homes.note_changes(tx, node, volumes, was_connected=False)

@@ -15,8 +15,9 @@ from msgspec.structs import replace
 
 from common.clock import Clock
 from common.errors import ShoalError
-from common.model.node import LostPath, Node, NodeChecks
+from common.model.node import LostPath, Node, NodeChecks, NodeState
 from common.protocol.path_checks import PathCheck, PathReport
+from common.releases import is_older
 from manager.dispatcher import validate
 from manager.store.store import Store, Tx
 
@@ -70,9 +71,11 @@ class PathChecks:
         self._clock = clock
         self._rng = rng
         self._sessions: dict[str, _Session] = {}
-        # These two are calculated once for all nodes, and again at the time `_stale_at`.
+        # These three are calculated once for all nodes, and again at the time `_stale_at`.
         self._ids: list[str] = []
         self._mtu = 0
+        # Nodes before release 0.3.0 keep their MTU, and their packets must still fit everywhere.
+        self._has_older_nodes = False
         self._stale_at = 0.0
 
     async def run(self, node_id: str, send: Callable[[PathCheck], None]) -> None:
@@ -116,7 +119,8 @@ class PathChecks:
         session.number += 1
         session.answer = asyncio.get_running_loop().create_future()
         asked = self._clock.now().timestamp()
-        send(PathCheck(number=session.number, mtu=self._mtu, peers=tuple(peers)))
+        mtu = 0 if self._has_older_nodes else self._mtu
+        send(PathCheck(number=session.number, mtu=mtu, peers=tuple(peers)))
         async with asyncio.timeout(REPORT_S):
             report = await session.answer
         answered = self._clock.now().timestamp()
@@ -154,6 +158,7 @@ class PathChecks:
             # Nodes that are down count, too: the MTU should not change with each reboot.
             checks = (node.checks for node in self._store.view().all(Node))
             self._mtu = min((one.mtu for one in checks if one and one.mtu), default=0)
+            self._has_older_nodes = any(map(_keeps_its_mtu, self._store.view().all(Node)))
 
     def _peers(self, node_id: str, again: list[str]) -> dict[int, tuple[str, _Session]]:
         """Return the nodes to probe, by index: those of `again` that can answer, and some more."""
@@ -164,6 +169,11 @@ class PathChecks:
             if node and peer and peer.last and peer.last.probes:
                 found[node.index] = id, peer
         return found
+
+
+def _keeps_its_mtu(node: Node) -> bool:
+    release = node.description.engine.engine_version
+    return node.status.state is not NodeState.DOWN and bool(release) and is_older(release, "0.3.0")
 
 
 def _missed(before: _Miss | None, peer: _Session) -> _Miss:

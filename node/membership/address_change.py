@@ -87,8 +87,9 @@ def listen_address(
         return join_address(*listening(config.listen_addr, config.listen_port, interfaces))
     bound, port = split_port(state.listen, 1, "listen address")
     given, is_same = state.listen_interface, bound == host_of(state.address)
-    if is_same and is_here(host_of(config.advertise_addr), interfaces):
-        given = host_of(config.advertise_addr)  # the user has moved the node with this setting
+    setting = host_of(config.advertise_addr)
+    if is_same and (_is_interface(setting) or is_here(setting, interfaces)):
+        given = setting  # the user has moved the node with this setting
     elif is_same and given is None:
         # Earlier releases did not store what was asked for, and let both addresses move together.
         asked = host_of(state.advertise)

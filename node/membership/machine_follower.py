@@ -6,6 +6,8 @@ import logging
 import socket
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from common import files
 from common.backoff import Backoff
 from common.config import DaemonConfig
@@ -32,6 +34,9 @@ log = logging.getLogger(__name__)
 # says nothing, such as a port in use
 AGAIN_MIN_S = 0.5
 AGAIN_MAX_S = 5.0
+# A node on other hardware asks this long for its original. After that it has the newer state, and
+# must not give way to an old machine that somebody starts again.
+REPLACES_S = 3600.0
 
 
 class IsCopy(Exception):
@@ -62,6 +67,7 @@ class MachineFollower:
         self._waits: list[str] = []  # why the node's addresses cannot be used now
         self._not_listening = ""  # why the listener is not open where it should be
         self._expects_original = False
+        self._asks_until: float | None = None
         self.original = ""  # HOST:PORT of the machine of which this one is a copy
         self.obstacle = ""  # why the node cannot take part in the cluster now
 
@@ -91,6 +97,8 @@ class MachineFollower:
         try:
             interfaces = await asyncio.to_thread(machine_interfaces)
             await self._look_for_original(before, interfaces)
+            if self._has_replaced_original():
+                self._use(before := replace(before, hardware=hardware_of(interfaces)))
             found = await asyncio.to_thread(
                 moved, before, self._config, interfaces, lambda: _source(before, interfaces)
             )
@@ -175,6 +183,14 @@ class MachineFollower:
                 with contextlib.suppress(OSError):  # the next daemon asks again
                     await asyncio.to_thread(files.replace, self._mark, address.encode())
                 raise IsCopy
+
+    def _has_replaced_original(self) -> bool:
+        now = asyncio.get_running_loop().time()
+        if not self._expects_original:
+            self._asks_until = None
+        elif self._asks_until is None:
+            self._asks_until = now + REPLACES_S
+        return self._asks_until is not None and now >= self._asks_until
 
     async def stay_out(self) -> None:
         """Say that this machine is a copy, here and to the original, until cancelled."""

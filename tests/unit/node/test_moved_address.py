@@ -172,3 +172,10 @@ def test_a_node_without_any_address_does_not_start() -> None:
 
     with pytest.raises(Invalid, match="no way"):
         moved(stored_identity(), DaemonConfig(), on(), nowhere)
+
+
+def test_an_interface_in_the_settings_moves_a_listener_at_the_advertised_address() -> None:
+    before = replace(stored_identity(listen="192.0.2.3:2377"), listen_interface="")
+    interfaces = [*on("192.0.2.3"), *on("10.0.0.1", name="eth1")]
+    found = follow(before, interfaces, advertise_addr="eth1")
+    assert (found.address, found.listen) == ("10.0.0.1:2377", "10.0.0.1:2377")

@@ -74,10 +74,12 @@ class Isolator:
         if record.node_endpoint is not None:
             self._bridge.add_neighbour(record.node_endpoint)
         ways = isolation.ways(record, self._bridge.mac, self._bridge.subnets)
-        ways += (request for way in ways_back(record.legs) for request in way.routing())
-        if ways:
+        back = [request for way in ways_back(record.legs) for request in way.routing()]
+        # Without policy routing in the kernel, only clients in an overlay's subnet suffer.
+        lacking = {errno.EAFNOSUPPORT, errno.EOPNOTSUPP} if back else set()
+        if ways or back:
             with namespace.channel(ROUTE) as route:
-                route.send(ways, _NO_LINK | {errno.EEXIST})
+                route.send([*ways, *back], _NO_LINK | {errno.EEXIST} | lacking)
 
     def differences(self, namespace: Namespace, container_id: str) -> list[Drift]:
         """Return where the sandbox has lost the rules that `isolate` wrote."""

@@ -1,0 +1,40 @@
+"""Tests for how long a node on other hardware gives way to the machine that it was copied from."""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from common.config import DaemonConfig
+from node.host.address import Interface
+from node.membership import machine_follower
+from node.membership.machine_follower import REPLACES_S, IsCopy, MachineFollower
+from tests.unit.node.test_moved_address import stored_identity
+
+
+@pytest.mark.parametrize(("off_s", "gives_way"), [(60, True), (REPLACES_S + 60, False)])
+async def test_a_replacement_does_not_give_way_to_an_old_machine_that_returns_late(
+    tmp_path, monkeypatch, off_s: float, gives_way: bool
+) -> None:
+    link = Interface("eth0", ("192.0.2.13",), prefix_lengths=(24,), mac="new")
+    monkeypatch.setattr(machine_follower, "machine_interfaces", lambda: [link])
+    loop, states = asyncio.get_running_loop(), [replace(stored_identity(), hardware=("old",))]
+    returns_at = loop.time() + off_s
+
+    async def is_original_at(address, _) -> bool:
+        return address == "192.0.2.3:2377" and loop.time() >= returns_at
+
+    follower = MachineFollower(
+        DaemonConfig(),
+        SimpleNamespace(folder=tmp_path),
+        SimpleNamespace(client_context=None),
+        SimpleNamespace(is_original_at=is_original_at),
+        lambda: states[-1],
+        states.append,
+    )
+    with pytest.raises(IsCopy if gives_way else TimeoutError):
+        async with asyncio.timeout(off_s + 600):
+            await follower.run(SimpleNamespace(subscribe=lambda *_: contextlib.nullcontext()))
+    assert states[-1].hardware == (("old",) if gives_way else ("new",))
