@@ -127,6 +127,8 @@ class PathChecks:
         validate.path_report(report)
         session.last, session.reports = report, session.reports + 1
         before, session.misses = session.misses, {}
+        if not report.probes:
+            peers = {}
         lost = []
         for index, (id, peer) in peers.items():
             if (
@@ -139,9 +141,13 @@ class PathChecks:
                     there = peer.last.refused if peer.last else ()
                     path = LostPath(node_id=id, largest=report.lost[index])
                     lost.append(replace(path, refused_here=report.refused, refused_there=there))
+        # A new session of the peer, as after each change of its description, mends nothing.
+        tried = {id for id, peer in peers.values() if self._sessions.get(id) is peer}
+        untried = (path for path in known.lost if path.node_id not in tried)
+        lost += (path for path in untried if self._may_be_up(path.node_id))
         found = NodeChecks(
             mtu=report.mtu or known.mtu,
-            lost=tuple(lost),
+            lost=tuple(sorted(lost[:LOST_MAX], key=lambda path: path.node_id)),
             clock_s=clock_offset(asked, report, answered, known.clock_s),
             conntrack_full=report.conntrack_full,
         )
@@ -149,6 +155,10 @@ class PathChecks:
             self._mtu = min(self._mtu or found.mtu, found.mtu)
         if found != known:
             await self._store.update(partial(_store, node_id=node_id, checks=found))
+
+    def _may_be_up(self, node_id: str) -> bool:
+        node = self._store.view().get(Node, node_id)
+        return node is not None and node.status.state is not NodeState.DOWN
 
     def _refresh(self) -> None:
         now = asyncio.get_running_loop().time()

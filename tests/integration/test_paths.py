@@ -108,9 +108,9 @@ def test_a_closed_port_is_named_with_both_nodes(lab: Cluster) -> None:
     first, second = lab.machines
     why = [sys.executable, "-m", "cli.main", "why", "web"]
     said = subprocess.run(why, env=first.shell_environment(), capture_output=True, text=True).stdout
+    lab.switch.run(["nft", "delete table bridge provider"])
     assert said.count(f"between m1 ({first.ip}) and m2 ({second.ip})") == 1
     assert "open 4789/udp" in said
-    lab.switch.run(["nft", "delete table bridge provider"])
     all_is_well(lab)
 
 

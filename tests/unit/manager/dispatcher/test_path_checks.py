@@ -119,6 +119,18 @@ async def test_losses_in_a_peers_earlier_sessions_do_not_add_up(world):
     assert world.lost() == {("n1", "n2")}
 
 
+async def test_a_lost_path_stays_until_it_is_tried_again_or_its_peer_is_gone(world):
+    world.blocked = {2}
+    await world.add(2)
+    await asyncio.sleep(60)
+    world.sessions.pop(2).cancel()
+    await asyncio.sleep(60)
+    assert ("n1", "n2") in world.lost()
+    await world.store.update(lambda tx: tx.delete(Node, "n2"))
+    await asyncio.sleep(30)
+    assert world.lost() == set()
+
+
 async def test_a_node_counts_for_the_mtu_until_it_is_removed(world):
     world.says[2] = {"mtu": 1400}
     await world.add(2)
