@@ -1,15 +1,20 @@
 """Plans and deploys a compose file that was written in the console."""
 
 import asyncio
+import contextlib
+from collections.abc import Mapping
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
+from cli.console.deployed_files import stack_keeping
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.daemon.errors import ApiError, CliError
 from cli.flags.resolve_image import pin_all
 from common.compose import project, stack
 from common.errors import Invalid
+from common.model.extension_labels import STACK
 
 _NAME = "compose.yaml"
 
@@ -23,37 +28,63 @@ async def deploy(client: Client, name: str, source: str, *, dry_run: bool) -> di
 
 
 def _deploy(client: Client, name: str, source: str, dry_run: bool) -> dict[str, Any]:
-    spec, notes = spec_of(name, source)
-    query = {"dryRun": True} if dry_run else {}
+    path, query = f"/shoal/stacks/{quote(name, safe='')}", {"dryRun": True} if dry_run else {}
     try:
-        pin_all(client, spec["Services"], name, "always")
-        answer: dict[str, Any] = client.post(f"/shoal/stacks/{name}", spec, **query)
+        spec, notes = spec_of(name, source, *_deployed(client, path, name))
+        pin_all(client, spec["Services"], name, "always", notes.append)
+        answer: dict[str, Any] = client.post(path, spec, **query)
     except (OSError, HTTPException) as error:
         raise CliError(
             "the connection to the daemon ended before its answer was complete; before you repeat "
             "this, see whether the stack has changed"
         ) from error
-    return answer | {"Notes": notes}
+    return answer | {"Notes": [*notes, *(answer.get("Warnings") or ())]}
 
 
-def spec_of(name: str, source: str) -> tuple[dict[str, Any], list[str]]:
+def _deployed(client: Client, path: str, name: str) -> tuple[str, dict[str, list[str]]]:
+    """Return the deployed compose file, and the environment of each service of the stack."""
+    try:
+        source = client.get(path).get("Source", "")
+    except ApiError as error:
+        if error.status != 404:
+            raise
+        return "", {}
+    specs = (
+        each["Spec"] for each in client.get("/services", filters={"label": [f"{STACK}={name}"]})
+    )
+    return source, {
+        spec["Name"]: spec["TaskTemplate"].get("ContainerSpec", {}).get("Env") or []
+        for spec in specs
+    }
+
+
+def spec_of(
+    name: str, source: str, deployed: str = "", variables: Mapping[str, list[str]] | None = None
+) -> tuple[dict[str, Any], list[str]]:
     """Return the compose file as a stack for the managers' API, and notes for the user.
 
+    `deployed` is the compose file before, and `variables` the environment of each of its services.
     Raises CliError.
     """
+    before = {}
+    if deployed:
+        with contextlib.suppress(Invalid):  # any client can store any text
+            before = _load(name, deployed).tree
+    try:
+        found = _load(name, source)
+        spec, kept = stack_keeping(found, name, before, variables or {})
+        return spec | {"Source": stack.text(found, found.profiles)}, [*found.notes, *kept]
+    except Invalid as error:
+        raise CliError(str(error).replace("\nError: ", "\n")) from error
 
+
+def _load(name: str, source: str) -> project.Project:
     def read(path: Path) -> bytes:
-        if path.name == _NAME:
+        if path == Path("/", _NAME):
             return source.encode()
         raise FileNotFoundError(
             2, "the console has no other files; use: shoal stack deploy", str(path)
         )
 
     request = project.Request(folder=Path("/"), files=(Path(_NAME),), name=name)
-    try:
-        found = project.load(request, {}, read)
-        return stack.stack(found, name, found.profiles) | {
-            "Source": stack.text(found, found.profiles)
-        }, found.notes
-    except Invalid as error:
-        raise CliError(str(error)) from error
+    return project.load(request, {}, read)

@@ -50,17 +50,23 @@ def pin(client: Client, template: Spec) -> None:
     image = template["ContainerSpec"]["Image"]
     told = _ask(client, image)
     if isinstance(told, CliError):
-        _warn(image, told)
+        _warn(_warning(image, told))
     else:
         _put(template, *told)
 
 
-def pin_all(client: Client, services: Iterable[Spec], stack: str, when: str) -> None:
+def pin_all(
+    client: Client,
+    services: Iterable[Spec],
+    stack: str,
+    when: str,
+    warn: Callable[[str], None] | None = None,
+) -> None:
     """Write the digests of images into the specs of a stack's services.
 
     `when` is "always", "changed" or "never". If the image of a service has the same name as before,
     "changed" keeps the digest of the last deployment, without asking the registry. "always" keeps
-    this digest only if the registry returns none.
+    this digest only if the registry returns none. `warn` takes the warnings, if it is given.
     """
     if when == "never":
         return
@@ -82,7 +88,7 @@ def pin_all(client: Client, services: Iterable[Spec], stack: str, when: str) -> 
         elif told is not None:
             unknown[image] = told
     for image, error in unknown.items():
-        _warn(image, error)
+        (warn or _warn)(_warning(image, error))
 
 
 def _ask(client: Client, image: str) -> Pinned | CliError:
@@ -106,16 +112,17 @@ def _put(template: Spec, image: str, platforms: list[Spec] | None) -> None:
         template["Placement"] = (template.get("Placement") or {}) | {"Platforms": platforms}
 
 
-def _warn(image: str, error: CliError) -> None:
+def _warn(text: str) -> None:
+    click.echo(f"Warning: {text}", err=True)
+
+
+def _warning(image: str, error: CliError) -> str:
     asked = parse(image)
     host = "Docker Hub" if asked.host == DEFAULT_HOST else asked.host
     name = asked.familiar.removeprefix(f"{asked.host}/")
     missing = isinstance(error, ApiError) and error.status == 404
     what = f"{host} shows no {name}" if missing else f"{image} was not looked up"
-    click.echo(
-        f"Warning: {what}: {error}. Each node runs what it finds under that name; they may differ",
-        err=True,
-    )
+    return f"{what}: {error}. Each node runs what it finds under that name; they may differ"
 
 
 def short_image(image: str) -> str:

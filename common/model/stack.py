@@ -17,7 +17,8 @@ class StackSpec(Annotations, frozen=True, kw_only=True):
     """All objects that a stack should have.
 
     `source` is the compose file. `credentials` has the login for pulling the image of each service,
-    by the service's name. Services refer to networks, secrets and configs by name.
+    by the service's name. Services refer to networks, secrets and configs by name. The secrets and
+    configs in `kept_secrets` and `kept_configs` come without data, and keep the deployed data.
     """
 
     services: tuple[ServiceSpec, ...] = ()
@@ -26,6 +27,8 @@ class StackSpec(Annotations, frozen=True, kw_only=True):
     configs: tuple[ConfigSpec, ...] = ()
     source: str = ""
     credentials: dict[str, RegistryAuth] = {}
+    kept_secrets: tuple[str, ...] = ()
+    kept_configs: tuple[str, ...] = ()
 
 
 class Stack(Object, frozen=True, kw_only=True):

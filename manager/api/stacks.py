@@ -134,10 +134,12 @@ class Stacks:
             before = {old.spec.name.lower(): old for old in _of_stack(tx, spec.name, Service)}
             parts = [self._put_network(tx, spec.name, each) for each in spec.networks]
             parts += [
-                _put_file(tx, spec.name, self._secrets, Secret, each) for each in spec.secrets
+                _put_file(tx, spec.name, self._secrets, Secret, each, spec.kept_secrets)
+                for each in spec.secrets
             ]
             parts += [
-                _put_file(tx, spec.name, self._configs, Config, each) for each in spec.configs
+                _put_file(tx, spec.name, self._configs, Config, each, spec.kept_configs)
+                for each in spec.configs
             ]
             # Remove services before new ones are stored, because these may use the same ports.
             parts += remove_others(Service, spec.services)
@@ -179,10 +181,8 @@ class Stacks:
             )
         for network in spec.networks:
             networks.check(network)
-        for secret in spec.secrets:
-            self._secrets.check(secret)
-        for config in spec.configs:
-            self._configs.check(config)
+        _check_files(self._secrets, spec.secrets, spec.kept_secrets)
+        _check_files(self._configs, spec.configs, spec.kept_configs)
         for service in spec.services:
             with _with_service_name(service.name):
                 validate.service(service)
@@ -249,10 +249,27 @@ def _own(view: View, stack: str, kind: type[P], name: str) -> P | None:
     return None
 
 
+def _check_files(files: SecretsAndConfigs[K, S], specs: Sequence[S], kept: Sequence[str]) -> None:
+    """Check the secrets or configs. Those in `kept` are checked when they have their data."""
+    if wrong := set(kept) - {spec.name for spec in specs if not spec.data}:
+        raise Invalid(f"{min(wrong)} is to keep its data: give it in the stack, without Data")
+    for spec in specs:
+        if spec.name not in kept:
+            files.check(spec)
+
+
 def _put_file(
-    tx: Tx, stack: str, files: SecretsAndConfigs[K, S], kind: type[K], spec: S
+    tx: Tx, stack: str, files: SecretsAndConfigs[K, S], kind: type[K], spec: S, kept: Sequence[str]
 ) -> StackPart:
     old = _own(tx, stack, kind, spec.name)
+    if spec.name in kept:
+        if old is None:
+            what = f"{kind.__name__.lower()} {spec.name}"
+            raise NotFound(
+                f"{what} is not deployed, so it has no data to keep; use: shoal stack deploy"
+            )
+        spec = replace(spec, data=old.spec.data)
+        files.check(spec)
     id = files.put(tx, old, spec).id
     new = tx.get(kind, id)
     assert new is not None  # this transaction has just written it

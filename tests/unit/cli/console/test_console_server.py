@@ -186,6 +186,32 @@ def test_compose_files_are_read_and_checked():
         spec_of("shop", "services:\n  web: {image: web, env_file: other.env}\n")
 
 
+DEPLOYED = """
+services:
+  web: {image: web, env_file: /app/a.env, environment: [MODE=live, OLD=1, FROM_SHELL]}
+secrets: {key: {file: /app/key}, token: {environment: TOKEN, name: own}}
+configs: {site: {file: /app/site}}
+"""
+VARIABLES = {"shop_web": ["FROM_FILE=a=b", "FROM_SHELL=x", "MODE=live", "OLD=1"]}
+
+
+def test_unchanged_entries_keep_what_was_deployed_from_other_files():
+    source = DEPLOYED.replace("MODE=live, OLD=1", "MODE=test")
+    spec, notes = spec_of("shop", source, DEPLOYED, VARIABLES)
+    assert (spec["KeptSecrets"], spec["KeptConfigs"]) == (["shop_key", "own"], ["shop_site"])
+    env = spec["Services"][0]["TaskTemplate"]["ContainerSpec"]["Env"]
+    assert env == ["FROM_FILE=a=b", "FROM_SHELL=x", "MODE=test"]
+    assert "services.web keeps its deployed FROM_FILE, FROM_SHELL" in notes
+    assert "/app/key" in spec["Source"]
+    assert "/app/a.env" in spec["Source"]
+
+
+@pytest.mark.parametrize("path", ["/app/a.env", "/app/key", "/app/site"])
+def test_a_changed_entry_needs_its_file(path):
+    with pytest.raises(CliError, match="the console has no other files"):
+        spec_of("shop", DEPLOYED.replace(path, "/app/compose.yaml"), DEPLOYED, VARIABLES)
+
+
 async def test_a_lost_connection_during_a_deployment_is_reported(monkeypatch):
     def lose(*_, **__):
         raise http.client.IncompleteRead(b"")

@@ -232,3 +232,16 @@ async def test_registry_credentials_are_stored_with_the_service(world: World) ->
     assert "sesame" not in str(world.api.stacks.list({}))
     with pytest.raises(Invalid, match="s_db, which is not a service of the stack"):
         await deployed(world, shop(web(), credentials={"s_db": auth}))
+
+
+async def test_a_secret_without_data_keeps_the_deployed_data_only_if_asked(world: World) -> None:
+    empty = (replace(KEY, data=b""),)
+    with pytest.raises(NotFound, match="has no data to keep"):
+        await deployed(world, shop(secrets=empty, kept_secrets=(KEY.name,)))
+    await deployed(world, shop())
+    parts = await world.api.stacks.deploy(shop(secrets=empty, kept_secrets=(KEY.name,)))
+    assert {part.action for part in parts} == {"keep"}
+    with pytest.raises(Invalid, match="0 bytes"):
+        await deployed(world, shop(secrets=empty))
+    with pytest.raises(Invalid, match="without Data"):
+        await deployed(world, shop(kept_secrets=(KEY.name,)))

@@ -1,0 +1,89 @@
+"""Stands in for the files and variables that a compose file names, but the console does not have.
+
+They were on the computer that deployed the stack. As long as an entry is unchanged, the stack keeps
+what was deployed for it.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from common.compose import stack
+from common.compose.containers import Spec
+from common.compose.merging import Tree
+from common.compose.problems import Problems
+from common.compose.project import Project
+from common.compose.section import Section
+
+_KEPT = Path("deployed")  # no compose file can name it, because their paths are made absolute
+
+
+def stack_keeping(
+    found: Project, name: str, before: Tree, variables: Mapping[str, list[str]]
+) -> tuple[Spec, list[str]]:
+    """Return the stack `name` of `found`, and notes on what it keeps. Raises Invalid.
+
+    `before` is the deployed compose file, and `variables` the environment of each deployed service.
+    """
+    tree, notes = dict(found.tree), []
+    for kind in ("secrets", "configs"):
+        for key, entry in _entries(tree, kind).items():
+            is_outside = entry.get("file") or entry.get("environment")
+            if is_outside and entry == _entries(before, kind).get(key):
+                rest = {field: value for field, value in entry.items() if field != "environment"}
+                tree[kind] = tree[kind] | {key: rest | {"file": str(_KEPT)}}
+                notes.append(f"{kind}.{key} keeps its deployed data")
+    kept: dict[str, list[str]] = {}
+    for key, entry in _entries(tree, "services").items():
+        old, lines = _entries(before, "services").get(key), variables.get(f"{name}_{key}")
+        if old is None or lines is None:
+            continue
+        has_files = bool(entry.get("env_file")) and entry["env_file"] == old.get("env_file")
+        if has_files:
+            rest = {field: value for field, value in entry.items() if field != "env_file"}
+            tree["services"] = tree["services"] | {key: rest}
+        kept[f"{name}_{key}"] = lines = _kept_variables(lines, old, entry, has_files)
+        if lines:
+            notes.append(f"services.{key} keeps its deployed {', '.join(map(_name, lines))}")
+
+    def read(path: Path) -> bytes:
+        return b"" if path == _KEPT else found.read_file(path)
+
+    spec = stack.stack(replace(found, tree=tree, read_file=read), name, found.profiles)
+    for kind in ("secrets", "configs"):
+        spec[f"Kept{kind.capitalize()}"] = [
+            entry.get("name") or f"{name}_{key}"
+            for key, entry in _entries(tree, kind).items()
+            if entry.get("file") == str(_KEPT) and not entry.get("external")
+        ]
+    for service in spec["Services"]:
+        if lines := kept.get(service["Name"]):
+            container = service["TaskTemplate"]["ContainerSpec"]
+            by_name = {_name(line): line for line in (*container.get("Env", ()), *lines)}
+            container["Env"] = [by_name[each] for each in sorted(by_name)]
+    return spec, notes
+
+
+def _kept_variables(lines: list[str], old: Tree, new: Tree, has_files: bool) -> list[str]:
+    """Return those of the deployed variables `lines` that came from env files or the shell."""
+    was, now = (Section(entry, (), Problems()).assignments("environment") for entry in (old, new))
+
+    def is_kept(name: str) -> bool:
+        if name in was or name in now:  # a name without a value takes it from the shell
+            return was.get(name, "") is None and now.get(name, "") is None
+        return has_files
+
+    return [line for line in lines if "=" in line and is_kept(_name(line))]
+
+
+def _name(line: str) -> str:
+    return line.partition("=")[0]
+
+
+def _entries(tree: Tree, kind: str) -> dict[str, dict[str, Any]]:
+    """Return the mappings below `kind`. Converting the stack reports whatever else is there."""
+    found = tree.get(kind)
+    items = found.items() if isinstance(found, dict) else ()
+    return {key: entry for key, entry in items if isinstance(entry, dict)}
