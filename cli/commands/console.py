@@ -10,6 +10,7 @@ import click
 from aiohttp import web
 
 from cli.console.server import PAGE, ConsoleServer
+from cli.console.ssh_bridge import bridged
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
@@ -37,16 +38,10 @@ def console(client: Client, port: int, open_it: bool) -> None:
 
     Prints a link that works once, and serves the page until you press Ctrl-C. The page uses the
     same connection to the daemon as the command line, and has the same rights. Only this machine
-    can open the page. To use it from another machine, forward the port:
+    can open the page. For a cluster elsewhere, run it on your own computer:
 
-    ssh -L 8899:127.0.0.1:8899 MANAGER shoal console -p 8899
+    shoal -H ssh://USER@MANAGER console
     """
-    if client.ssh is not None:
-        login = " ".join(client.ssh.login()).replace("-- ", "")
-        raise CliError(
-            f"the console cannot use {client.host}: run it there, and forward its port: "
-            f"ssh -L 8899:127.0.0.1:8899 {login} shoal console --port 8899"
-        )
     client.check_shoal()
     if not (PAGE / "index.html").is_file():
         raise CliError(
@@ -62,7 +57,8 @@ async def _serve(client: Client, port: int, open_it: bool) -> None:
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
-    async with Upstream(client.host, client.tls) as upstream:
+    daemon = bridged(client.ssh) if client.ssh is not None else contextlib.nullcontext(client.host)
+    async with daemon as host, Upstream(host, None if client.ssh else client.tls) as upstream:
         server = ConsoleServer(client, upstream)
         runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.5)
         await runner.setup()

@@ -11,12 +11,12 @@ import threading
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
+from cli.console.ssh_bridge import bridged
+from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.daemon.ssh import Destination, explain, parse
-from cli.main import shoal
 from tests.unit.cli.test_other_daemons import SHOAL, served
 
 PROJECT = Path(__file__).parents[3]
@@ -112,9 +112,21 @@ def test_permission_error_of_ssh_comes_with_a_remedy() -> None:
     assert explain(1, "", "node") == "ssh ended with exit code 1"
 
 
-def test_the_console_says_how_to_forward_its_port() -> None:
-    result = CliRunner().invoke(shoal, ["-H", "ssh://me@node:2222", "console"])
-    assert "ssh -L 8899:127.0.0.1:8899 -l me -p 2222 node shoal console" in str(result.exception)
+@pytest.mark.real_time
+async def test_the_console_reaches_the_daemon_by_ssh(programs: Path, tmp_path: Path) -> None:
+    async with (
+        bridged(parse(f"ssh://node{tmp_path}/api.sock")) as host,
+        Upstream(host, None) as upstream,
+    ):
+        private = Path(host.removeprefix("unix://")).parent
+        assert private.stat().st_mode & 0o077 == 0
+        with served(tmp_path, SHOAL):
+            async with upstream.session.get("/info", headers={"Connection": "close"}) as answer:
+                assert (await answer.json())["Name"] == "x"
+        (programs / "shoal").unlink()
+        with pytest.raises(CliError, match="node has no command `shoal` for this user"):
+            await upstream.hijack("/shoal/exec/x/start", {})
+    assert not private.exists()
 
 
 class Daemon(threading.Thread):
