@@ -116,7 +116,7 @@ async def measure_console(daemon: Any, folder: Path) -> None:
         await page.goto(f"{address}#/logs/service-1")
         await page.get_by_text(f"{LINES} lines").wait_for(timeout=120_000)
         gap = await page.evaluate(_SCROLL)
-        print(f"time between two pictures while scrolling in {LINES} lines, p95: {gap:.0f} ms")
+        print(f"time between two frames while scrolling in {LINES} lines, p95: {gap:.0f} ms")
         await browser.close()
         await console.cleanup()
     await runner.cleanup()

@@ -10,7 +10,7 @@ await build({
   entryPoints: { console: "src/main.tsx" },
   outdir: page,
   bundle: true,
-  splitting: true, // the page loads the terminal's code when a user first opens a terminal
+  splitting: true, // the page loads the code of terminal, editor and charts when it first needs it
   format: "esm",
   target: "es2022",
   minify: true,
@@ -21,9 +21,11 @@ await build({
 });
 await copyFile("src/index.html", `${page}index.html`);
 
-const { dependencies } = JSON.parse(await readFile("package.json", "utf8"));
-const licences = Object.keys(dependencies).map(async (name) => {
-  const text = await readFile(`node_modules/${name}/LICENSE`, "utf8");
+const { packages } = JSON.parse(await readFile("package-lock.json", "utf8"));
+const shipped = Object.keys(packages).filter((path) => path !== "" && !packages[path].dev);
+const licences = shipped.map(async (path) => {
+  const name = path.replace(/.*node_modules\//, "");
+  const text = await readFile(`${path}/LICENSE`, "utf8");
   return `${name}\n\n${text.trim()}\n`;
 });
 await writeFile(`${page}LICENSES.txt`, (await Promise.all(licences)).join("\n---\n\n"));

@@ -21,7 +21,7 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 
 PICTURES = Path(__file__).parents[1] / "docs/pictures"
-VIEWS = {"problems": "", "service": "services/shop_web"}
+VIEWS = {"overview": "", "problems": "problems", "service": "services/shop_web"}
 SIZE = {"width": 1200, "height": 680}
 _SETTLE_MS = 1500  # time to wait until the page shows all numbers and charts, in ms
 

@@ -1,8 +1,10 @@
 // Keeps the services, nodes and problems of the cluster up to date, for the whole page.
 
 import { useLayoutEffect, useState } from "preact/hooks";
+import { get } from "./daemon/api";
 import { followObjects } from "./daemon/streams";
 import type { Changes, NodeRow, Problem, ServiceRow } from "./daemon/types";
+import { compare } from "./parts/format";
 
 export interface Cluster {
   isLoaded: boolean;
@@ -11,6 +13,8 @@ export interface Cluster {
   services: ReadonlyMap<string, ServiceRow>;
   nodes: ReadonlyMap<string, NodeRow>;
   problems: readonly Problem[];
+  /** The name of the cluster, and the node whose daemon the console uses. */
+  connection?: { cluster: string; node: string; nodeId: string };
 }
 
 let cluster: Cluster = {
@@ -38,6 +42,7 @@ export function applyChanges(before: Cluster, changes: Changes): Cluster {
     nodes.delete(id);
   }
   return {
+    ...before,
     isLoaded: true,
     lost: "",
     services,
@@ -46,10 +51,24 @@ export function applyChanges(before: Cluster, changes: Changes): Cluster {
   };
 }
 
+interface Info {
+  Name: string;
+  Swarm: { NodeID: string; Cluster?: { Spec: { Name: string } } };
+}
+
+async function loadConnection(): Promise<void> {
+  const { Name: node, Swarm: swarm } = await get<Info>("/info");
+  set({ connection: { cluster: swarm.Cluster?.Spec.Name ?? "", node, nodeId: swarm.NodeID } });
+}
+
 export function followCluster(): void {
   followObjects<Changes>(
     "/shoal/watch",
-    (changes) => set(applyChanges(cluster, changes)),
+    (changes) => {
+      set(applyChanges(cluster, changes));
+      // If this fails, so does the stream, which reports it and begins again.
+      if (changes.Complete) loadConnection().catch(() => {});
+    },
     (lost) => set({ lost }),
   );
 }
@@ -67,4 +86,15 @@ export function useCluster(): Cluster {
 }
 
 export const byName = <T extends { Name: string }>(rows: Iterable<T>): T[] =>
-  [...rows].sort((a, b) => a.Name.localeCompare(b.Name, undefined, { numeric: true }));
+  [...rows].sort((a, b) => compare(a.Name, b.Name));
+
+/** Return the services of each stack. */
+export function stacksOf({ services }: Cluster): Map<string, ServiceRow[]> {
+  const stacks = new Map<string, ServiceRow[]>();
+  for (const row of services.values()) {
+    if (row.Stack === "") continue;
+    if (!stacks.has(row.Stack)) stacks.set(row.Stack, []);
+    stacks.get(row.Stack)!.push(row);
+  }
+  return stacks;
+}

@@ -9,17 +9,21 @@ import { currentToken, signIn } from "./daemon/session";
 import { ErrorText } from "./parts/basics";
 import { messageOf } from "./parts/load";
 import { Jump } from "./parts/jump";
+import { drawOnlyPlainText, plain } from "./parts/plain_text";
 import { hrefOf, usePlace } from "./route";
 import { Files } from "./views/files";
-import { LogChoice, Logs } from "./views/logs";
+import { LogChoice, Logs, StackLogs } from "./views/logs";
 import { Node, Nodes } from "./views/nodes";
+import { Overview } from "./views/overview";
 import { Problems } from "./views/problems";
 import { Resources } from "./views/resources";
 import { Service } from "./views/service";
 import { Services } from "./views/services";
 import { Shell } from "./views/shell";
 import { Stack, Stacks } from "./views/stacks";
+import { Task } from "./views/task";
 import { Timeline } from "./views/timeline";
+import { Volumes } from "./views/volumes";
 
 interface View {
   title: string;
@@ -30,14 +34,18 @@ interface View {
 }
 
 const VIEWS: Record<string, View> = {
+  overview: { title: "Overview", List: Overview },
   problems: { title: "Problems", List: Problems },
   services: { title: "Services", List: Services, One: Service },
   stacks: { title: "Stacks", List: Stacks, One: Stack },
   nodes: { title: "Nodes", List: Nodes, One: Node },
+  volumes: { title: "Volumes", List: Volumes },
   logs: { title: "Logs", List: LogChoice, One: Logs },
   timeline: { title: "Timeline", List: Timeline },
   files: { title: "Secrets and configs", List: Files },
   resources: { title: "Networks and images", List: Resources },
+  tasks: { title: "Task", List: Services, One: Task, isHidden: true },
+  "stack-logs": { title: "Logs", List: LogChoice, One: StackLogs, isHidden: true },
   shell: { title: "Shell", List: Services, One: Shell, isHidden: true },
 };
 
@@ -56,8 +64,8 @@ class Guarded extends Component<{ children: ComponentChildren }, { error: string
 }
 
 function Page(): JSX.Element {
-  const [name = "problems", object, rest] = usePlace();
-  const { lost, isLoaded, problems } = useCluster();
+  const [name = "overview", object, rest] = usePlace();
+  const { lost, isLoaded, problems, connection } = useCluster();
   const [isJumping, setJumping] = useState(false);
   useLayoutEffect(() => {
     const listen = (event: KeyboardEvent): void => {
@@ -69,9 +77,9 @@ function Page(): JSX.Element {
     addEventListener("keydown", listen);
     return () => removeEventListener("keydown", listen);
   }, []);
-  const view = VIEWS[name] ?? VIEWS["problems"]!;
+  const view = VIEWS[name] ?? VIEWS["overview"]!;
   useEffect(() => {
-    document.title = `${object ?? view.title} – Shoal`;
+    document.title = plain(`${object ?? view.title} – Shoal`);
     scrollTo(0, 0);
   }, [name, object]);
   return (
@@ -79,6 +87,7 @@ function Page(): JSX.Element {
       <nav>
         <a class="brand" href={hrefOf()}>
           Shoal
+          {connection !== undefined && <small>via {connection.node}</small>}
         </a>
         {Object.entries(VIEWS).map(
           ([id, { title, isHidden }]) =>
@@ -95,7 +104,7 @@ function Page(): JSX.Element {
       </nav>
       <main>
         {lost !== "" && (
-          <p class="lost" role="alert">
+          <p class="error-text" role="alert">
             Not up to date: {lost}. Trying again …
           </p>
         )}
@@ -129,6 +138,7 @@ function NoAccess({ error }: { error: string }): JSX.Element {
 }
 
 async function start(): Promise<void> {
+  drawOnlyPlainText();
   let error = "";
   try {
     await signIn();

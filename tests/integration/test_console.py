@@ -1,5 +1,6 @@
 """Opens the web console of a cluster in a real browser."""
 
+import datetime as dt
 import os
 import re
 import shutil
@@ -23,24 +24,56 @@ pytestmark = [
 ]
 WAIT_MS = 30_000
 HOSTILE = "<img src=x onerror=document.title='hit'>"
+# The console looks up the tags of images. This registry would be on the lab's machine itself.
+IMAGE = "localhost:5999/web"
+SHOP = f"""
+services:
+  db:
+    image: {IMAGE}:1
+    command: [sh, -c, "seq 1 3000; echo LAST; sleep 9999"]
+    healthcheck: {{test: [CMD, echo, all fine], interval: 1s}}
+    volumes: ["data:/data"]
+    secrets: [password]
+    deploy: {{placement: {{constraints: [node.role == manager]}}}}
+  cache:
+    image: {IMAGE}:1
+    command: [sh, -c, "echo cache is up; sleep 9999"]
+    healthcheck: {{disable: true}}
+    deploy: {{placement: {{constraints: [node.role == manager]}}}}
+volumes: {{data: {{}}}}
+secrets: {{password: {{file: ./password.txt}}}}
+"""
 
 
-def service(name, image="web:1", **more):
-    container = {"Image": image, **more}
+def service(name, role="manager", **more):
+    container = {"Image": f"{IMAGE}:1", **more}
     return {
         "Name": name,
         "Labels": {"note": HOSTILE},
-        "TaskTemplate": {"ContainerSpec": container},
+        "TaskTemplate": {
+            "ContainerSpec": container,
+            "Placement": {"Constraints": [f"node.role=={role}"]},
+        },
         "Mode": {"Replicated": {"Replicas": 2}},
     }
 
 
 @pytest.fixture(scope="module")
 def machine(cluster, tmp_path_factory):
-    cluster.up(machines=1)
+    cluster.up(machines=2, managers=1)
     folder = tmp_path_factory.mktemp("images")
     cluster.load(images.web_archive(folder, 1), images.web_archive(folder, 2))
+    for each in cluster.machines:
+        for tag in ("1", "2"):
+            each.api.post(f"/images/web:{tag}/tag", repo=IMAGE, tag=tag)
     first = cluster.machines[0]
+    (folder / "compose.yaml").write_text(SHOP)
+    (folder / "password.txt").write_text("secret")
+    deploy = ["stack", "deploy", "-d", "--resolve-image", "never", "-f", folder / "compose.yaml"]
+    subprocess.run(
+        [sys.executable, "-m", "cli.main", "-H", first.host, *deploy, "shop"], check=True
+    )
+    first.api.post("/services/create", service("far", role="worker"))
     first.api.post("/services/create", service("web"))
     fails = service("broken", Command=["sh", "-c", f'echo "{HOSTILE}"; exit 1'])
     first.api.post("/services/create", fails)
@@ -73,7 +106,8 @@ def link(machine):
 @pytest.fixture(scope="module")
 def context(browser, link):
     """Open the console's link in a browser, and collect all errors of its pages."""
-    context = browser.new_context()
+    context = browser.new_context(timezone_id="Asia/Tokyo")
+    expect.set_options(timeout=WAIT_MS)
     context.set_default_timeout(WAIT_MS)
     errors = []
     context.on("weberror", lambda error: errors.append(str(error.error)))
@@ -98,10 +132,113 @@ def page(context, link):
     page.close()
 
 
-def test_the_start_page_shows_a_service_without_running_tasks(page):
+def go(page, place):
+    page.goto(f"{page.url.partition('#')[0]}#/{place}")
+
+
+def fact(page, name):
+    """Return the value beside `name` in a list of facts."""
+    return page.locator(f"dt:text-is('{name}') + dd")
+
+
+def test_the_overview_leads_to_a_problem_with_its_last_log_lines(page):
+    expect(page.get_by_role("heading", level=1)).to_contain_text("Cluster default")
+    expect(page.get_by_role("link", name="2/2 nodes ready")).to_be_visible()
+    expect(page.get_by_role("listitem").filter(has_text="shop 2 services")).to_contain_text(
+        "healthy"
+    )
+    expect(page.get_by_title("shop_db.1: running")).to_be_visible()
+    expect(page.get_by_role("listitem").filter(has_text="broken").first).to_be_visible()
+    scripts = page.evaluate("performance.getEntriesByType('resource').map(each => each.name)")
+    assert not [name for name in scripts if re.search("codemirror|terminal", name)]
+    page.get_by_role("link", name="Causes and remedies").click()
     card = page.locator(".problem", has_text="broken")
-    expect(card).to_contain_text("0 of 2 tasks run", timeout=WAIT_MS)
-    expect(card).to_contain_text("shoal service logs --tail 50 broken", timeout=WAIT_MS)
+    expect(fact(card, "Log")).to_contain_text(HOSTILE)
+    expect(card.locator("code").first).to_have_text(re.compile(r"^shoal .* broken$"))
+
+
+def test_logs_show_their_last_line_with_the_local_time(page):
+    go(page, "logs/shop_db")
+    last = page.locator(".line", has_text="LAST")
+    expect(last).to_be_in_viewport()
+    moment = dt.datetime.fromisoformat(last.locator("time").get_attribute("datetime"))
+    expect(last).to_contain_text(f"{moment + dt.timedelta(hours=9):%Y-%m-%d %H:%M:%S}")
+    go(page, "stacks/shop")
+    page.get_by_role("main").get_by_role("link", name="Logs").click()
+    page.get_by_label("Filter lines").fill("s")
+    expect(page.get_by_label("Log lines")).to_contain_text(re.compile(r"shop_db\.1 *LAST"))
+    page.get_by_label("Filter lines").fill("is up")
+    expect(page.locator(".line")).to_have_text([re.compile(r"shop_cache\.1 *cache is up")])
+
+
+def test_a_task_has_a_page_and_its_volume_a_home(page):
+    go(page, "services/shop_db")
+    page.get_by_role("row", name="running").get_by_role("link", name="shop_db.1").click()
+    expect(fact(page, "Node")).to_have_text("m1")
+    expect(fact(page, "Addresses")).to_contain_text("in shop_default")
+    expect(fact(page, "Last result")).to_contain_text("all fine")
+    expect(fact(page, "Memory")).to_contain_text("iB")
+    expect(page.locator(".line", has_text="LAST")).to_be_visible()
+    go(page, "volumes")
+    for table in ("homes", "volumes"):
+        expect(page.get_by_role("table", name=table)).to_contain_text(re.compile("shop_data.*m1"))
+    go(page, "nodes/m1")
+    page.get_by_role("button", name="Drain").click()
+    expect(page.get_by_role("dialog")).to_contain_text(re.compile("stay on m1:shop_data"))
+
+
+def test_tables_can_be_sorted_and_filtered(page):
+    go(page, "services")
+    names = page.locator("tbody a")
+    page.get_by_label("Filter services").fill("shop")
+    expect(names).to_have_text(["shop_cache", "shop_db"])
+    page.get_by_role("button", name="Service").click(click_count=2)
+    expect(names).to_have_text(["shop_db", "shop_cache"])
+
+
+def test_a_paused_update_shows_what_changed_and_rolls_back_by_a_button(page, machine):
+    spec = service("api", Env=["KEPT=1", "MODE=old"]) | {"Mode": {"Replicated": {"Replicas": 1}}}
+    machine.api.post("/services/create", spec)
+    go(page, "services/api/spec")
+    expect(fact(page, "Env").locator("code")).to_have_text(["KEPT=1", "MODE=old"])
+    expect(fact(page, "Placement Constraints")).to_have_text("node.role==manager")
+    expect(page.get_by_role("heading", level=1)).to_contain_text("1/1")
+    changed = {
+        "Image": f"{IMAGE}:2",
+        "Env": ["KEPT=1", "MODE=new"],
+        "Command": ["/\u202eno\x1b[31mne"],
+    }
+    spec["TaskTemplate"]["ContainerSpec"] = changed
+    version = machine.api.get("/services/api")["Version"]["Index"]
+    machine.api.post("/services/api/update", spec, version=version)
+    page.get_by_role("link", name="Revisions").click()
+    expect(fact(page, "Container Env").locator("del, ins")).to_have_text(["MODE=old", "MODE=new"])
+    page.get_by_role("link", name="Tasks").click()
+    expect(page.locator(".events")).to_contain_text('ne"')  # the end of the command, in an error
+    assert not re.search("[\u202e\x1b]", page.get_by_role("main").inner_text())
+    page.get_by_role("button", name="Roll back api").click()
+    dialog = page.get_by_role("dialog")
+    expect(fact(dialog, "Container Image").locator("ins")).to_have_text(f"{IMAGE}:1")
+    dialog.get_by_role("button", name="Roll back").click()
+    expect(page.locator(".summary")).to_contain_text(f"{IMAGE}:1")
+
+
+def test_a_stack_with_a_secret_from_a_file_can_be_changed(page, machine):
+    secret = machine.api.get("/secrets/shop_password")
+    go(page, "stacks/shop")
+    expect(page.locator(".cm-lineNumbers")).to_contain_text("123")
+    page.get_by_role("button", name="Show the plan").click()
+    expect(page.locator(".outcome")).to_contain_text("Nothing differs")
+    expect(page.locator(".outcome")).to_contain_text(f"{IMAGE}:1 was not looked up")
+    source = machine.api.get("/shoal/stacks/shop")["Source"]
+    page.get_by_label("Compose file").fill(
+        source.replace("data: {}", "data: {}\nconfigs: {new: {content: x}}")
+    )
+    page.get_by_role("button", name="Show the plan").click()
+    page.get_by_role("button", name="Deploy").click()
+    expect(page.get_by_role("status")).to_contain_text("Deployed")
+    assert machine.api.get("/configs/shop_new")
+    assert machine.api.get("/secrets/shop_password") == secret
 
 
 def test_scaling_a_service_shows_the_plan_first(page, machine):
@@ -119,15 +256,15 @@ def test_scaling_a_service_shows_the_plan_first(page, machine):
 
 
 def test_log_lines_are_shown_as_text_and_can_be_filtered(page):
-    page.goto(f"{page.url.partition('#')[0]}#/logs/broken")
+    go(page, "logs/broken")
     line = page.locator(".line").first
     expect(line).to_contain_text(HOSTILE, timeout=WAIT_MS)
-    page.get_by_label("Text in the line").fill("nothing has this")
+    page.get_by_label("Filter lines").fill("nothing has this")
     expect(page.locator(".line")).to_have_count(0)
 
 
 def test_leaving_the_shell_page_ends_the_shell(page, machine):
-    page.goto(f"{page.url.partition('#')[0]}#/shell/web")
+    go(page, "shell/web")
     screen = page.locator(".xterm-rows")
     expect(screen).to_contain_text("#", timeout=WAIT_MS)
     page.keyboard.type("echo sum=$((40+2)); sleep 4242\n")
@@ -142,16 +279,16 @@ def test_leaving_the_shell_page_ends_the_shell(page, machine):
 
 
 def test_a_compose_file_can_be_deployed_as_a_stack(page):
-    page.goto(f"{page.url.partition('#')[0]}#/stacks/shop")
+    go(page, "stacks/blog")
     source = page.get_by_label("Compose file")
     source.fill("services:\n  db:\n    imag: web:1\n")
     page.get_by_role("button", name="Show the plan").click()
     expect(page.get_by_role("alert")).to_contain_text("imag", timeout=WAIT_MS)
-    source.fill("services:\n  db:\n    image: web:1\n")
+    source.fill(f"services:\n  db:\n    image: {IMAGE}:1\n")
     page.get_by_role("button", name="Show the plan").click()
-    expect(page.locator(".outcome")).to_contain_text("create service shop_db", timeout=WAIT_MS)
+    expect(page.locator(".outcome")).to_contain_text("create service blog_db", timeout=WAIT_MS)
     page.get_by_role("button", name="Deploy").click()
-    expect(page.get_by_role("link", name="shop_db")).to_be_visible(timeout=WAIT_MS)
+    expect(page.get_by_role("link", name="blog_db")).to_be_visible(timeout=WAIT_MS)
 
 
 def test_ctrl_k_finds_and_opens_a_service(page):
@@ -177,13 +314,30 @@ def test_the_search_has_the_focus_before_the_next_key_can_arrive(page):
 
 
 @pytest.mark.parametrize("view", ["", "services", "services/web", "stacks", "nodes", "nodes/m1",
-                                  "logs", "timeline", "files", "resources"])  # fmt: skip
+                                  "logs", "timeline", "files", "resources", "problems", "volumes",
+                                  "services/web/spec"])  # fmt: skip
 def test_every_view_fits_a_phone(page, view):
     page.set_viewport_size({"width": 390, "height": 800})
-    page.goto(f"{page.url.partition('#')[0]}#/{view}")
+    go(page, view)
     expect(page.get_by_role("heading", level=1).first).to_be_visible(timeout=WAIT_MS)
     assert page.evaluate("document.documentElement.scrollWidth") <= 390
     expect(page.get_by_role("alert")).to_have_count(0)
+
+
+def test_the_tasks_of_a_dead_node_are_lost(page, cluster):
+    go(page, "services/far")
+    expect(page.get_by_role("row", name="running")).to_have_count(2)
+    cluster.machines[1].kill()
+    expect(page.get_by_role("row", name="lost node m2 is down")).to_have_count(2, timeout=120_000)
+    expect(page.get_by_role("row", name="running")).to_have_count(0)
+    go(page, "nodes")
+    expect(page.get_by_role("article").filter(has_text="m2")).to_contain_text("Its tasks are lost")
+    page.get_by_role("link", name="m2").click()
+    expect(page.get_by_role("row", name="lost").filter(has_text="far.")).to_have_count(2)
+    expect(page.get_by_role("alert")).to_have_count(0)
+    page.get_by_role("button", name="Remove m2").click()
+    page.get_by_role("dialog").get_by_role("button", name="Remove").click()
+    expect(page.get_by_text("There is no node m2")).to_be_visible()
 
 
 def test_a_used_link_gives_no_access(browser, link):

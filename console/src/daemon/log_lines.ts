@@ -1,5 +1,7 @@
 // Reads log streams of the API. Each frame has one line, which begins with its time and its task.
 
+import { plain } from "../parts/plain_text";
+
 export interface LogLine {
   /** In UTC, as in the log. */
   time: string;
@@ -12,8 +14,6 @@ const HEAD = 8; // bytes: stream, three zeros, length
 const STDERR = 2;
 const BROKEN = 3; // stream number of a frame with an error, which ends the log
 const LINE = /^(\S+) (\S*com\.docker\.swarm\.task\.id=(\w*)\S*) ?([\s\S]*)$/;
-// Control characters of terminals, for example for colours.
-const CONTROL = /\u001b\[[0-9;?]*[A-Za-z]|[\u0000-\u0008\u000b-\u001f\u007f]/g;
 
 /** Joins the pieces of a stream into log lines. */
 export class LogReader {
@@ -55,6 +55,6 @@ export class LogReader {
 
 function parseLine(line: string, stream: number): LogLine {
   const found = stream === BROKEN ? null : LINE.exec(line);
-  const text = (found?.[4] ?? line).replace(/\r?\n$/, "").replace(CONTROL, "");
+  const text = plain((found?.[4] ?? line).replace(/\r?\n$/, ""));
   return { time: found?.[1] ?? "", task: found?.[3] ?? "", isError: stream >= STDERR, text };
 }

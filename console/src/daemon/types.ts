@@ -86,8 +86,32 @@ export interface Task {
     Message?: string;
     Err?: string;
     ContainerStatus?: { ExitCode?: number; ContainerID?: string };
+    PortStatus?: { Ports?: { PublishedPort: number; TargetPort: number; Protocol: string }[] };
   };
-  Spec: { ContainerSpec?: { Image?: string } };
+  Spec: TaskSpec;
+  NetworksAttachments?: { Network: { Spec?: { Name: string } }; Addresses: string[] }[];
+}
+
+interface Resources {
+  NanoCPUs?: number;
+  MemoryBytes?: number;
+}
+
+export interface TaskSpec {
+  ContainerSpec?: { Image?: string; TTY?: boolean; Healthcheck?: { Test?: string[]; Interval?: number } };
+  Resources?: { Limits?: Resources; Reservations?: Resources };
+  ForceUpdate?: number;
+  Networks?: { Target: string }[];
+}
+
+export interface TaskUsage {
+  CPUs: number | null;
+  MemoryBytes: number;
+}
+
+export interface Health {
+  Status: string;
+  Log?: { End: string; ExitCode: number; Output: string }[] | null;
 }
 
 /** The parts of a service's spec that the console reads or changes. It sends the others back unchanged. */
@@ -95,11 +119,7 @@ export interface ServiceSpec {
   Name: string;
   Labels?: Record<string, string>;
   Mode: { Replicated?: { Replicas?: number }; Global?: object };
-  TaskTemplate: {
-    ContainerSpec?: { Image?: string };
-    ForceUpdate?: number;
-    Networks?: { Target: string }[];
-  };
+  TaskTemplate: TaskSpec;
 }
 
 export interface Service {
@@ -108,6 +128,7 @@ export interface Service {
   CreatedAt: string;
   UpdatedAt: string;
   Spec: ServiceSpec;
+  PreviousSpec?: ServiceSpec;
   UpdateStatus?: { State: string; Message?: string; StartedAt?: string; CompletedAt?: string };
 }
 

@@ -1,18 +1,14 @@
 // Small components that most views use.
 
 import type { ComponentChildren, JSX } from "preact";
-import { useEffect, useState } from "preact/hooks";
 import { span } from "./format";
+import { useTicks } from "./load";
 
 const REDRAW_MS = 5000;
 
 /** Shows how long ago something happened. */
 export function Ago({ at }: { at: string | undefined }): JSX.Element | null {
-  const [, redraw] = useState(0);
-  useEffect(() => {
-    const timer = setInterval(() => redraw((count) => count + 1), REDRAW_MS);
-    return () => clearInterval(timer);
-  }, []);
+  useTicks(REDRAW_MS);
   if (at === undefined || at.startsWith("0001-")) return null;
   const moment = new Date(at);
   return (
@@ -23,21 +19,18 @@ export function Ago({ at }: { at: string | undefined }): JSX.Element | null {
 }
 
 const GOOD = new Set(["running", "ready", "active", "completed", "complete", "healthy"]);
-const BAD = new Set(["failed", "rejected", "down", "paused", "rollback_paused", "unhealthy", "error"]);
+const BAD = new Set(["failed", "rejected", "down", "paused", "rollback_paused", "unhealthy", "error", "lost"]);
 
 const OVER = new Set(["shutdown", "remove", "orphaned"]);
 
-/** Shows a state in a colour: green: good, red: bad, yellow: in between, grey: ended. */
+/** Return the class for a state: green: good, red: bad, yellow: in between, grey: ended. */
+export function colourOf(state: string): string {
+  const word = state.toLowerCase();
+  return GOOD.has(word) ? "good" : BAD.has(word) ? "bad" : OVER.has(word) ? "over" : "between";
+}
+
 export function State({ name, children }: { name: string; children?: ComponentChildren }): JSX.Element {
-  const word = name.toLowerCase();
-  const colour = GOOD.has(word)
-    ? "good"
-    : BAD.has(word)
-      ? "bad"
-      : OVER.has(word)
-        ? "over"
-        : "between";
-  return <span class={`state ${colour}`}>{children ?? name.replaceAll("_", " ")}</span>;
+  return <span class={`state ${colourOf(name)}`}>{children ?? name.replaceAll("_", " ")}</span>;
 }
 
 /** Shows the number of running tasks, and how many there should be. */
@@ -59,6 +52,28 @@ export function ErrorText({ error }: { error: string }): JSX.Element | null {
     <p class="error-text" role="alert">
       {error}
     </p>
+  );
+}
+
+type Fact = [name: string, value: ComponentChildren];
+
+/** Lists names with their values. Those without a value are left out. */
+export function FactList({ facts }: { facts: Fact[] }): JSX.Element {
+  return (
+    <dl>
+      {facts
+        .filter(([, value]) => value === 0 || Boolean(value))
+        .flatMap(([name, value]) => [<dt key={`dt ${name}`}>{name}</dt>, <dd key={`dd ${name}`}>{value}</dd>])}
+    </dl>
+  );
+}
+
+export function Facts({ title, facts }: { title: string; facts: Fact[] }): JSX.Element {
+  return (
+    <div class="panel">
+      <h3>{title}</h3>
+      <FactList facts={facts} />
+    </div>
   );
 }
 

@@ -132,7 +132,7 @@ export function ChangeDialog(props: ChangeProps): JSX.Element {
     <Dialog title={props.title} onClose={props.onClose}>
       {props.children}
       {plan !== undefined && <PlanSteps plan={plan} />}
-      {isBusy && plan === undefined && props.plan !== undefined && <p>Working out the plan …</p>}
+      {isBusy && plan === undefined && props.plan !== undefined && <p>Planning …</p>}
       <ErrorText error={error} />
       <div class="buttons">
         <button type="button" onClick={props.onClose}>

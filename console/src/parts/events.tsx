@@ -24,11 +24,11 @@ export function Events(props: { events: Happening[]; showNames?: boolean }): JSX
                 <a href={hrefOf(`${event.Kind}s`, event.Name)}>{event.Name}</a>{" "}
               </>
             )}
-            {event.Text}
+            <bdi>{event.Text}</bdi>
             {(event.Count ?? 1) > 1 && ` (${event.Count} times)`}
             {event.Kind === "service" && event.Severity !== "info" && (
               <a class="then" href={hrefOf("logs", event.Name, justBefore(event.At))}>
-                logs of then
+                logs at that time
               </a>
             )}
           </span>

@@ -1,6 +1,6 @@
 // Formats values for people.
 
-import type { Task } from "../daemon/types";
+import type { NodeVolume, Task } from "../daemon/types";
 
 const SPANS: [limit: number, size: number, unit: string][] = [
   [60, 1, "s"],
@@ -24,8 +24,17 @@ export function bytes(count: number): string {
     count /= 1024;
     place += 1;
   }
-  return `${count >= 100 || place === 0 ? Math.round(count) : count.toFixed(1)} ${units[place]}`;
+  return `${count >= 100 || place === 0 ? Math.round(count) : Number(count.toFixed(1))} ${units[place]}`;
 }
+
+/** Return a number of CPUs with two digits that matter, also if it is small. */
+export const cpus = (count: number): string => String(Number(count >= 1 ? count.toFixed(1) : count.toPrecision(2)));
+
+const NAMES = new Intl.Collator(undefined, { numeric: true });
+
+/** Compare two numbers, or two texts so that web.2 comes before web.10. */
+export const compare = (a: string | number, b: string | number): number =>
+  typeof a === "number" && typeof b === "number" ? a - b : NAMES.compare(String(a), String(b));
 
 export const counted = (count: number, noun: string): string =>
   `${count} ${noun}${count === 1 ? "" : "s"}`;
@@ -33,6 +42,11 @@ export const counted = (count: number, noun: string): string =>
 /** Return an image's name without registry defaults and digest. */
 export const shortImage = (image: string): string =>
   image.replace(/@sha256:.*/, "").replace(/^docker\.io\/(library\/)?/, "");
+
+export const sizeOf = (volume: NodeVolume): string => (volume.Size < 0 ? "size unknown" : bytes(volume.Size));
+
+export const usersOf = (volume: NodeVolume): string =>
+  [...volume.Services, ...volume.Containers.map((name) => `container ${name}`)].join(", ") || "nobody";
 
 /** Whether every word of `wanted` is in one of `texts`. */
 export function matches(wanted: string, ...texts: string[]): boolean {

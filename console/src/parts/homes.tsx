@@ -7,6 +7,7 @@ import type { VolumeHome } from "../daemon/types";
 import { hrefOf } from "../route";
 import { ErrorText, State } from "./basics";
 import { useLoaded } from "./load";
+import { Table } from "./table";
 
 /** Lists the homes for which `only` is true. They are loaded again when `when` or a problem changes. */
 export function Homes(props: { only(home: VolumeHome): boolean; when: unknown }): JSX.Element | null {
@@ -18,36 +19,36 @@ export function Homes(props: { only(home: VolumeHome): boolean; when: unknown })
     <section>
       <h2>Homes of volumes</h2>
       <ErrorText error={error} />
-      <table>
-        <thead>
-          <tr>
-            <th>Volume</th>
-            <th>Service</th>
-            <th>Home</th>
-            <th class="wide">If the home cannot take the task</th>
-            <th class="wide">Other copies</th>
-          </tr>
-        </thead>
-        <tbody>
-          {homes.map((home) => (
-            <tr key={`${home.Service}/${home.Volume}`}>
-              <td>{home.Volume}</td>
-              <td>
-                {home.ServiceID === "" ? (
-                  <small>{home.Service === "" ? "none" : `${home.Service} (removed)`}</small>
-                ) : (
-                  <a href={hrefOf("services", home.Service)}>{home.Service}</a>
-                )}
-              </td>
-              <td>
+      <Table
+        name="homes"
+        rows={homes}
+        keyOf={(home) => `${home.Service}/${home.Volume}`}
+        empty=""
+        columns={[
+          { title: "Volume", value: (home) => home.Volume },
+          {
+            title: "Service",
+            value: (home) => home.Service,
+            cell: (home) =>
+              home.ServiceID === "" ? (
+                <small>{home.Service === "" ? "none" : `${home.Service} (removed)`}</small>
+              ) : (
+                <a href={hrefOf("services", home.Service)}>{home.Service}</a>
+              ),
+          },
+          {
+            title: "Home",
+            value: (home) => home.Node,
+            cell: (home) => (
+              <>
                 {home.Node} {home.NodeState !== "ready" && <State name="down">{home.NodeState}</State>}
-              </td>
-              <td class="wide">{POLICIES[home.Policy] ?? "–"}</td>
-              <td class="wide">{home.Copies.join(", ") || "–"}</td>
-            </tr>
-          ))}
-        </tbody>
-      </table>
+              </>
+            ),
+          },
+          { title: "If the home cannot take the task", value: (home) => POLICIES[home.Policy] ?? "–", isWide: true },
+          { title: "Other copies", value: (home) => home.Copies.join(", ") || "–", isWide: true },
+        ]}
+      />
     </section>
   );
 }

@@ -12,6 +12,16 @@ export interface Loaded<T> {
 export const messageOf = (error: unknown): string =>
   error instanceof ApiError || error instanceof Error ? error.message : String(error);
 
+/** Return a number that grows every `ms` milliseconds while the tab is visible. */
+export function useTicks(ms: number): number {
+  const [tick, setTick] = useState(0);
+  useEffect(() => {
+    const timer = setInterval(() => document.hidden || setTick((count) => count + 1), ms);
+    return () => clearInterval(timer);
+  }, []);
+  return tick;
+}
+
 /**
  * Call `load` at first, and again whenever a value in `when` changes. Until the answer arrives, the old
  * data stays. There is only one request at a time. Changes during a request lead to one more.
@@ -31,7 +41,7 @@ export function useLoaded<T>(load: () => Promise<T>, when: readonly unknown[]): 
         own.isStale = false;
         try {
           const data = await newest.current();
-          if (!own.isGone && !own.isStale) setState({ data, error: "" });
+          if (!own.isGone) setState({ data, error: "" });
         } catch (error) {
           if (!own.isGone) setState((before) => ({ ...before, error: messageOf(error) }));
         }

@@ -2,9 +2,14 @@
 
 import uPlot from "uplot";
 import type { UsageSeries } from "../daemon/types";
-import { bytes } from "./format";
+import { bytes, cpus } from "./format";
 
-const HEIGHT = 120;
+const HEIGHT = 140;
+const SPAN_MIN_S = 300; // a chart begins with its first value, but spans at least this
+const AXES = {
+  CPUs: { least: 0.01, shown: cpus, steps: [-3, -2, -1, 0, 1, 2, 3, 4].flatMap((n) => [1, 2, 5].map((m) => m * 10 ** n)) },
+  MemoryBytes: { least: 1 << 20, shown: bytes, steps: Array.from({ length: 32 }, (_, n) => 2 ** (n + 18)) },
+};
 
 export type Figure = "CPUs" | "MemoryBytes";
 
@@ -17,7 +22,8 @@ export function drawUsage(element: HTMLElement, series: UsageSeries, what: Figur
   const end = new Date(series.End).getTime() / 1000;
   const values = series[what];
   const times = values.map((_, n) => end - (values.length - 1 - n) * series.StepSeconds);
-  const shown = (value: number): string => (what === "CPUs" ? value.toFixed(2) : bytes(value));
+  const begin = Math.min(times[values.findIndex((value) => value !== null)] ?? end, end - SPAN_MIN_S);
+  const { least, shown, steps } = AXES[what];
   const axis = {
     stroke: style.getPropertyValue("--quiet"),
     grid: { stroke: style.getPropertyValue("--line"), width: 1 },
@@ -29,14 +35,17 @@ export function drawUsage(element: HTMLElement, series: UsageSeries, what: Figur
       height: HEIGHT,
       legend: { show: false },
       cursor: { y: false },
-      scales: { y: { range: (_, __, high) => [0, high > 0 ? high * 1.1 : 1] } },
+      scales: {
+        x: { range: [begin, end] },
+        y: { range: (_, __, high) => [0, Math.max(high * 1.1, least)] },
+      },
       axes: [
-        { ...axis, size: 24, values: (_, ticks) => ticks.map(clock) },
-        { ...axis, size: 70, values: (_, ticks) => ticks.map(shown) },
+        { ...axis, size: 24, space: 80, incrs: [60, 120, 300, 600, 900, 1800], values: (_, ticks) => ticks.map(clock) },
+        { ...axis, size: 70, incrs: steps, values: (_, ticks) => ticks.map(shown) },
       ],
       series: [
         {},
-        { stroke: style.getPropertyValue("--accent"), width: 2, fill: style.getPropertyValue("--shade") },
+        { stroke: style.getPropertyValue("--accent"), width: 2, points: { size: 3 }, fill: style.getPropertyValue("--shade") },
       ],
     },
     [times, values],

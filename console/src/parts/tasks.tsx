@@ -1,60 +1,91 @@
-// Lists the tasks of a service or a node.
+// Names tasks, shows their states, and lists those of a service or a node.
 
-import type { ComponentChildren, JSX } from "preact";
+import type { JSX } from "preact";
+import { useCluster, type Cluster } from "../cluster";
 import type { Task } from "../daemon/types";
-import { Ago, Empty, ErrorText, State } from "./basics";
-import { shortImage } from "./format";
+import { hrefOf } from "../route";
+import { Ago, ErrorText, State } from "./basics";
+import { compare, shortImage, slotOf } from "./format";
 import type { Loaded } from "./load";
+import { Table, type Column } from "./table";
 
-interface Props {
-  loaded: Loaded<Task[]>;
-  /** Compares two tasks to sort them. */
-  order(a: Task, b: Task): number;
-  /** The text if there are no tasks. */
-  empty: string;
-  /** Heading of the first column. `name` returns its content. */
-  heading: string;
-  name(task: Task): ComponentChildren;
-  /** Returns the name of a task's node, for tasks of several nodes. */
-  nodeOf?(task: Task): string;
+const ON_ITS_NODE = new Set(["assigned", "accepted", "preparing", "ready", "starting", "running"]);
+
+export const nodeOf = ({ NodeID: id }: Task, { nodes }: Cluster): string =>
+  id === undefined ? "" : (nodes.get(id)?.Name ?? id);
+
+/** Return the name that the command line shows: web.3, or web.NODE if the service is global. */
+export const taskName = (task: Task, cluster: Cluster): string =>
+  `${cluster.services.get(task.ServiceID)?.Name ?? task.ServiceID}.${slotOf(task) ?? nodeOf(task, cluster)}`;
+
+/** Return the state of a task. On a node that is down it is "lost", whatever the node last reported. */
+export function stateOf(task: Task, { nodes }: Cluster): string {
+  const state = task.Status.State;
+  if (nodes.get(task.NodeID ?? "")?.State === "down" && ON_ITS_NODE.has(state)) return "lost";
+  return state === "ready" ? "waiting" : state; // a task that is ready does not run yet
 }
 
-export function Tasks({ loaded, order, empty, heading, name, nodeOf }: Props): JSX.Element {
-  const { data, error } = loaded;
-  const tasks = [...(data ?? [])].sort(order);
+/** Return why a task does not run, or "". */
+export const errorOf = (task: Task, cluster: Cluster): string =>
+  stateOf(task, cluster) === "lost"
+    ? `node ${nodeOf(task, cluster)} is down`
+    : (task.Status.Err ?? (task.Status.State === "pending" ? (task.Status.Message ?? "") : ""));
+
+const isWanted = (task: Task): boolean => task.DesiredState === "running" || task.DesiredState === "ready";
+
+export function Tasks(props: { loaded: Loaded<Task[]>; empty: string; showNodes?: boolean }): JSX.Element {
+  const cluster = useCluster();
+  const { data, error } = props.loaded;
+  const tasks = [...(data ?? [])].sort(
+    (a, b) =>
+      Number(isWanted(b)) - Number(isWanted(a)) ||
+      compare(taskName(a, cluster), taskName(b, cluster)) ||
+      compare(b.CreatedAt, a.CreatedAt),
+  );
+  const imageOf = (task: Task): string => shortImage(task.Spec.ContainerSpec?.Image ?? "");
+  const node: Column<Task> = {
+    title: "Node",
+    value: (task) => nodeOf(task, cluster),
+    cell: (task) => <a href={hrefOf("nodes", nodeOf(task, cluster))}>{nodeOf(task, cluster)}</a>,
+  };
+  const columns: Column<Task>[] = [
+    {
+      title: "Task",
+      value: (task) => taskName(task, cluster),
+      cell: (task) => <a href={hrefOf("tasks", task.ID)}>{taskName(task, cluster)}</a>,
+    },
+    {
+      title: "State",
+      value: (task) => `${stateOf(task, cluster)} ${errorOf(task, cluster)}`,
+      cell: (task) => (
+        <>
+          <State name={stateOf(task, cluster)} />
+          <bdi class="task-error">{errorOf(task, cluster)}</bdi>
+        </>
+      ),
+    },
+    ...(props.showNodes === true ? [node] : []),
+    { title: "Image", value: imageOf, isWide: true },
+    {
+      title: "Since",
+      value: (task) => -Date.parse(task.Status.Timestamp),
+      cell: (task) => <Ago at={task.Status.Timestamp} />,
+      isWide: true,
+    },
+  ];
   return (
     <section>
       <h2>Tasks</h2>
       <ErrorText error={error} />
-      {data !== undefined && tasks.length === 0 && <Empty>{empty}</Empty>}
-      {tasks.length > 0 && (
-        <table>
-          <thead>
-            <tr>
-              <th>{heading}</th>
-              <th>State</th>
-              {nodeOf !== undefined && <th>Node</th>}
-              <th class="wide">Image</th>
-              <th class="wide">Since</th>
-            </tr>
-          </thead>
-          <tbody>
-            {tasks.map((task) => (
-              <tr key={task.ID} class={task.DesiredState === "running" ? "" : "ended"}>
-                <td title={task.ID}>{name(task)}</td>
-                <td>
-                  <State name={task.Status.State} />
-                  {task.Status.Err !== undefined && <p class="task-error">{task.Status.Err}</p>}
-                </td>
-                {nodeOf !== undefined && <td>{nodeOf(task)}</td>}
-                <td class="wide long">{shortImage(task.Spec.ContainerSpec?.Image ?? "")}</td>
-                <td class="wide">
-                  <Ago at={task.Status.Timestamp} />
-                </td>
-              </tr>
-            ))}
-          </tbody>
-        </table>
+      {data !== undefined && (
+        <Table
+          name="tasks"
+          rows={tasks}
+          columns={columns}
+          keyOf={(task) => task.ID}
+          classOf={(task) => (isWanted(task) ? "" : "ended")}
+          empty={props.empty}
+        />
       )}
     </section>
   );

@@ -2,6 +2,7 @@
 
 import { FitAddon } from "@xterm/addon-fit";
 import { Terminal } from "@xterm/xterm";
+import { styleNonce } from "../daemon/session";
 
 export interface Screen {
   write(data: Uint8Array): void;
@@ -17,7 +18,7 @@ interface Handlers {
 
 /** Allow the styles that xterm.js creates, which the page's content security policy would block. */
 function allowStyles(): void {
-  const nonce = document.querySelector<HTMLMetaElement>('meta[name="style-nonce"]')?.content ?? "";
+  const nonce = styleNonce();
   const create = document.createElement.bind(document);
   document.createElement = ((name: string, options?: ElementCreationOptions) => {
     const element = create(name, options);

@@ -46,7 +46,7 @@ function FileList({ kind, title }: { kind: Kind; title: string }): JSX.Element {
             <button type="button" onClick={() => setEditing(file.Name)}>
               New version
             </button>
-            <button type="button" onClick={() => setRemoving(file)}>
+            <button type="button" class="danger" onClick={() => setRemoving(file)}>
               Remove
             </button>
           </div>

@@ -1,240 +1,98 @@
-// Shows the logs of all tasks of a service. Only the visible lines are in the page, so it stays fast.
+// Shows the logs of all tasks of a service, or of all services of a stack.
 
 import type { JSX } from "preact";
-import { useEffect, useMemo, useRef, useState } from "preact/hooks";
-import { byName, useCluster } from "../cluster";
-import { filters, get, url } from "../daemon/api";
-import { LogReader, type LogLine } from "../daemon/log_lines";
-import { openStream } from "../daemon/streams";
-import type { Service, Task } from "../daemon/types";
-import { Empty, ErrorText, FilterField } from "../parts/basics";
-import { counted, slotOf } from "../parts/format";
+import { useMemo, useRef } from "preact/hooks";
+import { byName, stacksOf, useCluster } from "../cluster";
+import { filters, get } from "../daemon/api";
+import type { ServiceRow, Task } from "../daemon/types";
+import { Empty, Replicas } from "../parts/basics";
 import { useLoaded } from "../parts/load";
+import { LogView } from "../parts/log_view";
+import { Table } from "../parts/table";
+import { taskName } from "../parts/tasks";
 import { hrefOf } from "../route";
 
-const LINES_MAX = 100_000; // maximum number of lines in memory; the oldest are removed
-const FIRST = 5000; // number of last lines to request from each task at first
-const ROW = 20; // height of a line in pixels; style.css has the same value
-const AROUND = 20; // number of lines to draw above and below the visible part
-const COLOURS = 7; // number of colours for tasks; style.css defines them
+const SERVICES_MAX = 50; // each takes a stream, of which a tab has 64 (`cli/console/channels.py`)
 
 export function LogChoice(): JSX.Element {
   const { services } = useCluster();
   return (
     <>
-      <h1>Logs</h1>
-      {services.size === 0 && <Empty>There are no services yet.</Empty>}
-      <ul class="choice">
-        {byName(services.values()).map((row) => (
-          <li key={row.ID}>
-            <a href={hrefOf("logs", row.Name)}>{row.Name}</a>
-          </li>
-        ))}
-      </ul>
+      <header class="head">
+        <h1>Logs</h1>
+      </header>
+      <Table
+        name="services"
+        rows={byName(services.values())}
+        keyOf={(row) => row.ID}
+        empty="There are no services yet."
+        columns={[
+          {
+            title: "Logs of a service",
+            value: (row) => row.Name,
+            cell: (row) => <a href={hrefOf("logs", row.Name)}>{row.Name}</a>,
+          },
+          {
+            title: "Tasks",
+            value: (row) => row.Running - row.Wanted,
+            cell: (row) => <Replicas running={row.Running} wanted={row.Wanted} />,
+          },
+          {
+            title: "Logs of its stack",
+            value: (row) => row.Stack,
+            cell: (row) => row.Stack !== "" && <a href={hrefOf("stack-logs", row.Stack)}>{row.Stack}</a>,
+          },
+        ]}
+      />
     </>
   );
 }
 
-/** Return a time for an input of the type datetime-local: local time without a time zone. */
-function localTime(at: string): string {
-  const moment = new Date(at);
-  return new Date(moment.getTime() - moment.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
-}
-
 /** Shows the logs of service `name`. `rest` is the time of the first line to show; empty: the last lines. */
 export function Logs({ name, rest }: { name: string; rest: string | undefined }): JSX.Element {
-  const [since, setSince] = useState(rest === undefined ? "" : localTime(rest));
-  const [wanted, setWanted] = useState("");
-  const [isFollowing, setFollowing] = useState(rest === undefined);
-  const { lines, error } = useLines(name, since);
-  const names = useTaskNames(name, lines.length > 0);
-  const shown = useMemo(() => {
-    const words = wanted.toLowerCase();
-    if (words === "") return lines;
-    return lines.filter((line) => line.text.toLowerCase().includes(words));
-  }, [lines, wanted]);
+  const row = [...useCluster().services.values()].find((each) => each.Name === name || each.ID === name);
+  if (row === undefined) return <Empty>There is no service {name}.</Empty>;
+  return <ServiceLogs view="services" name={row.Name} rows={[row]} from={rest} />;
+}
 
-  function download(): void {
-    const text = shown.map((line) => `${line.time} ${names(line.task)} ${line.text}\n`);
-    const link = document.createElement("a");
-    link.href = URL.createObjectURL(new Blob(text, { type: "text/plain" }));
-    link.download = `${name}.log`;
-    link.click();
-    URL.revokeObjectURL(link.href);
+export function StackLogs({ name }: { name: string }): JSX.Element {
+  const rows = stacksOf(useCluster()).get(name);
+  if (rows === undefined) return <Empty>There is no stack {name} with services.</Empty>;
+  if (rows.length > SERVICES_MAX) {
+    return (
+      <Empty>
+        {name} has {rows.length} services, and this view takes up to {SERVICES_MAX}.{" "}
+        <a href={hrefOf("logs")}>Choose a service</a>.
+      </Empty>
+    );
   }
-
-  return (
-    <div class="logs">
-      <header class="head">
-        <h1>
-          <a href={hrefOf("services", name)}>{name}</a> logs
-        </h1>
-        <div class="buttons">
-          <FilterField value={wanted} onChange={setWanted} label="Text in the line" />
-          <input
-            type="datetime-local"
-            aria-label="Show lines from this time on"
-            title="Show lines from this time on"
-            step="1"
-            value={since}
-            onChange={(event) => setSince(event.currentTarget.value)}
-          />
-          <label class="check">
-            <input
-              type="checkbox"
-              checked={isFollowing}
-              onChange={(event) => setFollowing(event.currentTarget.checked)}
-            />
-            Follow
-          </label>
-          <button type="button" onClick={download}>
-            Download
-          </button>
-        </div>
-      </header>
-      <ErrorText error={error} />
-      <p class="summary">
-        {counted(shown.length, "line")}
-        {shown.length < lines.length && ` of ${lines.length}`}
-      </p>
-      <Lines lines={shown} names={names} isFollowing={isFollowing} onScrollUp={() => setFollowing(false)} />
-    </div>
-  );
+  return <ServiceLogs view="stacks" name={name} rows={byName(rows)} />;
 }
 
-/** Return the last log lines of a service, or those since a time, and all new ones. */
-function useLines(service: string, since: string): { lines: LogLine[]; error: string } {
-  const [state, setState] = useState<{ lines: LogLine[]; error: string }>({ lines: [], error: "" });
-  useEffect(() => {
-    let isOpen = true;
-    let stream: ReturnType<typeof openStream> | undefined;
-    let fresh: LogLine[] = [];
-    let frame = 0;
-    setState({ lines: [], error: "" });
-
-    function draw(): void {
-      frame = 0;
-      const added = fresh;
-      fresh = [];
-      setState(({ lines, error }) => ({ lines: joined(lines, added), error }));
-    }
-
-    async function begin(): Promise<void> {
-      const path = `/services/${encodeURIComponent(service)}`;
-      const found = await get<Service & { Spec: { TaskTemplate: { ContainerSpec?: { TTY?: boolean } } } }>(path);
-      const reader = new LogReader(found.Spec.TaskTemplate.ContainerSpec?.TTY === true);
-      const query = {
-        follow: true, stdout: true, stderr: true, timestamps: true, details: true,
-        since: since === "" ? undefined : Math.floor(new Date(since).getTime() / 1000),
-        tail: since === "" ? FIRST : undefined,
-      };
-      if (!isOpen) return;
-      stream = openStream(
-        { path: url(`${path}/logs`, query), terminal: false },
-        {
-          onData(data) {
-            for (const line of reader.take(data)) fresh.push(line);
-            if (frame === 0) frame = requestAnimationFrame(draw);
-          },
-          onEnd: (error) => setState((before) => ({ ...before, error: error || "The log has ended." })),
-        },
-      );
-    }
-
-    begin().catch((error: Error) => isOpen && setState({ lines: [], error: error.message }));
-    return () => {
-      isOpen = false;
-      cancelAnimationFrame(frame);
-      stream?.close();
-    };
-  }, [service, since]);
-  return state;
-}
-
-/** Insert new lines by time. At first, lines of different tasks do not arrive in order. */
-function joined(lines: LogLine[], added: LogLine[]): LogLine[] {
-  const all = lines.concat(added);
-  const begin = lines.at(-1)?.time ?? "";
-  const isSorted = added.every(
-    (line, place) => line.time === "" || line.time >= (added[place - 1]?.time ?? begin),
-  );
-  if (!isSorted) all.sort((a, b) => (a.time < b.time ? -1 : a.time > b.time ? 1 : 0));
-  return all.length > LINES_MAX ? all.slice(all.length - LINES_MAX) : all;
-}
-
-/** Return a short name for each task id: the slot, or the node if the service is global. */
-function useTaskNames(service: string, hasLines: boolean): (task: string) => string {
-  const { nodes } = useCluster();
+function ServiceLogs(props: { view: string; name: string; rows: ServiceRow[]; from?: string }): JSX.Element {
+  const { view, name, rows, from } = props;
+  const cluster = useCluster();
+  // The daemon sends a row again whenever one of its tasks has changed.
   const { data } = useLoaded(
-    () => get<Task[]>("/tasks", { filters: filters({ service: [service] }) }),
-    [service, hasLines],
+    () => get<Task[]>("/tasks", { filters: filters({ service: rows.map((row) => row.ID) }) }),
+    [rows.length, ...rows],
   );
-  return useMemo(() => {
-    const names = new Map(
-      (data ?? []).map((task) => [
-        task.ID,
-        String(slotOf(task) ?? nodes.get(task.NodeID ?? "")?.Name ?? ""),
-      ]),
-    );
-    return (task) => names.get(task) ?? task.slice(0, 6);
-  }, [data, nodes]);
-}
-
-function Lines(props: {
-  lines: LogLine[];
-  names(task: string): string;
-  isFollowing: boolean;
-  onScrollUp(): void;
-}): JSX.Element {
-  const { lines, names, isFollowing } = props;
-  const box = useRef<HTMLDivElement>(null);
-  const [view, setView] = useState({ top: 0, height: 600 });
-  const colours = useRef(new Map<string, number>());
-
-  useEffect(() => {
-    const element = box.current;
-    if (element !== null && isFollowing) element.scrollTop = element.scrollHeight;
-  }, [lines, isFollowing]);
-  useEffect(() => {
-    const element = box.current;
-    if (element === null) return;
-    const observer = new ResizeObserver(() =>
-      setView((before) => ({ ...before, height: element.clientHeight })),
-    );
-    observer.observe(element);
-    return () => observer.disconnect();
-  }, []);
-
-  const first = Math.max(0, Math.floor(view.top / ROW) - AROUND);
-  const last = Math.ceil((view.top + view.height) / ROW) + AROUND;
+  const names = useRef(new Map<string, string>()); // also of tasks that the cluster has forgotten since
+  const nameOf = useMemo(() => {
+    for (const task of data ?? []) names.current.set(task.ID, taskName(task, cluster));
+    return (task: string) => names.current.get(task) ?? task.slice(0, 6);
+  }, [data]);
   return (
-    <div
-      ref={box}
-      class="lines"
-      tabIndex={0}
-      aria-label="Log lines"
-      onScroll={(event) => {
-        const { scrollTop, scrollHeight, clientHeight } = event.currentTarget;
-        if (isFollowing && scrollHeight - scrollTop - clientHeight > 3 * ROW && scrollTop < view.top)
-          props.onScrollUp();
-        setView({ top: scrollTop, height: clientHeight });
-      }}
-    >
-      <div style={{ height: lines.length * ROW }}>
-        <div style={{ transform: `translateY(${first * ROW}px)` }}>
-          {lines.slice(first, last).map((line, place) => {
-            const task = names(line.task);
-            if (!colours.current.has(task)) colours.current.set(task, colours.current.size % COLOURS);
-            return (
-              <div key={first + place} class={line.isError ? "line stderr" : "line"}>
-                <time>{line.time.slice(11, 23)}</time>
-                <b class={`task${colours.current.get(task)}`}>{task}</b>
-                <span>{line.text}</span>
-              </div>
-            );
-          })}
-        </div>
-      </div>
-    </div>
+    <LogView
+      heading={
+        <h1>
+          <a href={hrefOf(view, name)}>{name}</a> logs
+        </h1>
+      }
+      name={name}
+      sources={rows.map((row) => ({ kind: "services", id: row.ID }))}
+      from={from}
+      nameOf={nameOf}
+    />
   );
 }

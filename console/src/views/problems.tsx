@@ -1,82 +1,95 @@
-// Shows the cluster's problems, and what to do about them. This is the first view.
+// Shows the cluster's problems, and what to do about them.
 
 import type { JSX } from "preact";
+import { useEffect, useRef, useState } from "preact/hooks";
 import { useCluster } from "../cluster";
+import type { LogLine } from "../daemon/log_lines";
+import { joined, readLog } from "../daemon/logs";
 import type { Problem } from "../daemon/types";
-import { Ago, State } from "../parts/basics";
+import { Ago, Empty, FactList, State } from "../parts/basics";
 import { counted } from "../parts/format";
+import { Remedy } from "../parts/remedy";
 import { hrefOf } from "../route";
 
-const PLACES = { service: "services", node: "nodes", cluster: "nodes" };
+const LAST_LINES = 5;
 
 export function Problems(): JSX.Element {
-  const { problems, services, nodes } = useCluster();
-  const rows = [...services.values()];
-  const running = rows.reduce((sum, row) => sum + row.Running, 0);
-  const ready = [...nodes.values()].filter((node) => node.State === "ready").length;
+  const { problems } = useCluster();
   return (
     <>
-      <h1>{problems.length === 0 ? "All is well" : counted(problems.length, "problem")}</h1>
-      <p class="summary">
-        <a href={hrefOf("nodes")}>
-          {ready} of {counted(nodes.size, "node")} ready
-        </a>
-        <a href={hrefOf("services")}>{counted(services.size, "service")}</a>
-        <span>{counted(running, "task")} running</span>
-      </p>
-      {problems.map((problem) => (
-        <ProblemCard key={`${problem.ID}${problem.Text}`} problem={problem} />
-      ))}
-      {problems.length === 0 && services.size === 0 && (
-        <p class="empty">
-          There are no services yet. Deploy a <a href={hrefOf("stacks")}>stack</a>, or run:{" "}
-          <code>shoal service create --name web -p 8080:80 nginx</code>
-        </p>
-      )}
+      <header class="head">
+        <h1>{problems.length === 0 ? "No problems" : counted(problems.length, "problem")}</h1>
+      </header>
+      {problems.length === 0 && <Empty>All nodes are up, and all services have their tasks.</Empty>}
+      <ProblemCards problems={problems} />
     </>
   );
 }
 
-export function ProblemCard({ problem }: { problem: Problem }): JSX.Element {
-  const place = problem.Kind === "cluster" ? ["nodes"] : [PLACES[problem.Kind], problem.Name];
+export function ProblemCards({ problems }: { problems: readonly Problem[] }): JSX.Element {
+  // The texts have counts that change. With them in the key, a card would lose its open dialog.
+  const seen = new Map<string, number>();
+  const keyOf = ({ ID: id }: Problem): string => `${id} ${seen.set(id, (seen.get(id) ?? 0) + 1).get(id)}`;
   return (
-    <article class={`problem ${problem.Severity}`}>
+    <>
+      {problems.map((problem) => (
+        <ProblemCard key={keyOf(problem)} problem={problem} />
+      ))}
+    </>
+  );
+}
+
+export const placeOf = ({ Kind, Name }: Problem): string =>
+  Kind === "service" || Kind === "node" ? hrefOf(`${Kind}s`, Name) : hrefOf("nodes");
+
+function ProblemCard({ problem }: { problem: Problem }): JSX.Element {
+  const card = useRef<HTMLElement>(null);
+  const lines = useLastLines(problem, card);
+  const log = lines.length > 0 && (
+    <>
+      <pre>{lines.map((line) => line.text).join("\n")}</pre>
+      <a href={hrefOf("logs", problem.Name)}>All logs</a>
+    </>
+  );
+  return (
+    <article ref={card} class={`problem ${problem.Severity}`}>
       <h2>
-        <State name={problem.Severity} /> <a href={hrefOf(...place)}>{problem.Name}</a>{" "}
-        {problem.Text}
+        <State name={problem.Severity} /> <a href={placeOf(problem)}>{problem.Name}</a> <bdi>{problem.Text}</bdi>
       </h2>
-      <dl>
-        {problem.Since !== undefined && (
-          <>
-            <dt>since</dt>
-            <dd>
-              <Ago at={problem.Since} />
-            </dd>
-          </>
-        )}
-        {problem.Reasons.length > 0 && (
-          <>
-            <dt>why</dt>
-            <dd>
-              {problem.Reasons.map((reason) => (
-                <p key={reason}>{reason}</p>
-              ))}
-            </dd>
-          </>
-        )}
-        {problem.Tried !== "" && (
-          <>
-            <dt>tried</dt>
-            <dd>{problem.Tried}</dd>
-          </>
-        )}
-        {problem.Remedy !== "" && (
-          <>
-            <dt>do</dt>
-            <dd>{problem.Remedy}</dd>
-          </>
-        )}
-      </dl>
+      <FactList
+        facts={[
+          ["Since", problem.Since && <Ago at={problem.Since} />],
+          ["Cause", problem.Reasons.join("\n")],
+          ["Log", log],
+          ["Tried", problem.Tried],
+          ["Remedy", problem.Remedy && <Remedy text={problem.Remedy} />],
+        ]}
+      />
     </article>
   );
+}
+
+/** Return the last lines that a task of the service wrote. Only cards on the screen ask for them. */
+function useLastLines(problem: Problem, card: { current: HTMLElement | null }): LogLine[] {
+  const [lines, setLines] = useState<LogLine[]>([]);
+  const [isSeen, setSeen] = useState(false);
+  useEffect(() => {
+    if (problem.Kind !== "service" || card.current === null) return;
+    const observer = new IntersectionObserver((entries) => setSeen(entries.at(-1)!.isIntersecting));
+    observer.observe(card.current);
+    return () => observer.disconnect();
+  }, []);
+  useEffect(() => {
+    if (!isSeen) return;
+    let all: LogLine[] = [];
+    return readLog(
+      { kind: "services", id: problem.ID },
+      { follow: false, tail: LAST_LINES },
+      (added) => {
+        all = joined(all, added.filter((line) => line.task !== ""));
+      },
+      () => setLines(all.filter((line) => line.task === all.at(-1)?.task).slice(-LAST_LINES)),
+    );
+  }, [isSeen, problem.Tried, problem.Reasons.join()]);
+  return lines;
 }

@@ -1,15 +1,15 @@
-// Lists networks, homes of volumes, and images, with the services that use them.
+// Lists networks and images, with the services that use them.
 
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { byName, useCluster } from "../cluster";
 import { filters, get, post, remove } from "../daemon/api";
 import type { ImageSummary, Network, Service } from "../daemon/types";
-import { Ago, Empty, ErrorText, State } from "../parts/basics";
+import { Ago, ErrorText, State } from "../parts/basics";
 import { ChangeDialog } from "../parts/change";
 import { bytes, counted, shortImage } from "../parts/format";
-import { Homes } from "../parts/homes";
 import { useLoaded } from "../parts/load";
+import { Table } from "../parts/table";
 import { hrefOf } from "../route";
 
 export function Resources(): JSX.Element {
@@ -19,12 +19,13 @@ export function Resources(): JSX.Element {
     <>
       <ErrorText error={error} />
       <Networks services={data ?? []} />
-      <Homes only={() => true} when={data} />
       <ServiceImages services={data ?? []} />
       <NodeImages />
     </>
   );
 }
+
+const namesOf = (services: Service[]): string => services.map(({ Spec }) => Spec.Name).join(" ");
 
 function Users({ services }: { services: Service[] }): JSX.Element {
   return (
@@ -53,36 +54,36 @@ function Networks({ services }: { services: Service[] }): JSX.Element {
     <section>
       <h1>Networks</h1>
       <ErrorText error={error} />
-      {data?.length === 0 && <Empty>There are no networks of the cluster yet.</Empty>}
-      {data !== undefined && data.length > 0 && (
-        <table>
-          <thead>
-            <tr>
-              <th>Network</th>
-              <th class="wide">Subnets</th>
-              <th>Used by</th>
-              <th />
-            </tr>
-          </thead>
-          <tbody>
-            {byName(data).map((network) => (
-              <tr key={network.Id}>
-                <td>{network.Name}</td>
-                <td class="wide">
-                  {(network.IPAM?.Config ?? []).map(({ Subnet }) => Subnet).join(", ")}
-                </td>
-                <td>{network.Ingress ? "published ports" : <Users services={usersOf(network)} />}</td>
-                <td>
-                  {!network.Ingress && usersOf(network).length === 0 && (
-                    <button type="button" onClick={() => setRemoving(network)}>
-                      Remove
-                    </button>
-                  )}
-                </td>
-              </tr>
-            ))}
-          </tbody>
-        </table>
+      {data !== undefined && (
+        <Table
+          name="networks"
+          rows={byName(data)}
+          keyOf={(network) => network.Id}
+          empty="There are no networks of the cluster yet."
+          columns={[
+            { title: "Network", value: (network) => network.Name },
+            {
+              title: "Subnets",
+              value: (network) => (network.IPAM?.Config ?? []).map(({ Subnet }) => Subnet).join(", "),
+              isWide: true,
+            },
+            {
+              title: "Used by",
+              value: (network) => namesOf(usersOf(network)),
+              cell: (network) => (network.Ingress ? "published ports" : <Users services={usersOf(network)} />),
+            },
+            {
+              title: "",
+              cell: (network) =>
+                !network.Ingress &&
+                usersOf(network).length === 0 && (
+                  <button type="button" class="danger" onClick={() => setRemoving(network)}>
+                    Remove
+                  </button>
+                ),
+            },
+          ]}
+        />
       )}
       {removing !== undefined && (
         <ChangeDialog
@@ -142,28 +143,17 @@ function ServiceImages({ services }: { services: Service[] }): JSX.Element | nul
           Look for newer images
         </button>
       </header>
-      <table>
-        <thead>
-          <tr>
-            <th>Image</th>
-            <th>Used by</th>
-            <th>Newest</th>
-          </tr>
-        </thead>
-        <tbody>
-          {[...users].map(([image, own]) => (
-            <tr key={image}>
-              <td>{shortImage(image)}</td>
-              <td>
-                <Users services={own} />
-              </td>
-              <td>
-                <Newest image={image} found={found[image]} />
-              </td>
-            </tr>
-          ))}
-        </tbody>
-      </table>
+      <Table
+        name="images of services"
+        rows={[...users]}
+        keyOf={([image]) => image}
+        empty=""
+        columns={[
+          { title: "Image", value: ([image]) => shortImage(image) },
+          { title: "Used by", value: ([, own]) => namesOf(own), cell: ([, own]) => <Users services={own} /> },
+          { title: "Newest", cell: ([image]) => <Newest image={image} found={found[image]} /> },
+        ]}
+      />
     </section>
   );
 }
@@ -182,42 +172,37 @@ function Newest({ image, found }: { image: string; found: Found | undefined }): 
 /** Lists the images on the node that the console is connected to. */
 function NodeImages(): JSX.Element {
   const { data, error, reload } = useLoaded(() => get<ImageSummary[]>("/images/json"), []);
+  const { connection } = useCluster();
   const [isPruning, setPruning] = useState(false);
   const images = [...(data ?? [])].sort((a, b) => b.Size - a.Size);
   const unused = images.filter((image) => image.Containers <= 0);
   return (
     <section>
       <header class="head">
-        <h1>Images on this node</h1>
+        <h1>Images on {connection?.node ?? "this node"}</h1>
         <button type="button" disabled={unused.length === 0} onClick={() => setPruning(true)}>
           Remove unused images
         </button>
       </header>
       <ErrorText error={error} />
-      {data !== undefined && images.length === 0 && <Empty>There are none.</Empty>}
-      {images.length > 0 && (
-        <table>
-          <thead>
-            <tr>
-              <th>Image</th>
-              <th>Size</th>
-              <th>Containers</th>
-              <th class="wide">Made</th>
-            </tr>
-          </thead>
-          <tbody>
-            {images.map((image) => (
-              <tr key={image.Id}>
-                <td>{nameOf(image)}</td>
-                <td>{bytes(image.Size)}</td>
-                <td>{Math.max(image.Containers, 0)}</td>
-                <td class="wide">
-                  <Ago at={new Date(image.Created * 1000).toISOString()} />
-                </td>
-              </tr>
-            ))}
-          </tbody>
-        </table>
+      {data !== undefined && (
+        <Table
+          name="images"
+          rows={images}
+          keyOf={(image) => image.Id}
+          empty="There are none."
+          columns={[
+            { title: "Image", value: nameOf },
+            { title: "Size", value: (image) => image.Size, cell: (image) => bytes(image.Size) },
+            { title: "Containers", value: (image) => Math.max(image.Containers, 0) },
+            {
+              title: "Created",
+              value: (image) => -image.Created,
+              cell: (image) => <Ago at={new Date(image.Created * 1000).toISOString()} />,
+              isWide: true,
+            },
+          ]}
+        />
       )}
       {isPruning && (
         <ChangeDialog

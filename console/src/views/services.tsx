@@ -1,69 +1,53 @@
 // Lists all services.
 
 import type { JSX } from "preact";
-import { useState } from "preact/hooks";
 import { byName, useCluster } from "../cluster";
 import type { ServiceRow } from "../daemon/types";
-import { Ago, Empty, FilterField, Replicas, State } from "../parts/basics";
-import { matches, shortImage } from "../parts/format";
+import { Ago, Replicas, State } from "../parts/basics";
+import { shortImage } from "../parts/format";
+import { Table } from "../parts/table";
 import { hrefOf } from "../route";
 
 export function Services(): JSX.Element {
   const { services } = useCluster();
-  const [wanted, setWanted] = useState("");
-  const rows = byName(services.values()).filter((row) =>
-    matches(wanted, row.Name, row.Stack, row.Image, row.Ports.join(" ")),
-  );
   return (
     <>
       <header class="head">
         <h1>Services</h1>
-        <FilterField value={wanted} onChange={setWanted} label="Name, stack, image or port" />
       </header>
-      {rows.length === 0 ? (
-        <Empty>{services.size === 0 ? "There are no services yet." : "No service matches."}</Empty>
-      ) : (
-        <ServiceTable rows={rows} />
-      )}
+      <ServiceTable rows={byName(services.values())} />
     </>
   );
 }
 
 export function ServiceTable({ rows }: { rows: ServiceRow[] }): JSX.Element {
   return (
-    <table>
-      <thead>
-        <tr>
-          <th>Service</th>
-          <th>Tasks</th>
-          <th class="wide">Image</th>
-          <th class="wide">Ports</th>
-          <th class="wide">Changed</th>
-        </tr>
-      </thead>
-      <tbody>
-        {rows.map((row) => (
-          <tr key={row.ID}>
-            <td>
-              <a href={hrefOf("services", row.Name)}>{row.Name}</a>
-              {row.Update !== "" && row.Update !== "completed" && (
-                <>
-                  {" "}
-                  <State name={row.Update} />
-                </>
-              )}
-            </td>
-            <td>
-              <Replicas running={row.Running} wanted={row.Wanted} />
-            </td>
-            <td class="wide long">{shortImage(row.Image)}</td>
-            <td class="wide">{row.Ports.join(", ")}</td>
-            <td class="wide">
-              <Ago at={row.UpdatedAt} />
-            </td>
-          </tr>
-        ))}
-      </tbody>
-    </table>
+    <Table
+      name="services"
+      rows={rows}
+      keyOf={(row) => row.ID}
+      empty="There are no services yet."
+      columns={[
+        {
+          title: "Service",
+          value: (row) => row.Name,
+          cell: (row) => (
+            <>
+              <a href={hrefOf("services", row.Name)}>{row.Name}</a>{" "}
+              {row.Update !== "" && row.Update !== "completed" && <State name={row.Update} />}
+            </>
+          ),
+        },
+        {
+          title: "Tasks",
+          // Services that lack tasks come first.
+          value: (row) => (row.Running < row.Wanted ? row.Running - row.Wanted : row.Running),
+          cell: (row) => <Replicas running={row.Running} wanted={row.Wanted} />,
+        },
+        { title: "Image", value: (row) => shortImage(row.Image), isWide: true },
+        { title: "Ports", value: (row) => row.Ports.join(", "), isWide: true },
+        { title: "Updated", value: (row) => -Date.parse(row.UpdatedAt), cell: (row) => <Ago at={row.UpdatedAt} />, isWide: true },
+      ]}
+    />
   );
 }

@@ -2,25 +2,29 @@
 
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
+import { useCluster } from "../cluster";
 import { filters, get, post } from "../daemon/api";
 import { openStream, type Stream } from "../daemon/streams";
 import type { Task } from "../daemon/types";
 import { Empty, ErrorText } from "../parts/basics";
 import { slotOf } from "../parts/format";
 import { messageOf, useLoaded } from "../parts/load";
+import { stateOf, taskName } from "../parts/tasks";
 import { hrefOf } from "../route";
 
 // Start bash if the image has it, otherwise sh.
 const START = ["sh", "-c", "if command -v bash >/dev/null; then exec bash; else exec sh; fi"];
 
-export function Shell({ name }: { name: string }): JSX.Element {
+/** `rest` is the id of the task. Without it, the view takes the first task that runs. */
+export function Shell({ name, rest }: { name: string; rest: string | undefined }): JSX.Element {
   const { data, error } = useLoaded(
     () => get<Task[]>("/tasks", { filters: filters({ service: [name], "desired-state": ["running"] }) }),
     [name],
   );
-  const tasks = (data ?? []).filter((task) => task.Status.State === "running");
-  const [chosen, setChosen] = useState<string>();
-  const task = tasks.find(({ ID }) => ID === chosen) ?? tasks[0];
+  const cluster = useCluster();
+  const tasks = (data ?? []).filter((task) => stateOf(task, cluster) === "running");
+  const [chosen, setChosen] = useState(rest);
+  const task = chosen === undefined ? tasks[0] : tasks.find(({ ID }) => ID === chosen);
   return (
     <>
       <header class="head">
@@ -35,14 +39,14 @@ export function Shell({ name }: { name: string }): JSX.Element {
           >
             {tasks.map((each) => (
               <option key={each.ID} value={each.ID}>
-                {slotOf(each) === undefined ? `node ${each.NodeID}` : `task ${slotOf(each)}`}
+                {taskName(each, cluster)}
               </option>
             ))}
           </select>
         )}
       </header>
       <ErrorText error={error} />
-      {data !== undefined && task === undefined && <Empty>No task of {name} runs.</Empty>}
+      {data !== undefined && task === undefined && <Empty>{chosen === undefined ? `No task of ${name} runs.` : "This task does not run."}</Empty>}
       {task !== undefined && <Screen key={task.ID} service={name} task={task} />}
     </>
   );

@@ -2,13 +2,16 @@
 
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { byName, useCluster } from "../cluster";
-import { deployStack, get, remove } from "../daemon/api";
+import { byName, stacksOf, useCluster } from "../cluster";
+import { deployStack, filters, get, remove } from "../daemon/api";
 import type { Plan, StackPart, StackSummary } from "../daemon/types";
-import { Empty, ErrorText } from "../parts/basics";
+import { ErrorText } from "../parts/basics";
 import { ChangeDialog, PlanSteps, ValueDialog } from "../parts/change";
+import { CodeEditor } from "../parts/code_editor";
 import { counted } from "../parts/format";
 import { messageOf, useLoaded } from "../parts/load";
+import { StackHealth, troubleOf } from "../parts/stack_health";
+import { Table } from "../parts/table";
 import { goTo, hrefOf } from "../route";
 import { ServiceTable } from "./services";
 
@@ -22,8 +25,9 @@ const EXAMPLE = `services:
 `;
 
 export function Stacks(): JSX.Element {
-  const { services } = useCluster();
-  const { data, error } = useLoaded(() => get<StackSummary[]>("/shoal/stacks"), [services.size]);
+  const cluster = useCluster();
+  const { data, error } = useLoaded(() => get<StackSummary[]>("/shoal/stacks"), [cluster.services.size]);
+  const stacks = stacksOf(cluster);
   const [isNew, setNew] = useState(false);
   return (
     <>
@@ -34,34 +38,29 @@ export function Stacks(): JSX.Element {
         </button>
       </header>
       <ErrorText error={error} />
-      {data !== undefined && data.length === 0 && (
-        <Empty>There are no stacks yet. A stack is made from a compose file.</Empty>
-      )}
-      {data !== undefined && data.length > 0 && (
-        <table>
-          <thead>
-            <tr>
-              <th>Stack</th>
-              <th>Services</th>
-              <th class="wide">Networks</th>
-              <th class="wide">Secrets</th>
-              <th class="wide">Configs</th>
-            </tr>
-          </thead>
-          <tbody>
-            {byName(data).map((stack) => (
-              <tr key={stack.Name}>
-                <td>
-                  <a href={hrefOf("stacks", stack.Name)}>{stack.Name}</a>
-                </td>
-                <td>{stack.Services}</td>
-                <td class="wide">{stack.Networks}</td>
-                <td class="wide">{stack.Secrets}</td>
-                <td class="wide">{stack.Configs}</td>
-              </tr>
-            ))}
-          </tbody>
-        </table>
+      {data !== undefined && (
+        <Table
+          name="stacks"
+          rows={byName(data)}
+          keyOf={(stack) => stack.Name}
+          empty="There are no stacks yet. A stack is made from a compose file."
+          columns={[
+            {
+              title: "Stack",
+              value: (stack) => stack.Name,
+              cell: (stack) => <a href={hrefOf("stacks", stack.Name)}>{stack.Name}</a>,
+            },
+            {
+              title: "Health",
+              value: (stack) => -troubleOf(stacks.get(stack.Name) ?? [], cluster),
+              cell: (stack) => <StackHealth rows={stacks.get(stack.Name) ?? []} />,
+            },
+            { title: "Services", value: (stack) => stack.Services },
+            { title: "Networks", value: (stack) => stack.Networks, isWide: true },
+            { title: "Secrets", value: (stack) => stack.Secrets, isWide: true },
+            { title: "Configs", value: (stack) => stack.Configs, isWide: true },
+          ]}
+        />
       )}
       {isNew && (
         <ValueDialog
@@ -80,25 +79,32 @@ export function Stacks(): JSX.Element {
 export function Stack({ name }: { name: string }): JSX.Element {
   const { services } = useCluster();
   const rows = byName(services.values()).filter((row) => row.Stack === name);
-  const { data } = useLoaded(() => get<StackSummary>(`/shoal/stacks/${encodeURIComponent(name)}`), [
-    name,
-  ]);
+  const { data: all, error } = useLoaded(
+    () => get<StackSummary[]>("/shoal/stacks", { filters: filters({ name: [name] }) }),
+    [name, rows.length],
+  );
+  const data = all?.find((stack) => stack.Name === name);
   const [isRemoving, setRemoving] = useState(false);
-  const isNew = rows.length === 0 && data === undefined;
   return (
     <>
       <header class="head">
-        <h1>{name}</h1>
-        {!isNew && (
-          <button type="button" onClick={() => setRemoving(true)}>
-            Remove
-          </button>
+        <h1>
+          {name} {rows.length > 0 && <StackHealth rows={rows} />}
+        </h1>
+        {data !== undefined && (
+          <div class="buttons">
+            <a class="button" href={hrefOf("stack-logs", name)}>
+              Logs
+            </a>
+            <button type="button" class="danger" onClick={() => setRemoving(true)}>
+              Remove
+            </button>
+          </div>
         )}
       </header>
+      <ErrorText error={error} />
       {rows.length > 0 && <ServiceTable rows={rows} />}
-      {(isNew || data !== undefined) && (
-        <Editor key={data?.Source} name={name} deployed={data?.Source} isNew={isNew} />
-      )}
+      {all !== undefined && <Editor name={name} deployed={data?.Source} isNew={data === undefined} />}
       {isRemoving && (
         <ChangeDialog
           title={`Remove ${name}?`}
@@ -126,6 +132,10 @@ interface StackPlan {
   Notes: string[];
 }
 
+function Notes({ notes }: { notes: string[] }): JSX.Element | null {
+  return notes.length === 0 ? null : <p class="note">{notes.join("\n")}</p>;
+}
+
 function Editor(props: {
   name: string;
   deployed: string | undefined;
@@ -134,6 +144,7 @@ function Editor(props: {
   const { name, deployed, isNew } = props;
   const [source, setSource] = useState(deployed ?? (isNew ? EXAMPLE : ""));
   const [plan, setPlan] = useState<StackPlan>();
+  const [done, setDone] = useState<string[]>(); // the notes of the last deployment
   const [error, setError] = useState("");
   const [isBusy, setBusy] = useState(false);
 
@@ -143,6 +154,7 @@ function Editor(props: {
     try {
       const answer = await deployStack<StackPlan>(name, source, dryRun);
       setPlan(dryRun ? answer : undefined);
+      setDone(dryRun ? undefined : answer.Notes);
     } catch (problem) {
       setError(messageOf(problem));
       setPlan(undefined);
@@ -157,22 +169,25 @@ function Editor(props: {
       {deployed === undefined && !isNew && (
         <p>Another client deployed this stack, and kept its file. What you deploy here replaces it.</p>
       )}
-      <textarea
-        class="source"
-        aria-label="Compose file"
-        spellcheck={false}
-        value={source}
-        onInput={(event) => {
-          setSource(event.currentTarget.value);
+      <CodeEditor
+        label="Compose file"
+        initial={source}
+        onChange={(text) => {
+          setSource(text);
           setPlan(undefined);
+          setDone(undefined);
         }}
       />
+      {done !== undefined && (
+        <div class="outcome" role="status">
+          <p>Deployed.</p>
+          <Notes notes={done} />
+        </div>
+      )}
       <ErrorText error={error} />
       {plan !== undefined && (
         <div class="outcome">
-          {plan.Notes.map((note) => (
-            <p key={note}>{note}</p>
-          ))}
+          <Notes notes={plan.Notes} />
           {changed.length === 0 && <p>Nothing differs from what is deployed.</p>}
           <ul class="plan">
             {changed.map((part) => (

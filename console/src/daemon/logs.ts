@@ -1,0 +1,52 @@
+// Opens the logs of services and tasks, and keeps their lines in the order of time.
+
+import { get, url } from "./api";
+import { LogReader, type LogLine } from "./log_lines";
+import { openStream, type Stream } from "./streams";
+import type { Service, Task } from "./types";
+
+const LINES_MAX = 100_000; // maximum number of lines in memory; the oldest are removed
+
+export interface LogSource {
+  kind: "services" | "tasks";
+  id: string;
+}
+
+/** Read a log. `onEnd` gets "" if nothing went wrong. Call the result to stop. */
+export function readLog(
+  { kind, id }: LogSource,
+  query: { follow: boolean; since?: number; tail?: number },
+  onLines: (lines: LogLine[]) => void,
+  onEnd: (error: string) => void,
+): () => void {
+  let isOpen = true;
+  let stream: Stream | undefined;
+  async function begin(): Promise<void> {
+    const path = `/${kind}/${encodeURIComponent(id)}`;
+    const { Spec: spec } = await get<Service | Task>(path);
+    if (!isOpen) return;
+    const template = "TaskTemplate" in spec ? spec.TaskTemplate : spec;
+    const reader = new LogReader(template.ContainerSpec?.TTY === true);
+    const all = { stdout: true, stderr: true, timestamps: true, details: true, ...query };
+    stream = openStream(
+      { path: url(`${path}/logs`, all), terminal: false },
+      { onData: (data) => onLines(reader.take(data)), onEnd },
+    );
+  }
+  begin().catch((error: Error) => isOpen && onEnd(error.message));
+  return () => {
+    isOpen = false;
+    stream?.close();
+  };
+}
+
+/** Insert new lines by time. At first, lines of different tasks do not arrive in order. */
+export function joined(lines: LogLine[], added: LogLine[]): LogLine[] {
+  const all = lines.concat(added);
+  const begin = lines.at(-1)?.time ?? "";
+  const isSorted = added.every(
+    (line, place) => line.time === "" || line.time >= (added[place - 1]?.time ?? begin),
+  );
+  if (!isSorted) all.sort((a, b) => (a.time < b.time ? -1 : a.time > b.time ? 1 : 0));
+  return all.length > LINES_MAX ? all.slice(all.length - LINES_MAX) : all;
+}

@@ -1,0 +1,194 @@
+// Shows logs, with a filter. Only the visible lines are in the page, so it stays fast.
+
+import type { ComponentChildren, JSX } from "preact";
+import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
+import type { LogLine } from "../daemon/log_lines";
+import { joined, readLog, type LogSource } from "../daemon/logs";
+import { ErrorText, FilterField } from "./basics";
+import { counted } from "./format";
+
+const FIRST = 5000; // number of last lines to request from each task at first
+const ROW = 20; // height of a line in pixels; style.css has the same value
+const AROUND = 20; // number of lines to draw above and below the visible part
+const COLOURS = 7; // number of colours for tasks; style.css defines them
+
+/** Return a time in the browser's time zone, such as 2026-01-31T14:18:03.120; "" if it is none. */
+function localTime(at: string): string {
+  const moment = new Date(at);
+  if (Number.isNaN(moment.getTime())) return "";
+  return new Date(moment.getTime() - moment.getTimezoneOffset() * 60_000).toISOString().slice(0, 23);
+}
+
+interface Props {
+  heading: ComponentChildren;
+  /** The name of the downloaded file, without its extension. */
+  name: string;
+  sources: LogSource[];
+  /** The time of the first line to show. Without it, the view follows the last lines. */
+  from?: string;
+  nameOf(task: string): string;
+}
+
+export function LogView({ heading, name, sources, from, nameOf }: Props): JSX.Element {
+  const [since, setSince] = useState(localTime(from ?? "").slice(0, 19));
+  const [wanted, setWanted] = useState("");
+  const [isFollowing, setFollowing] = useState(from === undefined);
+  const { lines, error, hasEnded } = useLines(sources, since);
+  const shown = useMemo(() => {
+    const words = wanted.toLowerCase();
+    if (words === "") return lines;
+    return lines.filter((line) => `${nameOf(line.task)} ${line.text}`.toLowerCase().includes(words));
+  }, [lines, wanted, nameOf]);
+
+  function download(): void {
+    const text = shown.map((line) => `${line.time} ${nameOf(line.task)} ${line.text}\n`);
+    const link = document.createElement("a");
+    link.href = URL.createObjectURL(new Blob(text, { type: "text/plain" }));
+    link.download = `${name}.log`;
+    link.click();
+    URL.revokeObjectURL(link.href);
+  }
+
+  return (
+    <div class="logs">
+      <header class="head">
+        {heading}
+        <div class="buttons">
+          <FilterField value={wanted} onChange={setWanted} label="Filter lines" />
+          <input
+            type="datetime-local"
+            aria-label="Show lines from this time on"
+            title="Show lines from this time on"
+            step="1"
+            value={since}
+            onChange={(event) => setSince(event.currentTarget.value)}
+          />
+          <label class="check">
+            <input
+              type="checkbox"
+              checked={isFollowing}
+              onChange={(event) => setFollowing(event.currentTarget.checked)}
+            />
+            Follow
+          </label>
+          <button type="button" onClick={download}>
+            Download
+          </button>
+        </div>
+      </header>
+      <ErrorText error={error} />
+      <p class="summary">
+        <span>
+          {counted(shown.length, "line")}
+          {shown.length < lines.length && ` of ${lines.length}`}
+        </span>
+        <span>time zone {Intl.DateTimeFormat().resolvedOptions().timeZone}</span>
+        {hasEnded && <span>the log has ended</span>}
+      </p>
+      <Lines lines={shown} nameOf={nameOf} isFollowing={isFollowing} onScrollUp={() => setFollowing(false)} />
+    </div>
+  );
+}
+
+const NO_LINES = { lines: [] as LogLine[], error: "", hasEnded: false };
+
+/** Return the last lines of the logs, or those since a time, and all new ones. */
+function useLines(sources: LogSource[], since: string): typeof NO_LINES {
+  const [state, setState] = useState(NO_LINES);
+  useEffect(() => {
+    let fresh: LogLine[] = [];
+    let frame = 0;
+    let open = sources.length;
+    setState(NO_LINES);
+
+    function draw(): void {
+      frame = 0;
+      const added = fresh;
+      fresh = [];
+      setState((before) => ({ ...before, lines: joined(before.lines, added) }));
+    }
+
+    function onLines(lines: LogLine[]): void {
+      for (const line of lines) fresh.push(line);
+      if (frame === 0) frame = requestAnimationFrame(draw);
+    }
+
+    function onEnd(error: string): void {
+      const hasEnded = --open === 0;
+      setState((before) => ({ ...before, error: error || before.error, hasEnded }));
+    }
+
+    const part =
+      since === ""
+        ? { tail: Math.ceil(FIRST / sources.length) }
+        : { since: Math.floor(new Date(since).getTime() / 1000) };
+    const stops = sources.map((source) => readLog(source, { follow: true, ...part }, onLines, onEnd));
+    return () => {
+      cancelAnimationFrame(frame);
+      for (const stop of stops) stop();
+    };
+  }, [sources.map(({ id }) => id).join(), since]);
+  return state;
+}
+
+function Lines(props: {
+  lines: LogLine[];
+  nameOf(task: string): string;
+  isFollowing: boolean;
+  onScrollUp(): void;
+}): JSX.Element {
+  const { lines, nameOf, isFollowing } = props;
+  const box = useRef<HTMLDivElement>(null);
+  const [view, setView] = useState({ top: 0, height: 600 });
+  const colours = useRef(new Map<string, number>());
+
+  useLayoutEffect(() => {
+    const element = box.current;
+    if (element !== null && isFollowing) element.scrollTop = element.scrollHeight;
+  }, [lines, isFollowing, view.height]);
+  useEffect(() => {
+    const element = box.current;
+    if (element === null) return;
+    const observer = new ResizeObserver(() =>
+      setView((before) => ({ ...before, height: element.clientHeight })),
+    );
+    observer.observe(element);
+    return () => observer.disconnect();
+  }, []);
+
+  const first = Math.max(0, Math.floor(view.top / ROW) - AROUND);
+  const drawn = lines.slice(first, Math.ceil((view.top + view.height) / ROW) + AROUND);
+  const width = Math.max(0, ...drawn.map((line) => nameOf(line.task).length));
+  return (
+    <div
+      ref={box}
+      class="lines"
+      tabIndex={0}
+      aria-label="Log lines"
+      onScroll={(event) => {
+        const { scrollTop, scrollHeight, clientHeight } = event.currentTarget;
+        if (isFollowing && scrollHeight - scrollTop - clientHeight > 3 * ROW && scrollTop < view.top)
+          props.onScrollUp();
+        setView({ top: scrollTop, height: clientHeight });
+      }}
+    >
+      <div style={{ height: `${lines.length * ROW}px`, paddingTop: `${Math.min(first, lines.length) * ROW}px` }}>
+        {drawn.map((line, place) => {
+          const task = nameOf(line.task);
+          if (!colours.current.has(task)) colours.current.set(task, colours.current.size % COLOURS);
+          const [day, time] = localTime(line.time).split("T");
+          return (
+            <div key={first + place} class={line.isError ? "line stderr" : "line"}>
+              <time dateTime={line.time}>
+                <span class="wide">{day} </span>
+                {time}
+              </time>
+              {width > 0 && <b class={`task${colours.current.get(task)}`}>{task.padEnd(width)}</b>}
+              <bdi>{line.text}</bdi>
+            </div>
+          );
+        })}
+      </div>
+    </div>
+  );
+}

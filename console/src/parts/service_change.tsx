@@ -1,0 +1,127 @@
+// Dialogs that change a service.
+
+import type { JSX } from "preact";
+import { useState } from "preact/hooks";
+import { get, post, remove } from "../daemon/api";
+import type { Plan, Service, ServiceSpec } from "../daemon/types";
+import { goTo } from "../route";
+import { ErrorText } from "./basics";
+import { ChangeDialog, Dialog, ValueDialog } from "./change";
+import { shortImage } from "./format";
+import { messageOf, useLoaded } from "./load";
+import { Differences } from "./spec";
+
+export type ServiceAction = "scale" | "image" | "restart" | "rollback" | "remove";
+
+/** Return `spec` with another image, or so that all tasks are restarted. */
+function withTasks(spec: ServiceSpec, change: { image?: string; restart?: boolean }): ServiceSpec {
+  const tasks = spec.TaskTemplate;
+  return {
+    ...spec,
+    TaskTemplate: {
+      ...tasks,
+      ForceUpdate: (tasks.ForceUpdate ?? 0) + (change.restart === true ? 1 : 0),
+      ContainerSpec: { ...tasks.ContainerSpec, Image: change.image ?? tasks.ContainerSpec?.Image },
+    },
+  };
+}
+
+/** Return `image` with the present digest of its tag, so that all nodes run the same image. */
+async function pinned(image: string, warn: (text: string) => void): Promise<string> {
+  if (image.includes("@")) return image;
+  try {
+    const found = await get<{ Descriptor: { digest: string } }>(`/distribution/${image}/json`);
+    return `${image}@${found.Descriptor.digest}`;
+  } catch (error) {
+    warn(`${image} was not looked up: ${messageOf(error)}. Nodes may run different images under that name.`);
+    return image;
+  }
+}
+
+const TITLES: Record<ServiceAction, (name: string) => string> = {
+  scale: (name) => `Scale ${name}`,
+  image: (name) => `Change the image of ${name}`,
+  restart: (name) => `Restart the tasks of ${name}`,
+  rollback: (name) => `Roll ${name} back to its previous spec`,
+  remove: (name) => `Remove ${name}`,
+};
+const ACTIONS = { scale: "Scale", image: "Change", restart: "Restart", rollback: "Roll back" };
+
+export function ServiceChange(props: { id: string; kind: ServiceAction; onClose(): void }): JSX.Element | null {
+  const { id, kind, onClose } = props;
+  const { data, error } = useLoaded(() => get<Service>(`/services/${id}`), [id]);
+  if (data !== undefined) return <LoadedChange service={data} kind={kind} onClose={onClose} />;
+  return error === "" ? null : (
+    <Dialog title="The service cannot be read" onClose={onClose}>
+      <ErrorText error={error} />
+    </Dialog>
+  );
+}
+
+function LoadedChange(props: { service: Service; kind: ServiceAction; onClose(): void }): JSX.Element {
+  const { service, kind, onClose } = props;
+  const { Spec: spec, ID: id } = service;
+  const [chosen, setChosen] = useState<ServiceSpec | undefined>(
+    kind === "restart" ? withTasks(spec, { restart: true }) : kind === "rollback" ? spec : undefined,
+  );
+  const [warning, setWarning] = useState("");
+  const title = TITLES[kind](spec.Name);
+  if (kind === "remove") {
+    return (
+      <ChangeDialog
+        title={`${title}?`}
+        action="Remove"
+        isDangerous
+        apply={async () => {
+          await remove(`/services/${id}`);
+          goTo("services");
+        }}
+        onClose={onClose}
+      >
+        <p>Its tasks are stopped. Volumes, secrets and configs stay.</p>
+      </ChangeDialog>
+    );
+  }
+  if (chosen === undefined) {
+    const isScale = kind === "scale";
+    return (
+      <ValueDialog
+        title={title}
+        label={isScale ? "Replicas" : "Image"}
+        type={isScale ? "number" : "text"}
+        value={
+          isScale
+            ? String(spec.Mode.Replicated?.Replicas ?? 1)
+            : shortImage(spec.TaskTemplate.ContainerSpec?.Image ?? "")
+        }
+        onChosen={async (value) =>
+          setChosen(
+            isScale
+              ? { ...spec, Mode: { Replicated: { Replicas: Number(value) } } }
+              : withTasks(spec, { image: await pinned(value, setWarning) }),
+          )
+        }
+        onClose={onClose}
+      />
+    );
+  }
+  const after = kind === "rollback" ? service.PreviousSpec : kind === "image" ? chosen : undefined;
+  const send = <T,>(dryRun?: boolean): Promise<T> =>
+    post<T>(`/services/${id}/update`, chosen, {
+      version: service.Version.Index,
+      rollback: kind === "rollback" ? "previous" : undefined,
+      dryRun,
+    });
+  return (
+    <ChangeDialog
+      title={title}
+      action={ACTIONS[kind]}
+      plan={() => send<Plan>(true)}
+      apply={() => send()}
+      onClose={onClose}
+    >
+      {warning !== "" && <p class="note">{warning}</p>}
+      {after !== undefined && <Differences before={spec} after={after} />}
+    </ChangeDialog>
+  );
+}
