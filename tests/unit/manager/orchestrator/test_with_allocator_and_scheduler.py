@@ -22,8 +22,9 @@ from common.model.task import (
     TaskState,
 )
 from manager.api.networks import Networks
+from manager.store.view import View
 from tests.support import build
-from tests.support.fake_agents import running, until
+from tests.support.fake_agents import image_of, running, until
 from tests.unit.manager.orchestrator.conftest import World
 
 ELSEWHERE = VolumeOptions(driver_config=DriverConfig(name="elsewhere"))
@@ -191,4 +192,25 @@ async def test_stop_first_keeps_the_old_task_if_all_nodes_lack_something_for_the
     }
     await full_world.update(web, task=task)
     await full_world.state(web, "paused")
+    assert full_world.images(web) == ["web:1"]
+
+
+async def test_each_attempt_of_an_update_waits_while_the_old_task_serves(full_world: World) -> None:
+    """Only a task that waits is tried by its node. Without a restart delay, too."""
+    config = UpdateConfig(failure_action="continue")
+    web = await full_world.create(replicas=1, update=config)
+    await full_world.all_running(web, 1)
+    full_world.agents.fails["web:2"] = TaskState.REJECTED
+    full_world.agents.fails_in_preparation = True
+    await full_world.update(web, image="web:2", task={"restart_policy": RestartPolicy(delay=0)})
+    wanted: dict[str, TaskState] = {}
+
+    def tried(view: View) -> bool:
+        for task in view.find(Task):
+            if image_of(task) == "web:2":
+                wanted.setdefault(task.id, task.desired_state)
+        return len(wanted) >= 3
+
+    await until(full_world.store, tried, "three attempts")
+    assert set(wanted.values()) == {TaskState.READY}
     assert full_world.images(web) == ["web:1"]

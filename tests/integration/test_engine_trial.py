@@ -1,0 +1,35 @@
+"""Tries starts with a user namespace and with another runtime, and then starts for real."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from common.errors import Invalid
+from common.model.container import ContainerCreate, HostConfig
+from tests.integration.test_engine_secrets import node, printed  # noqa: F401
+from tests.support.fake_node import EngineNode
+
+pytestmark = pytest.mark.root
+
+
+async def test_a_trial_runs_nothing_and_changes_nothing(node: EngineNode, tmp_path: Path) -> None:  # noqa: F811
+    """Each kind of `node` uses runc, too, if it can."""
+    is_plain = type(node) is EngineNode
+    for runtime in ("", "runc") if is_plain and shutil.which("runc") else ("",):
+        host = HostConfig(runtime=runtime, binds=(f"data{runtime}:/srv",))
+        body = ContainerCreate(
+            image="busybox",
+            cmd=("sh", "-c", "echo ran >> /srv/seed; cat /srv/seed"),
+            user="app",
+            working_dir="/new",
+            host_config=host,
+        )
+        ref = await node.engine.create(body, owner="task")
+        await node.engine.try_start(ref)
+        assert "new" not in os.listdir(tmp_path / "state/containers" / ref / "upper")
+        assert await printed(node, ref) == "from the imageran\n"
+        wrong = ContainerCreate(image="busybox", cmd=("/srv/seed",), host_config=host)
+        with pytest.raises(Invalid, match="permission denied"):
+            await node.engine.try_start(await node.engine.create(wrong, owner="task"))
