@@ -83,6 +83,7 @@ def make_agent(
         address=lambda: membership.state.data_address,
         listener=lambda: membership.state.address,
         known_managers=lambda: membership.state.manager_addresses,
+        on_twin=membership.on_twin,
         holders=holders,
         local_volumes=VolumeRequestHandler(
             worker.engine.volumes,

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from common.errors import Invalid, ShoalError
 from common.ids import Ids
@@ -43,6 +43,7 @@ class Admission:
         heard: Callable[[str], None],
         managers: Callable[[], tuple[Manager, ...]],
         now: Callable[[], dt.datetime],
+        twin_refusal: Callable[[str, Hello], Awaitable[Refused | None]],
     ) -> None:
         """`heard(node_id)` is called when a node of the cluster registers.
 
@@ -54,6 +55,7 @@ class Admission:
         self._ids = ids
         self._heard = heard
         self._now = now
+        self._twin_refusal = twin_refusal
         self._rate = RateLimit(period_s=RATE_PERIODS)
         self._period_s = 1.0
 
@@ -84,6 +86,9 @@ class Admission:
             validate.hello(hello)
         except Invalid as error:
             return Refused(reason=str(error))
+        # Before the rate limit, of which a copy must not use up the original's share
+        if refused := await self._twin_refusal(node_id, hello):
+            return refused
         if not self._rate.admit(node_id, asyncio.get_running_loop().time()):
             return Refused(reason="too many registrations; slow down")
         try:

@@ -60,13 +60,15 @@ class Connection:
         ask: Callable[["Connection"], None],
         listener: str = "",
         digest: str = "",
+        boot_id: str = "",
+        address: str = "",
     ) -> None:
         """`complete` returns the complete assignments.
 
         Its argument is the digest of the agent's endpoint table.
 
         Before the connection calls `complete`, it calls `ask` and waits for `grant`, so that not
-        all agents get their assignments at the same time. `listener` and `digest` come from the
+        all agents get their assignments at the same time. The last four arguments come from the
         agent's hello.
         """
         self._ask = ask
@@ -75,6 +77,9 @@ class Connection:
         self._digest = digest
         self.node_id = node_id
         self.listener = listener
+        self.boot_id = boot_id
+        self.address = address
+        self.stirred = asyncio.Event()  # set when a message arrives, and when the session ends
         self.session_id = session_id
         self._stream = stream
         self._complete = complete
@@ -141,6 +146,7 @@ class Connection:
         """End the session. If the agent still accepts messages, `last` is sent first."""
         if not self.ended:
             self.ended, self._last = True, last
+            self.stirred.set()
             self._news.set()
 
     # Sending

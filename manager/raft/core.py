@@ -523,7 +523,9 @@ class Raft:
                 self._on_append(message)
             case Heartbeat():
                 self._hear_leader(message)
-                self.log.commit_to(message.commit)
+                # A log that has lost confirmed entries may end with some that the leader replaced.
+                if message.commit <= self.log.last_index:
+                    self.log.commit_to(message.commit)
                 self._send(HeartbeatReply(self.id, message.source, self.term, message.round))
             case SnapshotChunk():
                 self._hear_leader(message)

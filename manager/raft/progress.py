@@ -106,8 +106,12 @@ class Progress:
 
         `hint` is the highest possible index of the last common entry of both logs.
         """
+        if self.mode is Mode.PROBE and hint < index == self.match == self.next - 1:
+            # The follower has lost entries that it had confirmed, as when its machine is restored
+            # from a snapshot. If the reply is only old, the next probe shows that.
+            self.match = 0
         if index <= self.match:
-            return  # an old reply, or the follower has lost entries that it had confirmed
+            return  # an old reply
         if self.mode is Mode.REPLICATE:
             self.probe()
         elif self.mode is Mode.PROBE and self.next - 1 == index:

@@ -54,6 +54,15 @@ class Copies:
             "snapshot) of this node, and is kept out; run there: shoal swarm leave --force",
         )
 
+    def note(self, address: str) -> None:
+        """Warn for a while of a copy at `address`. "" ends the warning."""
+        before = self.warnings
+        # Each new text needs a new session, so several copies are named one after the other.
+        if not before or address in ("", self._copy):
+            self._copy, self._until = address, asyncio.get_running_loop().time() + FORGET_S
+        if self.warnings and not before:
+            log.warning("%s", *self.warnings)
+
     async def post(self, request: web.Request) -> web.StreamResponse:
         """Take a `CopyCall`. Raises Forbidden unless the caller has this node's identity."""
         peer = peer_identity(request.get_extra_info("ssl_object"))
@@ -64,11 +73,7 @@ class Copies:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise web.HTTPBadRequest from None
         if call.daemon != self._daemon:
-            before = self.warnings
-            self._copy = "" if call.leaves else request.remote or "an unknown address"
-            self._until = asyncio.get_running_loop().time() + FORGET_S
-            if self.warnings and not before:
-                log.warning("%s", *self.warnings)
+            self.note("" if call.leaves else request.remote or "an unknown address")
         return web.json_response(call.daemon == self._daemon)
 
     async def is_original_at(self, address: str, context: ssl.SSLContext) -> bool:

@@ -25,7 +25,7 @@ class LocalNodeState:
     @property
     def error(self) -> str:
         """Why this node cannot take part in its cluster, for good or for now; "" if it can."""
-        return self._error or (self._member.follower.obstacle if self._member else "")
+        return self._error or (self._member.obstacle if self._member else "")
 
     @error.setter
     def error(self, text: str) -> None:

@@ -116,6 +116,7 @@ class AgentMembership(Protocol):
         self, node_id: str, address: str, move_id: str
     ) -> contextlib.AbstractAsyncContextManager[ClientResponse]: ...
     def on_role(self, update: "SessionUpdate | Welcome") -> None: ...
+    def on_twin(self, reason: str) -> None: ...
 
 
 class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
@@ -172,6 +173,7 @@ class ClusterMembership:
         self.copies: AutomaticBackups | None = None  # backs up the cluster on a schedule
         self.ingress = INGRESS  # name of the network for published ports; "": the cluster has none
         self.welcomed = asyncio.Event()
+        self.twin_reason = ""  # see `on_twin`
         self._role_wanted = self.trust.role
         self._news = asyncio.Event()  # set when this node's manager starts
         self._role_news = asyncio.Event()
@@ -588,6 +590,9 @@ class ClusterMembership:
         the ingress network's name.
         """
         self.welcomed.set()
+        self.twin_reason = ""
+        if isinstance(update, SessionUpdate) and update.twin:
+            self._copies.note(update.twin)
         self.trust.receive_roots(update.trust)
         self.ingress = update.ingress
         self._role_wanted = update.role
@@ -600,6 +605,22 @@ class ClusterMembership:
         if (managers, revoked) != (self.state.managers, self.state.revoked):
             self.state = msgspec.structs.replace(self.state, managers=managers, revoked=revoked)
             self._unsaved.set()
+
+    def on_twin(self, reason: str) -> None:
+        """Remember that the leader refuses this machine, because another has the node's session."""
+        if reason != self.twin_reason:
+            log.error("cannot take part in the cluster", extra={"reason": reason})
+        self.twin_reason = reason
+
+    @property
+    def obstacle(self) -> str:
+        """Why the node cannot take part in the cluster now; "" if it can."""
+        return self.follower.obstacle or self.twin_reason
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether the cluster takes another machine for this node."""
+        return bool(self.follower.original or self.twin_reason)
 
     def _take_notice(self, notice: ManagerNotice) -> str:
         """Make the agent try the managers in `notice` next, unless it has a session with a manager.

@@ -596,7 +596,7 @@ class Swarm(LocalNodeState):
             member, others = self._member, self._other_managers()
             if not force:
                 await self._check_leave(len(others))
-            if member is not None and others:
+            if member is not None and others and not member.is_copy:
                 await self._leave_raft(member)
             elif member is not None and member.manager is None:
                 # The cluster may still count this node as a manager: its manager may have failed,
@@ -672,7 +672,7 @@ class Swarm(LocalNodeState):
 
         If none does, this is only logged.
         """
-        if member.follower.original:
+        if member.is_copy:
             return  # the managers would apply it to the original
         client = member.trust.new_client()
         try:

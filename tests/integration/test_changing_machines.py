@@ -22,11 +22,13 @@ WAIT_S = 60
 
 @pytest.fixture(scope="module", name="lab")
 def _lab(cluster: Cluster) -> Cluster:
-    """The third machine is for clones and new nodes."""
+    """The worker listens at its interface. The third machine is for clones and new nodes."""
     cluster.boot(3, 1)
     manager, worker, _ = cluster.machines
     manager.api.post("/swarm/init", {"AdvertiseAddr": manager.ip, "ListenAddr": "0.0.0.0:2377"})
-    cluster.join(worker)
+    token = manager.api.get("/swarm")["JoinTokens"]["Worker"]
+    asked = {"RemoteAddrs": [manager.ip], "JoinToken": token, "ListenAddr": "eth0"}
+    worker.api.post("/swarm/join", asked)
     return cluster
 
 
@@ -44,12 +46,6 @@ def wait_ready(lab: Cluster, machine: Machine, address: str = "") -> None:
         return status == {"State": "ready", "Addr": address or machine.ip}
 
     wait_until(ready, f"{machine.name} is ready", WAIT_S)
-
-
-def wait_session(lab: Cluster, machine: Machine, name: str) -> None:
-    """Rename `machine`, and wait until the manager knows, for which the node needs a session."""
-    machine.exec("hostname", name)
-    wait_until(lambda: node(lab, machine)["Description"]["Hostname"] == name, name, WAIT_S)
 
 
 def why(lab: Cluster) -> str:
@@ -83,6 +79,7 @@ def test_a_worker_gets_another_address_and_name_while_it_runs(lab: Cluster) -> N
     wait_ready(lab, worker)
     assert node(lab, worker)["Description"]["Hostname"] == "renamed"
     assert worker.api.get("/info")["Name"] == "renamed"
+    wait_until(lambda: listeners(worker) == [f"{worker.ip}:2377"], "its listener moves", WAIT_S)
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["manager", "worker"])
@@ -107,12 +104,9 @@ def test_a_node_that_boots_with_an_old_clock_comes_back(
     offset.write_text("-400d")
     with_clock(worker, offset, monkeypatch)
     assert "not valid yet" in info(worker)["Error"]
+    worker.exec("hostname", "on-time")
     offset.write_text("+0d")
-    wait_until(lambda: info(worker)["LocalNodeState"] == "active", "it starts", WAIT_S)
-    wait_session(lab, worker, "on-time")
-    worker.stop_daemon()
-    monkeypatch.undo()
-    worker.start_daemon()
+    wait_until(lambda: node(lab, worker)["Description"]["Hostname"] == "on-time", "known", WAIT_S)
 
 
 def test_a_manager_that_boots_with_a_clock_far_ahead_comes_back(
@@ -123,8 +117,9 @@ def test_a_manager_that_boots_with_a_clock_far_ahead_comes_back(
     offset.write_text("+400d")
     with_clock(manager, offset, monkeypatch)
     wait_until(lambda: info(manager)["ControlAvailable"], "it runs", WAIT_S)
+    worker.exec("hostname", "back")
     offset.write_text("+0d")
-    wait_session(lab, worker, "found-again")
+    wait_until(lambda: node(lab, worker)["Description"]["Hostname"] == "back", "known", WAIT_S)
 
 
 def with_clock(machine: Machine, offset: Path, monkeypatch: pytest.MonkeyPatch) -> None:

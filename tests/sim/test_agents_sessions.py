@@ -75,6 +75,32 @@ def world(tmp_path: Path) -> AgentsWorld:
     return AgentsWorld(tmp_path, seed=3, nodes=1)
 
 
+@pytest.mark.parametrize("address", ["192.0.2.1", "192.0.2.77"], ids=["same address", "another"])
+async def test_a_copy_of_a_machine_gets_no_session_until_the_original_is_down(
+    world: AgentsWorld, address: str
+) -> None:
+    async def answer_to_copy() -> ToAgent:
+        peer = Peer(world, original.id)
+        await peer.say(replace(HELLO, boot_id="copy", address=address))
+        return await peer.hear()
+
+    async with world.running():
+        (original,) = world.machines
+        await world.until(lambda: bool(original.roles))
+        for _ in range(10):
+            answer = await answer_to_copy()
+            assert isinstance(answer, Refused)
+            assert answer.is_twin
+        await world.until(lambda: getattr(original.roles[-1], "twin", "") == address)
+        assert original.in_session
+        assert len(original.wires) == 1
+        await original.stop()
+        await asyncio.sleep(0.5)
+        assert isinstance(await answer_to_copy(), Refused), "its daemon may only restart"
+        await asyncio.sleep(60)
+        assert isinstance(await answer_to_copy(), Welcome)
+
+
 async def test_a_new_session_of_an_agent_ends_its_old_session(world: AgentsWorld) -> None:
     """Heartbeats of the old session are refused, and its end does not affect the new one."""
     async with world.running():

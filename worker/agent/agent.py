@@ -118,6 +118,7 @@ class Agent:
         address: Callable[[], str],
         listener: Callable[[], str] = lambda: "",
         known_managers: Callable[[], Iterable[str]] = tuple,
+        on_twin: Callable[[str], object] = lambda _: None,
         holders: ImagePeerDirectory | None = None,
         local_volumes: VolumeRequestHandler | None = None,
         boot_id: str = "",
@@ -133,6 +134,7 @@ class Agent:
         - `address` returns the node's address for overlay traffic.
         - `listener` returns the address at which other nodes get image layers from this one.
         - `known_managers` returns the managers' addresses if they can change between sessions.
+        - `on_twin` gets the leader's reason if another machine has this node's session.
         - `holders` finds nodes from which this one can get image layers.
         - `local_volumes` answers the leader's requests about this node's volumes. None: this node
           has no local volumes.
@@ -152,6 +154,7 @@ class Agent:
         self._address = address
         self._listener = listener
         self._known_managers = known_managers
+        self._on_twin = on_twin
         self._moved = asyncio.Event()  # set if this node's address has changed since the last hello
         self.holders = holders or ImagePeerDirectory()
         self._local_volumes = local_volumes
@@ -199,6 +202,8 @@ class Agent:
             if isinstance(answer, Refused) and answer.removed:
                 log.error("this node is no longer in the cluster: %s", answer.reason)
                 return
+            if isinstance(answer, Refused) and answer.is_twin:
+                self._on_twin(answer.reason)
             leader = self._leader(answer)
             redirects = redirects + 1 if leader else 0
             if leader is None or redirects > REDIRECTS_MAX:

@@ -9,6 +9,8 @@ from common.protocol.dispatcher import Hello, Refused, Welcome
 from manager.allocator.allocator import Allocator
 from manager.control import loop as control
 from manager.dispatcher.admission import Admission
+from manager.dispatcher.liveness import Liveness
+from manager.dispatcher.twins import Twins
 from manager.store.store import Store
 from tests.support import build
 from tests.support.memory_proposer import LoopClock, memory_store
@@ -17,7 +19,10 @@ HELLO = Hello(description=NodeDescription(hostname="m1"), address="")
 
 
 def _admission(store: Store) -> Admission:
-    return Admission(store, Ids(random.Random(1)), lambda _: None, lambda: (), LoopClock().now)
+    twins = Twins({}, Liveness(1.0), lambda *_: None)
+    return Admission(
+        store, Ids(random.Random(1)), lambda _: None, lambda: (), LoopClock().now, twins.refusal
+    )
 
 
 async def test_a_new_node_gets_a_subnet_and_then_tasks() -> None:

@@ -3,6 +3,7 @@
 Section and figure numbers are those of Ongaro's thesis.
 """
 
+import copy
 import random
 import zlib
 
@@ -322,6 +323,20 @@ def test_lost_appends_are_sent_again_after_a_heartbeat() -> None:
     assert cores["b"].log.last_index < cores["a"].log.last_index
     cores.tick("a", 2)
     cores.settle()
+    assert data(cores, "b") == data(cores, "a")
+
+
+def test_a_follower_that_is_restored_from_a_snapshot_of_its_machine_catches_up() -> None:
+    cores = led()
+    then = copy.deepcopy(cores["b"])
+    for number in range(5):
+        cores["a"].propose(b"%d" % number)
+    cores.settle()
+    cores.rafts["b"], cores.applied["b"] = then, []
+    cores["a"].propose(b"later")
+    for _ in range(3):
+        cores.tick("a", 2)
+        cores.settle()
     assert data(cores, "b") == data(cores, "a")
 
 
