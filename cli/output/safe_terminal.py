@@ -1,7 +1,7 @@
 """Keeps control characters in labels, names and errors away from the terminal, which obeys them.
 
 `protect` filters all text that commands print. The command's own colours and cursor movements, and
-the output of containers, go past the filter with `draw`. Pipes and files get the text unchanged.
+the output of containers, go past the filter with `draw`. Pipes and files are not filtered.
 """
 
 import re
@@ -12,6 +12,7 @@ import click
 
 # All C0 and C1 controls but tab and line end, and the marks that reverse the direction of text
 _OBEYED = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
+_BREAKS = re.compile(r"[\t\n\r\u2028\u2029\ud800-\udfff]")  # lone surrogates cannot be encoded
 
 
 class _Filtered:
@@ -42,4 +43,4 @@ def draw(text: str, *, nl: bool = True, err: bool = False, color: bool | None = 
 
 def printable(text: str) -> str:
     """Return `text` for one line of output: with spaces in place of control characters."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
+    return text if text.isprintable() else _OBEYED.sub(" ", _BREAKS.sub(" ", text))

@@ -74,13 +74,14 @@ def filters(
     """
     made = (
         Filter(Need.READY, lambda info, node: is_ready(node), "{} not available for new tasks"),
-        _resources(need),
+        # First what stopping another task cannot change, so that an update does not try that.
         _plugins(task),
         _rights(task),
         _network_configs(task),
-        _constraints(task),
         _platforms(task),
         _encryption(task),
+        _resources(need),
+        _constraints(task),
         _host_ports(need, nodes),
         _max_replicas(task),
         _volumes(task, nodes),

@@ -12,6 +12,8 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
+import msgspec
+
 from common.config import ResourceAccess
 from common.errors import Conflict, NotFound
 from common.model.node import NodeDescription
@@ -42,6 +44,8 @@ if TYPE_CHECKING:
 CHECK_MAX = 200  # maximum length of a health check's output in a task's error, in characters
 
 log = logging.getLogger(__name__)
+
+_PROVEN_MAX = 1000  # services whose last good spec is remembered
 
 
 class Executor(Protocol):
@@ -148,6 +152,7 @@ class EngineExecutor:
         self._access = access or {}
         self._peers = peers
         self._containers: dict[str, str] | None = None  # task id -> container id
+        self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
 
     def tasks(self) -> list[str]:
         self._containers = {
@@ -219,10 +224,20 @@ class EngineExecutor:
                 log.info("created a container with special rights for a service", extra=told)
 
     async def try_start(self, task: Task) -> None:
-        await self._engine.try_start(await self._filled(task))
+        # A trial costs a process. Once is enough for all replicas, and restarts need none.
+        if self._proven.get(task.service_id) != _what_starts(task):
+            await self._engine.try_start(await self._filled(task))
+            self._prove(task)
 
     async def start(self, task: Task) -> None:
         await self._engine.start(await self._filled(task))
+        self._prove(task)
+
+    def _prove(self, task: Task) -> None:
+        self._proven.pop(task.service_id, None)
+        self._proven[task.service_id] = _what_starts(task)
+        if len(self._proven) > _PROVEN_MAX:
+            del self._proven[next(iter(self._proven))]
 
     async def _filled(self, task: Task) -> str:
         """Give the task's container its secrets and configs, and return its id."""
@@ -410,3 +425,9 @@ def open_ports(opened: Iterable["HostPort"]) -> PortStatus:
         )
         ports.setdefault((port.protocol, port.target, port.published), config)
     return PortStatus(ports=tuple(ports.values()))
+
+
+def _what_starts(task: Task) -> object:
+    """Return what decides whether a task can start. With templates, each slot may differ."""
+    has_templates = b"{{" in msgspec.msgpack.encode(task.spec)
+    return task.spec, task.ports, task.service_annotations, has_templates and task.slot

@@ -49,11 +49,16 @@ def unknown_targets(container: Container, unmounted: set[str], *, remapped: bool
     """Return the targets of the mounts that a trial has to do without.
 
     In a user namespace, these include binds: a trial would create folders there with wrong owners.
+    Nor may a trial create mount points within volumes and binds, which the old task still uses.
     """
+    mounts = container.record.mounts
+    live = tuple(f"{one.destination}/" for one in mounts if one.type in ("volume", "bind"))
     return [f"/etc/{name}" for name in FILES] + [
         point.destination
-        for point in container.record.mounts
-        if point.name in unmounted or (remapped and point.type == "bind")
+        for point in mounts
+        if point.name in unmounted
+        or (remapped and point.type == "bind")
+        or point.destination.startswith(live)
     ]
 
 

@@ -316,7 +316,7 @@ class Connection:
                     else _TIMEOUT
                     if reads or wanted.form
                     else _PATIENT,
-                    ssl=await self._tls(target),
+                    ssl=await self._tls(target, has_credentials=bool(value or wanted.form)),
                     proxy=self._web.proxy(target),
                 )
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
@@ -327,7 +327,7 @@ class Connection:
             url = self._checked(url, response.headers.get("Location", ""))
         raise Forbidden(f"registry {self.host} redirects more than {_MAX_REDIRECTS} times")
 
-    async def _tls(self, target: SplitResult) -> ssl.SSLContext | bool:
+    async def _tls(self, target: SplitResult, *, has_credentials: bool) -> ssl.SSLContext | bool:
         """Return the TLS settings for a URL: its server's own, or else the registry's."""
         other = self._party(target)
         if not other or self._settings is None or target.scheme != "https":
@@ -337,7 +337,10 @@ class Connection:
             # That the server is insecure counts less than an authority of the registry.
             is_own = isinstance(own, ssl.SSLContext) or self._host.tls is True
             self._others_tls[other] = own if is_own else self._host.tls
-        return self._others_tls[other]
+        found = self._others_tls[other]
+        verifies = found if isinstance(found, bool) else found.verify_mode != ssl.CERT_NONE
+        # A forged answer of DNS can put the token server into an insecure network.
+        return self._host.tls if has_credentials and not verifies else found
 
     def _checked(self, url: str, location: str) -> str:
         """Return the absolute URL of `location`, a path or URL of the server at `url`.

@@ -212,3 +212,21 @@ async def test_a_mirror_that_drops_packets_is_tried_once(
     monkeypatch.setattr(aiohttp.TCPConnector, "connect", dropping)
     await servers.pull(registry.host, registry_mirrors={registry.host: (f"http://{mirror.host}",)})
     assert len(tries) == 1
+
+
+async def test_a_verified_registrys_credentials_go_to_no_unverified_server(
+    servers: Servers,
+) -> None:
+    company = Authority()
+    registry, tokens = await servers.add(company), await servers.add(Authority("other"))
+    servers.trust(registry, company)
+    files = company.issue(servers.folder / "issued", "client")
+    own = servers.folder / "certs" / tokens.host  # without an authority, loopback is not verified
+    own.mkdir()
+    shutil.copy(files / "cert.pem", own / "client.cert")
+    shutil.copy(files / "key.pem", own / "client.key")
+    asked = {"WWW-Authenticate": f'Bearer realm="https://{tokens.host}/token"'}
+    registry.before = answer_path("/", lambda _: web.Response(status=401, headers=asked))
+    with pytest.raises(Unavailable):
+        await servers.pull(registry.host, LOGIN)
+    assert not tokens.seen

@@ -1,9 +1,9 @@
 """Finds out why the start of a container would fail, without running its program.
 
 This runs in a process of its own, and takes the steps of a start in private namespaces. The
-container's changes go to a tmpfs, so nothing remains but folders that the start would create in
-volumes, too. Standard input has a `Question` as JSON. The reason is written to standard output. If
-the trial itself fails, the process ends with an error, which says nothing about the container.
+container's changes go to a tmpfs, and nothing is created in volumes and binds. Standard input has a
+`Question` as JSON. The reason is written to standard output. If the trial itself fails, the process
+ends with an error, which says nothing about the container.
 """
 
 import contextlib
@@ -84,6 +84,9 @@ def _try(
     need("/etc/passwd", "/etc/group")
     account = process_setup.account_in(process)
     need(process.cwd)
+    if not os.path.isdir(process.cwd):  # it must not be created in a volume that is in use
+        unknown = (*unknown, *(os.path.realpath(mount.target) for mount in plan.mounts))
+        need(process.cwd)
     os.chdir(process_setup.make_cwd(process.cwd))
     # In a user namespace, files have other owners. Other runtimes keep capabilities until the exec.
     if not (process.mapping.uids or plan.runtime):
