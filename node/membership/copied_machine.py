@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import web
 
 from common import rpc
-from common.errors import Forbidden, ShoalError
+from common.errors import Forbidden, ShoalError, Unavailable
 from common.tls import peer_identity
 from manager.dispatcher.node_listener import takes_connections
 
@@ -90,16 +90,23 @@ class Copies:
         except OSError:
             return False
         transport.abort()
-        return await self.tell(address, context) != b"true"
+        try:
+            return await self._call(address, context) != b"true"
+        except Unavailable:
+            return False  # the address may lead back to this machine
+        except ShoalError:
+            return True
 
-    async def tell(self, address: str, context: ssl.SSLContext, *, leaves: bool = False) -> bytes:
-        """Tell the original at `address` about this copy. Return its answer, or b"" without one."""
+    async def tell(self, address: str, context: ssl.SSLContext, *, leaves: bool = False) -> None:
+        """Tell the original at `address` about this copy, if it answers."""
+        with contextlib.suppress(ShoalError):
+            await self._call(address, context, leaves=leaves)
+
+    async def _call(self, address: str, context: ssl.SSLContext, *, leaves: bool = False) -> bytes:
         call, client = CopyCall(daemon=self._daemon, leaves=leaves), rpc.Client(context)
         try:
-            with contextlib.suppress(ShoalError):
-                return await client.call(
-                    address, "POST", PATH, call, host=self._node_id, timeout_s=TELL_S
-                )
-            return b""
+            return await client.call(
+                address, "POST", PATH, call, host=self._node_id, timeout_s=TELL_S
+            )
         finally:
             await client.close()
