@@ -53,11 +53,13 @@ def stack_keeping(
 
     spec = stack.stack(replace(found, tree=tree, read_file=read), name, found.profiles)
     for kind in ("secrets", "configs"):
-        spec[f"Kept{kind.capitalize()}"] = [
+        names = [
             entry.get("name") or f"{name}_{key}"
             for key, entry in _entries(tree, kind).items()
             if entry.get("file") == str(_KEPT) and not entry.get("external")
         ]
+        if names:  # managers of older releases refuse the field, even if it is empty
+            spec[f"Kept{kind.capitalize()}"] = names
     for service in spec["Services"]:
         if lines := kept.get(service["Name"]):
             container = service["TaskTemplate"]["ContainerSpec"]

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import json
+import os
+import signal
 import tempfile
 from collections.abc import AsyncIterator
 from subprocess import PIPE
@@ -109,8 +111,10 @@ async def _keep_errors(ssh: asyncio.subprocess.Process, kept: bytearray) -> None
 def _stop(ssh: asyncio.subprocess.Process) -> None:
     assert ssh.stdin is not None, "it was asked for"
     ssh.stdin.close()
-    with contextlib.suppress(ProcessLookupError):
-        ssh.terminate()
+    if ssh.returncode is None:
+        # `terminate` would collect an ended process behind the back of asyncio, which logs that.
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(ssh.pid, signal.SIGTERM)
 
 
 def _refusal(message: str) -> bytes:

@@ -83,7 +83,7 @@ export function Tasks(props: { loaded: Loaded<Task[]>; empty: string; showNodes?
           rows={tasks}
           columns={columns}
           keyOf={(task) => task.ID}
-          classOf={(task) => (isWanted(task) ? "" : "ended")}
+          classOf={(task) => (isWanted(task) || stateOf(task, cluster) === "lost" ? "" : "ended")}
           empty={props.empty}
         />
       )}

@@ -212,6 +212,7 @@ function Editor(props: {
         >
           Deploy
         </button>
+        {isBusy && <small class="check">Waiting for the cluster …</small>}
       </div>
     </section>
   );

@@ -180,6 +180,7 @@ async def test_a_websocket_without_the_token_is_refused(console):
 def test_compose_files_are_read_and_checked():
     spec, _ = spec_of("shop", "services:\r\n  web:\r\n    image: web:1\r\n")
     assert [service["Name"] for service in spec["Services"]] == ["shop_web"]
+    assert not spec.keys() & {"KeptSecrets", "KeptConfigs"}  # older managers refuse them
     with pytest.raises(CliError, match="image"):
         spec_of("shop", "services:\n  web: {imag: web}\n")
     with pytest.raises(CliError, match=r"shoal stack deploy"):
