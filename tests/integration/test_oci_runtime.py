@@ -88,6 +88,11 @@ def test_run_returns_the_output_and_exit_code(tool: Tool) -> None:
     assert os.listdir(tool.root) == []
 
 
+def test_a_cgroup_can_be_directly_below_the_top(tool: Tool) -> None:
+    done = tool("run", "-b", tool.bundle("top", "exit 7", linux__cgroupsPath=f"/{PARENT}"), "top")
+    assert (done.returncode, done.stderr) == (7, "")
+
+
 def test_containers_run_on_machines_with_shared_mounts(tool: Tool) -> None:
     """systemd shares all mounts of a machine."""
     tool.prefix = ("unshare", "--mount", "--propagation", "shared")

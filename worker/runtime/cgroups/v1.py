@@ -194,6 +194,8 @@ class V1:
             except FileNotFoundError:  # another program has removed the parent cgroup
                 self._make_parent(parent)
                 make(controller, path)
+        if not parent and "cpuset" in self.controllers:  # the top cgroup passes on no CPUs
+            self._inherit_cpuset(path)
         self._apply(path, writes(resources))
         if self.filters_devices and "devices" not in shared:
             self._allow(path, resources.get("devices") or [])

@@ -18,7 +18,7 @@ from worker.runtime import capabilities, secure_join, userns
 from worker.runtime import syscalls as sc
 from worker.runtime import user_lookup as users
 from worker.runtime.cgroups import Hierarchy
-from worker.runtime.init import masked_paths, mounts, process_setup
+from worker.runtime.init import masked_paths, mounts, process_setup, tmpfs_modes
 from worker.runtime.init import pid1 as pid_one
 from worker.runtime.init.exec import NotExecutable, execute, find_executable, tell
 from worker.runtime.plan import BaseMounts, Capabilities, Plan, Process
@@ -218,6 +218,7 @@ class Child:
         sc.setns(self.machine, sc.CLONE_NEWNS)
         root = mounts.make_root(plan, held.users)
         binds = mounts.open_binds(plan, held.users)
+        modes = tmpfs_modes.inherited(plan, root)
         if held.network >= 0:
             sc.setns(held.network, sc.CLONE_NEWNET)
         if plan.hostname:
@@ -226,7 +227,7 @@ class Child:
             sc.setdomainname(plan.domainname)
         cgroup_made()
         finish_join = self._hierarchy.begin_join(plan.cgroup) if stage.join else lambda: None
-        sources = mounts.Sources(binds, mounts.open_cgroups(plan, self._cgroups(plan)))
+        sources = mounts.Sources(binds, mounts.open_cgroups(plan, self._cgroups(plan)), modes)
         return root, sources, finish_join
 
     def _mount(

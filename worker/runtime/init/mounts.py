@@ -166,6 +166,7 @@ class Sources(NamedTuple):
     binds: dict[int, int]  # descriptors, by the mount's index in the plan
     # Descriptors of cgroups, with their names below /sys/fs/cgroup; "": this folder itself.
     cgroups: list[tuple[int, str]]
+    modes: dict[int, str]  # see `tmpfs_modes.inherited`
 
 
 def open_binds(plan: Plan, users: int = -1) -> dict[int, int]:
@@ -174,7 +175,7 @@ def open_binds(plan: Plan, users: int = -1) -> dict[int, int]:
         if mount.kind == "shm-of":
             found[index] = shared_memory_of(mount.source)
         elif mount.kind == "bind":
-            found[index] = _open_bind(mount, users)
+            found[index] = open_bind(mount, users)
         elif _is_of_images(mount):
             layers = tuple(layer or "" for _, layer in mount.data)
             found[index] = overlay_for_users(layers, "", "", mount.attributes, users)
@@ -200,7 +201,7 @@ def open_cgroups(plan: Plan, folders: list[tuple[str, str]]) -> list[tuple[int, 
     return [(clone(path), name) for path, name in folders]
 
 
-def _open_bind(mount: Mount, users: int) -> int:
+def open_bind(mount: Mount, users: int) -> int:
     fd = _clone_source(mount)
     if mount.idmapped and users >= 0:
         _idmap(fd, users, mount.source)
@@ -309,7 +310,9 @@ def mount_all(plan: Plan, root: int, sources: Sources, first: int, covered: int)
             if entry.kind == "cgroup":
                 _mount_cgroups(entry, root, sources.cgroups, covered)
             else:
-                mount = sources.binds[index] if index in sources.binds else _made(entry, root)
+                mode = (("mode", sources.modes[index]),) if index in sources.modes else ()
+                full = entry._replace(data=entry.data + mode)
+                mount = sources.binds[index] if index in sources.binds else _made(full, root)
                 if entry.kind == "overlay" and entry.subpath:
                     mount = _only_part(mount, entry, root)
                 place(mount, root, entry.target)

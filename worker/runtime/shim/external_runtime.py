@@ -23,6 +23,7 @@ from worker.runtime.init import launcher as launch
 from worker.runtime.oci_plan import PREFIX, PlanError
 from worker.runtime.plan import Plan
 from worker.runtime.reactor import READ, Reactor
+from worker.runtime.shim import external_mounts
 from worker.runtime.shim.container import ChildPipes, Container, Process
 from worker.runtime.shim.server import DaemonConnection
 from worker.runtime.shim.supervisor import Supervisor
@@ -155,9 +156,9 @@ class ExternalRuntime:
         os.mkdir(folder, 0o700)
         self._delete_state(container.id, steps.runtime)
         console = self._listen(container) if steps.process.tty else ""
-        command = self._command(steps.runtime, container.id, folder, console)
         ends = ChildPipes()
         try:
+            command = self._command(steps.runtime, container.id, folder, console)
             report, reported = ends.pipe()
             keeper, files = os.getpid(), self._launcher.open_files
             pid, pidfd = self._launcher.run_in_child(
@@ -167,6 +168,9 @@ class ExternalRuntime:
                 reported,
             )
             ends.keep(report)
+        except BaseException:
+            self._close_console(container)
+            raise
         finally:
             ends.close()
         starter = Process(pid, pidfd, report)
@@ -381,6 +385,7 @@ def _execute_runtime(
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for target, fd in enumerate((stdio.stdin, stdio.stdout, stdio.stderr)):
         os.dup2(fd, target)
+    sources = external_mounts.open_sources(steps)
     sc.unshare(sc.CLONE_NEWNS)
     sc.make_private("/")
     # Unmount cgroup version 2 here, because the runtime crun refuses to run if both versions have
@@ -390,10 +395,12 @@ def _execute_runtime(
     mounts.prepare_root(steps)
     account = process_setup.account_in(steps.process, steps.root)
     with open(f"{folder}/config.json") as file:
-        config = json.load(file)
-    available = process_setup.available_names()
+        config = configuration(
+            json.load(file), account, process_setup.available_names(), open_files
+        )
+    external_mounts.prepare(config, steps, sources, f"{folder}/{FOLDER}")
     with open(f"{folder}/{FOLDER}/{_CONFIG}", "w") as file:
-        json.dump(configuration(config, account, available, open_files), file)
+        json.dump(config, file)
     if connected >= 0:
         process_setup.await_network(connected)
     os.chdir("/")

@@ -1,0 +1,81 @@
+"""Checks that the mounts which users ask for behave alike with each OCI runtime."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from common.model.container import HostConfig
+from common.model.mounts import Mount
+from tests.integration.test_engine_escapes import mount_here
+from tests.integration.test_engine_runtimes import OTHERS
+from tests.support.fake_node import busybox_root, engine_node
+from tests.support.inside import begin
+from worker.engine.logs.logs import LogQuery
+from worker.runtime import syscalls as sc
+
+pytestmark = pytest.mark.root
+KINDS = ("ro", "rprivate", "rslave", "rshared")
+SCRIPT = """
+touch /ro/before/file 2>/dev/null; echo written $(ls /ro/before)
+for kind in rprivate rslave rshared; do mount -t tmpfs none /$kind/inner; done
+echo modes $(stat -c %a /srv /tmp /new /target)
+until [ -e /ro/go ]; do sleep 0.02; done
+echo arrived $(grep -o '/r[a-z]*/outer' /proc/mounts | sort)
+"""
+
+
+@pytest.fixture
+def shared(tmp_path: Path) -> Iterator[Path]:
+    top = tmp_path / "shared"
+    top.mkdir()
+    mount_here(top, sc.MS_PRIVATE)
+    try:
+        for kind in KINDS:
+            (top / kind).mkdir()
+            mount_here(top / kind, sc.MS_SHARED)
+            for name in ("before", "inner", "outer"):
+                (top / kind / name).mkdir()
+        mount_here(top / "ro/before")
+        yield top
+    finally:
+        sc.unmount(str(top), sc.MNT_DETACH)
+
+
+@pytest.mark.parametrize("runtime", ["shoal", *OTHERS])
+async def test_mounts_behave_alike_with_each_runtime(
+    tmp_path: Path, shared: Path, runtime: str
+) -> None:
+    root = busybox_root(tmp_path / "image")
+    (root / "srv").chmod(0o750)
+    (root / "target").mkdir(0o710)
+    (root / "link").symlink_to("/target")
+    host = HostConfig(
+        runtime=runtime,
+        binds=tuple(f"{shared}/{kind}:/{kind}:{kind}" for kind in KINDS),
+        tmpfs={"/tmp": "", "/link": "", "/new": ""},
+        mounts=(Mount(type="tmpfs", target="/srv"),),
+        cap_add=("SYS_ADMIN",),
+        security_opt=("apparmor=unconfined",),
+    )
+    async with engine_node(tmp_path) as node:
+        node.images.add("modes", (root,), node.images.get("busybox").config)
+        ref = await begin(node, SCRIPT, host, image="modes")
+        lines = []
+        async for line in node.engine.logs(ref, LogQuery(follow=True)):
+            lines.append(line.data.decode().strip())
+            if line.data.startswith(b"modes"):
+                for kind in KINDS:
+                    mount_here(shared / kind / "outer")
+                (shared / "ro/go").touch()
+        await node.engine.wait(ref)
+        lines += [kind for kind in KINDS if os.path.ismount(shared / kind / "inner")]  # noqa: ASYNC240
+        assert lines == [
+            "written", "modes 750 1777 1777 710", "arrived /rshared/outer /rslave/outer", "rshared"
+        ]  # fmt: skip
+        if runtime != "runc":  # which gives a tmpfs the mode of the mount point that it has created
+            await node.engine.start(ref)
+            await node.engine.wait(ref)
+            again = [line.data async for line in node.engine.logs(ref)]
+            assert again.count(b"modes 750 1777 1777 710\n") == 2

@@ -1,0 +1,45 @@
+"""Prepares mounts for another OCI runtime, so that they behave as with the built-in one.
+
+The runtime runs in a private mount namespace, to which nothing propagates. And its option `ro` does
+not cover the mounts below a bind mount. So such a source is opened as the built-in runtime does it,
+and mounted in that namespace. The runtime gets this mount as the source.
+"""
+
+import os
+from typing import Any
+
+from worker.runtime import secure_join
+from worker.runtime import syscalls as sc
+from worker.runtime.init import mounts, tmpfs_modes
+from worker.runtime.plan import Mount, Plan
+
+
+def _propagation(mount: Mount) -> int:
+    return mount.propagation[0] if mount.propagation else sc.MS_PRIVATE
+
+
+def open_sources(plan: Plan) -> dict[int, int]:
+    """Return detached mounts by their index in the plan. Call it in the machine's namespace."""
+    return {
+        index: mounts.open_bind(mount, -1)
+        for index, mount in enumerate(plan.mounts)
+        if mount.kind == "bind"
+        and (_propagation(mount) != sc.MS_PRIVATE or (mount.recursive and mount.attributes))
+    }
+
+
+def prepare(config: dict[str, Any], plan: Plan, sources: dict[int, int], directory: str) -> None:
+    """Mount `sources` below `directory`, and change `config` to fit.
+
+    Call this only in the private namespace, after the container's root is mounted. In the machine's
+    namespace, the removal of `directory` would reach the user's files.
+    """
+    base, root = (os.open(path, secure_join.DIRECTORY) for path in (directory, plan.root))
+    for index, source in sources.items():
+        mounts.place(source, base, f"/source-{index}")
+        config["mounts"][index]["source"] = f"{directory}/source-{index}"
+    for index, mode in tmpfs_modes.inherited(plan, root).items():
+        config["mounts"][index]["options"].append(f"mode={mode}")
+    kinds = {_propagation(mount) for mount in plan.mounts}
+    if kinds - {sc.MS_PRIVATE}:  # otherwise, the runtime would cut the sources off at its start
+        config["linux"]["rootfsPropagation"] = "shared" if sc.MS_SHARED in kinds else "rslave"
