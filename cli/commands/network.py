@@ -115,10 +115,18 @@ def create(
 ) -> None:
     """Create a network."""
     ranges: list[dict[str, Any]] = [{"Subnet": text} for text in subnet]
-    for text in gateway:
-        _around(ranges, "--gateway", text)["Gateway"] = text
-    for text in ip_range:
-        _around(ranges, "--ip-range", text)["IPRange"] = text
+    for option, field, texts in (
+        ("--gateway", "Gateway", gateway),
+        ("--ip-range", "IPRange", ip_range),
+    ):
+        for text in texts:
+            entry = _around(ranges, option, text)
+            if field in entry:
+                raise click.UsageError(
+                    f"{option} {entry[field]} and {text} are both in the subnet {entry['Subnet']}; "
+                    "give only one for each subnet"
+                )
+            entry[field] = text
     for key, text in types.pairs(aux_address, "--aux-address").items():
         _around(ranges, "--aux-address", text).setdefault("AuxiliaryAddresses", {})[key] = text
     answer = client.post(
@@ -259,12 +267,18 @@ def connect(
 
 
 @network.command()
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="As in docker. Never needed, because no endpoint outlives its container.",
+)
 @click.argument("ref", metavar="NETWORK")
 @click.argument("container")
 @pass_client
-def disconnect(client: Client, ref: str, container: str) -> None:
+def disconnect(client: Client, force: bool, ref: str, container: str) -> None:
     """Disconnect a container from a network, even while it runs."""
-    client.post(f"/networks/{ref}/disconnect", {"Container": container})
+    client.post(f"/networks/{ref}/disconnect", {"Container": container, "Force": force})
 
 
 network.add_command(prune)

@@ -1,7 +1,9 @@
 """Connects the user's terminal to a process in a container."""
 
 import contextlib
+import errno
 import os
+import select
 import selectors
 import shutil
 import signal
@@ -32,22 +34,38 @@ _PASSED = (
 @contextlib.contextmanager
 def raw_terminal(wanted: bool) -> Iterator[None]:
     """If `wanted`, keep the terminal in raw mode within this context: even Ctrl-C is input."""
-    if not wanted or not sys.stdin.isatty():
+    if not wanted or sys.stdin is None or not sys.stdin.isatty():
         yield
         return
     before = termios.tcgetattr(sys.stdin)
+    # By default, these signals would end the command at once, and leave the terminal raw.
+    fatal = [number for number in _PASSED if signal.getsignal(number) == signal.SIG_DFL]
     try:
+        for number in fatal:
+            signal.signal(number, lambda received, _: sys.exit(128 + received))
         tty.setraw(sys.stdin, termios.TCSADRAIN)  # TCSADRAIN keeps keys that were typed earlier
         yield
     finally:
-        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
+        with contextlib.suppress(termios.error):  # the terminal has hung up
+            termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
+
+
+def _size() -> os.terminal_size:
+    """Return the terminal's size. COLUMNS and LINES may be outdated, so they come last."""
+    for stream in filter(None, (sys.stdout, sys.stdin)):
+        with contextlib.suppress(OSError, ValueError):
+            if all(size := os.get_terminal_size(stream.fileno())):
+                return size
+    return shutil.get_terminal_size()
 
 
 def follow_size(resize: Callable[[int, int], None]) -> None:
     """Call `resize` with the terminal's height and width, now and whenever they change."""
 
     def tell(*_: object) -> None:
-        width, height = shutil.get_terminal_size()
+        width, height = _size()
         resize(height, width)
 
     tell()
@@ -142,19 +160,31 @@ class _Input:
         self._raw = raw
         self._selector = selector
         self._waiting = b""
-        self._source = sys.stdin.fileno()
-        selector.register(self._source, selectors.EVENT_READ)
+        if sys.stdin is None:  # the command was started with a closed input
+            self._end()
+        else:
+            self._source = sys.stdin.fileno()
+            selector.register(self._source, selectors.EVENT_READ)
 
     def read(self) -> bytes:
         """Read input, and prepare to send it. When the input ends, close the process's input."""
-        self._waiting = os.read(self._source, CHUNK)
+        try:
+            self._waiting = os.read(self._source, CHUNK)
+        except BlockingIOError:
+            return b""
+        except OSError as error:
+            if error.errno != errno.EBADF:  # by which nohup says that there is no input
+                click.echo(f"WARNING: cannot read the input: {error.strerror}", err=True)
         self._selector.unregister(self._source)
         if self._waiting:
             self._selector.modify(self._raw, selectors.EVENT_READ | selectors.EVENT_WRITE)
         else:
-            with contextlib.suppress(OSError):  # the process has ended
-                self._raw.shutdown(socket.SHUT_WR)
+            self._end()
         return self._waiting
+
+    def _end(self) -> None:
+        with contextlib.suppress(OSError):  # the process has ended
+            self._raw.shutdown(socket.SHUT_WR)
 
     def send(self) -> None:
         try:
@@ -207,5 +237,14 @@ def _write(stream: int, pieces: list[bytes]) -> None:
     if stream == 3:
         raise CliError(data.decode(errors="replace"))
     out = sys.stderr.buffer if stream == 2 else sys.stdout.buffer
-    out.write(data)
-    out.flush()
+    # Unbuffered output may take only a part, and another program may have made it non-blocking.
+    rest = memoryview(data)
+    while True:
+        try:
+            rest = rest[out.write(rest) or 0 :]
+            if not rest:
+                out.flush()
+                return
+        except BlockingIOError as error:
+            rest = rest[error.characters_written :]
+        select.select([], [out], [])

@@ -86,6 +86,7 @@ class Leadership:
         members = [m.id for m in self._log.configuration.members if m.id != self._id]
         kept = self.progress
         self.progress = {member: kept.get(member) or self._new_progress() for member in members}
+        self._release_reads()  # they may have waited only for a member that was removed
 
     def _new_progress(self) -> Progress:
         config = self._config

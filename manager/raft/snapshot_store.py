@@ -109,7 +109,7 @@ class SnapshotStore:
         older key, the second newest is deleted too, unless it is in `pinned`.
         """
         kept = {self._path(meta) for meta in pinned}
-        paths = self._paths()
+        paths = [path for path in self._paths() if _NAME.fullmatch(path.name)]
         renewed = bool(paths) and self._keyring.is_current(paths[-1].name)
         for age, path in enumerate(reversed(paths[:-1]), 2):
             stays = age <= _KEPT and (self._keyring.is_current(path.name) or not renewed)

@@ -44,7 +44,7 @@ def driver(
         "_command": source.command,
         "_tag": source.tag,
         "_created": source.created_at.isoformat(),
-        **{f"_{name}": value for name, value in source.extra.items()},
+        **{f"_{name.removeprefix('_')}": value for name, value in source.extra.items()},
     }
 
     def encode(message: Message) -> tuple[bytes, ...]:

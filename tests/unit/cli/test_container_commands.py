@@ -518,6 +518,10 @@ def test_network_create_assigns_address_ranges_to_their_subnet(
         {"Subnet": "fd00:9::/64", "Gateway": "fd00:9::5"},
     ]
     assert "10.8.0.1 is in no --subnet" in invoke(*words, "--gateway", "10.8.0.1", "net").output
+    for flag, value in (("--gateway", "10.9.0.1"), ("--ip-range", "10.9.0.0/25")):
+        assert "only one" in invoke(*words, flag, value, flag, value, "net").output
+    assert invoke("network", "disconnect", "-f", "net", "web").exit_code == 0
+    assert sent["Force"] is True
     settings = ("--ipv4=false", "--scope", "local", "--config-from", "given", "net")
     assert invoke("network", "create", *settings).exit_code == 0
     assert (sent["EnableIPv4"], sent["Scope"]) == (False, "local")

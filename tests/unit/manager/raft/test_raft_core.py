@@ -573,6 +573,16 @@ def test_a_read_waits_until_a_majority_confirms_the_leader() -> None:
     assert cores.reads == [(1, cores["a"].log.commit)]
 
 
+def test_a_read_is_answered_if_the_only_other_voter_is_removed_meanwhile() -> None:
+    cores = Cores(core("a", "ab"), core("b", "ab"))
+    cores.elect("a")
+    cores["a"].read_index(1)
+    cores.settle(without("b"))
+    cores["a"].propose_change(Remove("b"))
+    cores.settle(without("b"))
+    assert [token for token, _ in cores.reads] == [1]
+
+
 def test_a_replaced_leader_answers_no_read() -> None:
     cores = led()
     cores.elect("b", without("a"))

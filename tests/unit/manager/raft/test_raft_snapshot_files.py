@@ -165,6 +165,16 @@ def test_a_snapshot_is_kept_while_it_is_sent(tmp_path: Path) -> None:
     assert store.read(first, 0, 1000) is None
 
 
+def test_other_files_do_not_count_as_snapshots_to_keep(tmp_path: Path) -> None:
+    store = store_in(tmp_path)
+    strays = [tmp_path / name for name in ("snapshot-0", "snapshot-copy", "snapshot-copy2")]
+    for path in strays:
+        path.touch()
+    for meta in [save_at(store, index) for index in (1, 2)]:
+        assert store.read(meta, 0, 1000) == STATE
+    assert all(path.exists() for path in strays)
+
+
 def test_two_snapshots_of_the_same_entry_are_not_confused(tmp_path: Path) -> None:
     """A received snapshot may have other bytes than this member's own one of the same entry."""
     store = store_in(tmp_path)

@@ -123,6 +123,7 @@ def test_gelf_messages_over_udp_have_all_fields_and_are_compressed(
     assert (event["host"], event["short_message"], event["level"]) == ("node1", "bad \ufffd", 3)
     assert event["timestamp"] == 1_790_000_000.123
     assert (event["_container_name"], event["_tag"], event["_tier"]) == ("web", "t g", "a")
+    assert event["_com.x"] == "two\nlines"
     assert driver.encode(Message(STDOUT, NOW, b"")) == ()
 
 

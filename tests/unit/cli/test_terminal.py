@@ -1,0 +1,85 @@
+"""Connects a process to terminals, and to input and output that fail."""
+
+import contextlib
+import io
+import os
+import signal
+import socket
+import subprocess
+import sys
+import termios
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+import pytest
+
+from cli.daemon import terminal
+
+
+@pytest.fixture
+def pty() -> Iterator[int]:
+    master, slave = os.openpty()
+    yield slave
+    os.close(master)
+    os.close(slave)
+
+
+@pytest.mark.parametrize("closed", [False, True])
+def test_input_that_cannot_be_read_ends_only_the_input(
+    monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes], closed: bool
+) -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs, open(os.devnull, "w") as as_nohup_does:
+        monkeypatch.setattr(sys, "stdin", None if closed else as_nohup_does)
+        theirs.sendall(b"dump")
+        theirs.shutdown(socket.SHUT_WR)
+        terminal.relay_terminal(ours, b"", stdin=True, is_tty=True)
+        assert theirs.recv(1, socket.MSG_DONTWAIT) == b""
+    assert capsysbinary.readouterr() == (b"dump", b"")
+
+
+@pytest.mark.parametrize("buffered", [False, True])
+def test_output_that_is_taken_in_parts_is_complete(
+    monkeypatch: pytest.MonkeyPatch, pty: int, buffered: bool
+) -> None:
+    taken, turns = bytearray(), iter([False, True] * 1000)
+
+    class Slow(io.RawIOBase):
+        def writable(self) -> bool:
+            return True
+
+        def fileno(self) -> int:
+            return pty
+
+        def write(self, data: bytes) -> int | None:
+            if not next(turns):
+                return None
+            taken.extend(data[:7])
+            return len(data[:7])
+
+    out = io.BufferedWriter(Slow(), 16) if buffered else Slow()
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", SimpleNamespace(buffer=out))
+        terminal.Output(is_tty=True).feed(bytes(range(200)))
+    assert taken == bytes(range(200))
+
+
+def test_the_size_is_that_of_the_terminal(monkeypatch: pytest.MonkeyPatch, pty: int) -> None:
+    sizes: list[tuple[int, int]] = []
+    termios.tcsetwinsize(pty, (33, 111))
+    monkeypatch.setenv("COLUMNS", "20")
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    with open(pty, "w", closefd=False) as file, contextlib.redirect_stdout(file):
+        terminal.follow_size(lambda *size: sizes.append(size))
+    assert sizes == [(33, 111)]
+
+
+def test_a_terminated_command_restores_the_terminal(pty: int) -> None:
+    before = termios.tcgetattr(pty)
+    script = (
+        "import signal; from cli.daemon.terminal import raw_terminal\n"
+        "with raw_terminal(True): signal.raise_signal(signal.SIGTERM)"
+    )
+    done = subprocess.run([sys.executable, "-c", script], stdin=pty, check=False)
+    assert termios.tcgetattr(pty) == before
+    assert done.returncode == 128 + signal.SIGTERM
