@@ -123,6 +123,8 @@ class KeeperClient:
             hello = await self._greet()
             plan = shim_version.plan(hello.get("code"), self._code)
             _log.info("the container keeper now runs the installed code: %s", hello.get("code"))
+        if self._connection is None:
+            raise Unavailable("the container keeper ended right after its start; try again")
         self._outdated = plan is not shim_version.Plan.KEEP
         self.keeper_pid = hello["pid"]
         self._established = True
@@ -133,6 +135,9 @@ class KeeperClient:
 
         If no keeper process listens, one is started.
         """
+        self._established = False
+        if self._connection is not None:  # the keeper process serves only the newest connection
+            self._disconnect()
         loop = asyncio.get_running_loop()
         connecting = loop.run_in_executor(None, self._connect)
         try:
@@ -188,7 +193,7 @@ class KeeperClient:
 
     async def _replace_if_idle(self) -> None:
         """Replace the keeper process if no container runs. Requests wait meanwhile."""
-        await self._all_answered.wait()
+        await _until_set(self._all_answered)
         if self._attached_early or not self.connected:
             return
         self._may_send.clear()
@@ -287,10 +292,10 @@ class KeeperClient:
 
         The caller closes the descriptors `fds`.
         """
-        await self._may_send.wait()
+        await _until_set(self._may_send)
         self._requests += 1
         self._all_answered.clear()
-        if op == "attach":
+        if op == "attach" and self._connection is not None:
             self._attached_early.add(fields["container"])
         try:
             return await self._ask(op, fds, timeout, **fields)
@@ -386,6 +391,7 @@ class KeeperClient:
         if self._connection is None:
             return
         self._disconnect()
+        self._attached_early.clear()
         if self._established:
             self._established = False
             self._on_lost()
@@ -412,6 +418,12 @@ class KeeperClient:
             await self._ask("bye", timeout=2.0)
         if self._connection is not None:
             self._disconnect()
+
+
+async def _until_set(event: asyncio.Event) -> None:
+    """Return while `event` is set. `Event.wait` also returns if it was cleared again meanwhile."""
+    while not event.is_set():
+        await event.wait()
 
 
 def _interpreter() -> int:

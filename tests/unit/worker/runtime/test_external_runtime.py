@@ -61,3 +61,15 @@ def test_the_first_process_of_a_short_container_is_not_reaped_during_the_start(
     os.close(container.process.pidfd)
     machine.close()
     assert codes == [7, 0]
+
+
+def test_a_failed_fork_leaves_no_console_socket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sc, "prctl", Mock())
+    launcher = Mock(run_in_child=Mock(side_effect=BlockingIOError))
+    monkeypatch.chdir(tmp_path)  # the path of a socket must be short
+    others = ExternalRuntime(".", Mock(), launcher, Mock(), Mock(), Mock())
+    with pytest.raises(BlockingIOError):
+        others.start(Mock(id="c", folder="."), Mock(runtime="crun"), Mock(), 1, -1)
+    assert not list(tmp_path.glob("*.sock"))

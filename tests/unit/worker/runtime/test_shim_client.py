@@ -99,5 +99,59 @@ async def test_requests_wait_while_the_keepers_socket_is_full(
     assert [type(answer) for answer in answers.result()] == [Unavailable] * 8
 
 
+async def test_a_keeper_that_dies_after_its_greeting_is_not_used(tmp_path: Path) -> None:
+    first = Keeper(tmp_path)
+    client = KeeperClient(tmp_path, tmp_path, tmp_path, lambda _: None, lambda: None)
+    async with asyncio.TaskGroup() as group:
+        opening = group.create_task(client.open())
+        await first.greet()
+        first.die()
+        second = Keeper(tmp_path)
+        group.create_task(second.greet())
+        await opening
+        assert client.connected
+    second.die()
+    await client.close()
+
+
+async def test_a_second_open_closes_the_first_connection(pair: tuple[KeeperClient, Keeper]) -> None:
+    client, keeper = pair
+    ours, theirs = client._connection, keeper.connection
+    assert ours
+    assert theirs
+    with theirs:
+        await asyncio.gather(keeper.greet(), client.open())
+    assert ours.fileno() == -1
+    assert client.connected
+
+
+async def test_a_request_waits_for_a_replacement_that_follows_another(
+    pair: tuple[KeeperClient, Keeper],
+) -> None:
+    client, keeper = pair
+    client._may_send.clear()
+    async with asyncio.TaskGroup() as group:
+        group.create_task(client.request("start"))
+        await asyncio.sleep(0)
+        client._may_send.set()
+        client._may_send.clear()
+        await asyncio.sleep(0)
+        assert not client._pending
+        client._may_send.set()
+        await keeper.answer({})
+
+
+async def test_clients_of_a_lost_keeper_do_not_delay_a_replacement(
+    pair: tuple[KeeperClient, Keeper],
+) -> None:
+    client, keeper = pair
+    await asyncio.gather(client.request("attach", container="a"), keeper.answer({}))
+    keeper.die()
+    for _ in range(2):  # the second one finds no connection
+        with pytest.raises(Unavailable):
+            await client.request("attach", container="b")
+    assert not client._attached_early
+
+
 async def gather(requests: list[Any]) -> list[Any]:
     return await asyncio.gather(*requests, return_exceptions=True)
