@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from worker.runtime import oci_plan, secure_join
 from worker.runtime import syscalls as sc
-from worker.runtime.init import executable_format, mounts, process_setup
+from worker.runtime.init import executable_format, mounts, process_setup, tmpfs_modes
 from worker.runtime.init.exec import NotExecutable, find_executable
 from worker.runtime.plan import Plan, Process
 
@@ -77,7 +77,8 @@ def _try(
     own = tuple(pair for pair in plan.sysctls if pair[0].startswith(("kernel/", "fs/mqueue/")))
     process_setup.write_sysctls(plan._replace(sysctls=own), -1)
     known = plan._replace(mounts=tuple(m for m in plan.mounts if not _is_below(m.target, unknown)))
-    mounts.mount_all(known, root, mounts.Sources(mounts.open_binds(known), []), 0, -1)
+    sources = mounts.Sources(mounts.open_binds(known), [], tmpfs_modes.inherited(known, root))
+    mounts.mount_all(known, root, sources, 0, -1)
     mounts.enter(root)
     # A link in the image may lead a mount to another place.
     unknown = (*unknown, *map(os.path.realpath, unknown))

@@ -4,10 +4,15 @@ import contextlib
 import os
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
+
+import pytest
 
 from tests.unit.worker.runtime.test_oom_events import FakeMachine
+from worker.runtime import syscalls as sc
 from worker.runtime.oci import bundle
 from worker.runtime.shim import external_runtime
+from worker.runtime.shim.external_runtime import ExternalRuntime
 from worker.runtime.user_lookup import Account
 
 
