@@ -42,6 +42,7 @@ def write(
         if found and not (do.inline or do.parents):
             _copy_time(writer, found[-1], do, target)
         for source in found:
+            writer.begin_source()
             _write_source(writer, source, do, target, several)
         for text in do.inline:
             writer.add_text(text.content.encode(), *_place(writer, do, target, several, text.name))

@@ -100,12 +100,11 @@ def _missing(do: Copy, path: str) -> Invalid:
 def _digest(found: Sequence[Source], do: Copy) -> str:
     """Return `file:DIGEST`, `dir:DIGEST` or `multi:DIGEST`. Raises Invalid, ValueError."""
     parts = []
-    inodes: dict[tuple[int, int], str] = {}
-    for number, source in enumerate(found):
+    for source in found:
         try:
             with opened(source.root, source.path) as top:
                 kind, name = ("dir", "") if top.is_folder else ("file", source.name)
-                total = digest(entries(source, top, do), bool(do.stage), inodes, number)
+                total = digest(entries(source, top, do), bool(do.stage))
         except FileNotFoundError:
             raise _missing(do, source.path) from None
         parts.append(f"{kind}:{digest_of(name, str(source.packed), total)}")

@@ -151,18 +151,12 @@ def _is_whiteout(info: os.stat_result) -> bool:
     return stat.S_ISCHR(info.st_mode) and info.st_rdev == 0
 
 
-def digest(
-    entries: Iterator[Entry],
-    with_owner: bool,
-    inodes: dict[tuple[int, int], str] | None = None,
-    number: int = 0,
-) -> str:
+def digest(entries: Iterator[Entry], with_owner: bool) -> str:
     """Return a digest of the names, attributes and contents of files.
 
-    The times of the files do not count, so that a new git checkout has the same digest. Hard links
-    can connect the sources of one layer: their calls share `inodes`, and each has its own `number`.
+    The times of the files do not count, so that a new git checkout has the same digest.
     """
-    inodes = {} if inodes is None else inodes
+    inodes: dict[tuple[int, int], str] = {}
     total = hashlib.sha256()
     for entry in entries:
         member = header(entry.fd, entry.info, entry.path)
@@ -179,7 +173,7 @@ def digest(
         elif member.isreg():
             total.update(_content(entry.fd))
             if entry.info.st_nlink > 1:
-                own = f"{number} {entry.path!a}"
+                own = ascii(entry.path)
                 first = inodes.setdefault((entry.info.st_dev, entry.info.st_ino), own)
                 total.update(b"" if first == own else f"link {first}\0".encode())
     return total.hexdigest()

@@ -49,7 +49,14 @@ class LayerWriter:
         self._new: set[str] = set()  # paths of the folders in the layer that are not in the image
         # The files and links in the layer: path -> target of a symbolic link, "" for other files.
         self._files: dict[str, str] = {}
+        # The files to which hard links can lead: device and inode -> path, and the reverse.
         self._links: dict[tuple[int, int], str] = {}
+        self._inodes: dict[str, tuple[int, int]] = {}
+
+    def begin_source(self) -> None:
+        """As in Docker, hard links connect only files that come from the same source."""
+        self._links.clear()
+        self._inodes.clear()
 
     def is_folder(self, path: str) -> bool:
         """Whether the image or this layer has a folder at `path`, or a link to a folder."""
@@ -151,15 +158,15 @@ class LayerWriter:
         if not member.isreg():
             self._write(member, None)
             return
-        known = path
-        if entry.info.st_nlink > 1:
-            known = self._links.setdefault((entry.info.st_dev, entry.info.st_ino), path)
-        if known != path:
+        inode = entry.info.st_dev, entry.info.st_ino
+        if (known := self._links.get(inode, path)) != path:
             member.type, member.linkname, member.size = tarfile.LNKTYPE, known, 0
             self._write(member, None)
             return
         with open_file(entry.fd) as file:
             self._write(member, FixedLengthReader(file, member.size))
+        if entry.info.st_nlink > 1:
+            self._links[inode], self._inodes[path] = path, inode
 
     def add_text(self, text: bytes, folder: str, name: str) -> None:
         """Add a file whose content is a text in the Dockerfile. Raises Invalid."""
@@ -275,8 +282,9 @@ class LayerWriter:
                 f"/{member.name} cannot be copied: names that begin with {WHITEOUT} mean removed "
                 "files in images; rename it"
             )
-        if self._files.pop(member.name, None) is not None:
-            self._links.clear()  # no later file may become a hard link to the file replaced here
+        self._files.pop(member.name, None)
+        if (inode := self._inodes.pop(member.name, None)) is not None:
+            del self._links[inode]  # no later file may become a hard link to the one replaced here
         if member.isdir():
             self._folders[member.name] = member.gid if member.mode & stat.S_ISGID else None
         else:

@@ -31,11 +31,11 @@ from worker.builder.run_mounts import SCRIPT, RunMounts
 from worker.builder.run_secrets import ask
 from worker.builder.ssh_agents import SshAgents
 from worker.builder.stage_output import StageOutput
-from worker.dockerfile import history_text, image_config, shell_lexer
+from worker.dockerfile import build_args, history_text, image_config, shell_lexer
 from worker.dockerfile.build_args import Scope
 from worker.dockerfile.instructions import Arg, Copy, Env, Label, Run, Text, parse
 from worker.dockerfile.parser import failure, read_one
-from worker.dockerfile.stages import Planned, Step, expanded
+from worker.dockerfile.stages import Planned, Step, defaults, expanded
 from worker.engine.filesystem.changes import open_image
 from worker.engine.filesystem.tar_pipe import run_in_thread
 from worker.images.index import Layer
@@ -143,7 +143,7 @@ class StageBuilder:
         self._variables = self._scope.variables(self._state.settings.get("Env") or ())
         match step.do:
             case Arg():
-                await self._declare(step.do)
+                await self._declare(step)
             case Copy():
                 await self._copy(step.do)
             case Run():
@@ -172,14 +172,10 @@ class StageBuilder:
         assert self._step is not None
         return expanded(self._step.line, text, self._variables, "\\", shell_lexer.expand_document)
 
-    async def _declare(self, do: Arg) -> None:
-        given = self._scope.given
-        pairs = await run_in_thread(
-            lambda: [
-                (name, self._filled(default) if default and given.get(name) is None else default)
-                for name, default in do.pairs
-            ]
-        )
+    async def _declare(self, step: Step) -> None:
+        lines, scope = self._state.settings.get("Env") or (), self._scope
+        known = scope.variables(lines), build_args.pairs(lines)
+        pairs = await run_in_thread(partial(defaults, step, scope, *known, self._shared.escape))
         self._scope = self._scope.declaring(pairs)
         told = " ".join(name if value is None else f"{name}={value}" for name, value in pairs)
         shown = history_text.of_arguments([name for name, _ in pairs], self._scope.declared)

@@ -28,7 +28,10 @@ Config = dict[str, Any]
 DEFAULT_SHELL = ("/bin/sh", "-c")
 # A port in EXPOSE. As in `docker run -p`, a host address and port can stand before it. They are
 # ignored.
-_PORTS = re.compile(r"(?:[\d.:-]+:)?(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?\Z", re.IGNORECASE)
+_PORTS = re.compile(
+    r"(?:(?:\[[\da-f.:]+\])?[\d.:-]+:)?(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp)?)?\Z",
+    re.IGNORECASE,
+)
 
 
 def applied(

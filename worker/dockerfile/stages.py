@@ -128,18 +128,36 @@ def plan(
 def _with_arguments(dockerfile: Dockerfile, scope: Scope) -> Scope:
     """Return the scope after the ARGs before the first FROM. Each can use the earlier ones."""
     variables = shell_lexer.Variables({**scope.shared, **scope.arguments}, scope.budget)
-    pairs = []
+    pairs: list[tuple[str, str | None]] = []
     for step in dockerfile.arguments:
-        assert isinstance(step.do, Arg)
-        for name, default in step.do.pairs:
-            if default and scope.given.get(name) is None:
-                default = expanded(step.line, default, variables, dockerfile.escape)
-            pairs.append((name, default))
-            if (value := scope.value(name, default)) is not None:
-                variables[name] = value
-            else:
-                variables.pop(name, None)
+        pairs += defaults(step, scope, variables, {}, dockerfile.escape)
     return scope.declaring(pairs)
+
+
+def defaults(
+    step: Step,
+    scope: Scope,
+    variables: shell_lexer.Variables,
+    environment: Mapping[str, str],
+    escape: str,
+) -> list[tuple[str, str | None]]:
+    """Return the names and expanded defaults of an ARG. Each can use those before it.
+
+    The new values are put into `variables`. Raises Invalid.
+    """
+    assert isinstance(step.do, Arg)
+    pairs = []
+    for name, default in step.do.pairs:
+        if default and scope.given.get(name) is None:
+            default = expanded(step.line, default, variables, escape)
+        pairs.append((name, default))
+        if (value := scope.value(name, default)) is not None:
+            variables[name] = value
+        elif name in environment:
+            variables[name] = environment[name]
+        else:
+            variables.pop(name, None)
+    return pairs
 
 
 def expanded(

@@ -23,6 +23,16 @@ INTENDED = (
     Intended("a pattern of `--exclude` may begin with a slash", "--exclude=/", ""),
     Intended("`--exclude` also applies to a file that is itself a source",
              r"--exclude=\S+ (?!\S*\b[adeos][/.]* \S+\n|\. \S+\n)", "Shoal: None"),
+    Intended("the image's `WorkingDir` is a clean path",
+             "WORKDIR", r"WorkingDir: Docker: [^;]*(//|/\.\.|\w/;)"),
+    Intended("several files need a directory as target; Docker keeps only the last",
+             "", "Docker: None; Shoal: .*more than one source file"),
+    Intended("a file of an archive does not replace a directory",
+             "ADD ", "Docker: None; Shoal: .*cannot overwrite directory"),
+    Intended("a copied directory follows a link of the image; Docker fails",
+             "ln -s", "Docker: .*cannot copy to non-directory.*; Shoal: None"),
+    Intended("a directory of an archive follows a link of the image; Docker replaces the link",
+             r"(?s)ln -s .*\nADD [^\n]*\.tar", r"^build \d: /"),
 )  # fmt: skip
 
 

@@ -77,13 +77,14 @@ _WORDS = {
     "setting": [
         "ENV <name>=<text>", "ENV <name>=<text> <name>=<text>", "ENV <name> <text> <text>",
         "ARG <name>", "ARG <name>=<text>", "ARG <name>=<text> <name>=<text>",
+        "ARG <name> <name>=<text>",
         "LABEL l<name>=<text>", 'LABEL "k $A"=<text> m=<text>', "CMD <command>",
         "ENTRYPOINT <command>", "EXPOSE <port> <port>", "VOLUME /v/$A", 'VOLUME ["/v/w/", "/v/x"]',
         "STOPSIGNAL <signal>", 'SHELL ["/bin/sh", "-xc"]', "HEALTHCHECK NONE", "MAINTAINER <text>",
         "HEALTHCHECK <period>CMD a b", 'HEALTHCHECK <period>CMD ["a"]', "ONBUILD ENV C=<text>",
         "ONBUILD COPY f <directory>/",
     ],
-    "port": ["80", "53/udp", "80/TCP", "70-72", "${N:-81}", "8080:80", "9/sctp"],
+    "port": ["80", "53/udp", "80/TCP", "70-72", "${N:-81}", "8:80", "9/sctp", "82/", "[::1]:8:83"],
     "signal": ["9", "SIGINT", "term", "SIGRTMIN+3"],
     "period": ["", "--interval=1m30s ", "--retries=2 --timeout=0s ", "--start-period=1.5s "],
     "changed": ["f", "g.txt", "d/f", "d/s/b.txt", "d/new.txt", "o/s/n", "d/l", "lf", "e/n"],
@@ -105,6 +106,7 @@ def generate(seed: int) -> dict[str, Any]:
     first = ["ARG A=<text>", "FROM box:1 AS first", "COPY --chown=4:5 d /a"]
     lines = [*map(filled, first), *(line for line in steps(3) if "from=first" not in line)]
     lines += [random.choice(["FROM first", "FROM first", "FROM box:1"]), *steps(12)]
+    lines.append('LABEL variables="$A,$B,$C"')
     ignore = {".dockerignore": filled("644 <rule>\n<rule>")} if random.random() < 0.25 else {}
     change = {filled("<changed>"): filled("<change>") for _ in range(3)}
     return {

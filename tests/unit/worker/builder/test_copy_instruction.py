@@ -313,14 +313,20 @@ def test_a_file_and_a_folder_with_the_same_name_are_refused(world: World, target
         world.copy(f"COPY --parents 1/./x 2/./x/y {target}")
 
 
-def test_hard_links_never_point_to_a_replaced_file(world: World) -> None:
-    (world.context / "other").mkdir()
-    (world.context / "other/a.txt").write_text("other")
+def test_hard_links_connect_only_files_of_one_source(world: World) -> None:
     (world.context / "same.txt").hardlink_to(world.context / "a.txt")
-    members = world.copy("COPY a.txt same.txt /new/")
+    members = world.copy("COPY . /new/")
     assert members["new/same.txt"].linkname == "new/a.txt"
-    members = world.copy("COPY a.txt other/a.txt same.txt /new/")
+    members = world.copy("COPY a.txt same.txt /new/")
     assert members["new/same.txt"].isreg()
+
+
+def test_hard_links_never_point_to_a_replaced_file(world: World) -> None:
+    for name in ("in/lib", "in/usr/lib"):  # the same directory in the image
+        (world.context / name).mkdir(parents=True)
+        (world.context / name / "a").write_text(name)
+    (world.context / "in/z").hardlink_to(world.context / "in/lib/a")
+    assert world.copy("COPY in /")["z"].isreg()
 
 
 def test_copy_does_not_follow_links_out_of_the_context_or_image(
