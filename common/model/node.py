@@ -11,6 +11,7 @@ from common.model.task import Platform, Resources
 # Nodes do not follow the cluster to a smaller MTU. Below it, encrypted networks have no room for
 # IPv6, so a single node could take their addresses from the containers of all others.
 SHARED_MTU_MIN = 1390
+HAS_COPY = "two machines have one identity"  # begins the warning of a node that was cloned
 
 
 class Role(enum.Enum):

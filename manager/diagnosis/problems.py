@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from common.model.base import Model
-from common.model.node import Node, NodeState, Role
+from common.model.node import HAS_COPY, Node, NodeState, Role
 from common.model.service import Service
 from common.model.task import Task
 from manager.api.manager_status import ManagerInfo
@@ -148,14 +148,18 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             f"gone for good: {_KEEP if kept else _removal(node)}",
         )
     elif node.description.warnings:
+        warnings = node.description.warnings[:REASONS_MAX]
+        has_copy = any(warning.startswith(HAS_COPY) for warning in warnings)
         yield Problem(
             severity="warning",
             kind="node",
             id=node.id,
             name=name,
-            text="reports what does not work there",
-            reasons=node.description.warnings[:REASONS_MAX],
-            remedy="run on that machine: shoal check",
+            text="has a copy" if has_copy else "reports what does not work there",
+            reasons=warnings,
+            remedy=f"run on the copy, not on {node.status.addr}: shoal swarm leave --force"
+            if has_copy
+            else "run on that machine: shoal check",
         )
 
 

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from common import rpc
 from common.errors import Forbidden, ShoalError, Unavailable
+from common.model.node import HAS_COPY
 from common.tls import peer_identity
 from manager.dispatcher.node_listener import takes_connections
 
@@ -50,7 +51,7 @@ class Copies:
         if not self._copy or asyncio.get_running_loop().time() >= self._until:
             return ()
         return (
-            f"two machines have one identity: the machine at {self._copy} is a copy (clone or "
+            f"{HAS_COPY}: the machine at {self._copy} is a copy (clone or "
             "snapshot) of this node, and is kept out; run there: shoal swarm leave --force",
         )
 

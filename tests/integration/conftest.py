@@ -30,6 +30,8 @@ LONG = (
     "test_shop.py",
     "test_main_job.py",
     "test_recovery.py",
+    "test_changing_machines.py",
+    "test_console.py",
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
 SHORT = ("test_engine_", "test_oci_")

@@ -422,7 +422,7 @@ def test_help_breaks_no_line_within_a_command_or_option() -> None:
         ("swarm join", "`shoal swarm join-token`"),
         ("login", "--with-registry-auth."),
         ("service create", "'*/5 * * * *'"),
-        ("console", "ssh -L 8899:127.0.0.1:8899 MANAGER shoal console -p 8899"),
+        ("console", "shoal -H ssh://USER@MANAGER console"),
     ):
         result = CliRunner().invoke(shoal, [*line.split(), "--help"], terminal_width=80)
         assert whole in result.output
