@@ -129,7 +129,13 @@ def make_container() -> Container:
         id="c1",
         netns="",
         interfaces=(
-            Interface(name="eth0", network_id="ab12" * 16, network_name="app", address=""),
+            Interface(
+                name="eth0",
+                network_id="ab12" * 16,
+                network_name="app",
+                address="",
+                gateway="10.0.0.1",
+            ),
         ),
         host_ports=(HostPort(protocol="tcp", published=8091, target=80),),
     )
