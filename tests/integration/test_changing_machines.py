@@ -89,8 +89,9 @@ def test_a_clone_stays_out_and_both_machines_say_so(lab: Cluster, number: int) -
     wait_until(lambda: "two machines have one identity" in info(copy)["Error"], "copy", WAIT_S)
     assert original.ip in info(copy)["Error"]
     assert listeners(copy) == []
-    wait_until(lambda: f"the machine at {copy.ip} is a copy" in why(lab), "why says so", WAIT_S)
-    assert f"run on the copy, not on {original.ip}: shoal swarm leave --force" in why(lab)
+    remedy = f"run on the copy, not on {original.ip}: shoal swarm leave --force"
+    wait_until(lambda: remedy in why(lab), "why says so", WAIT_S)
+    assert f"the machine at {copy.ip} is a copy" in why(lab)
     assert copy.ip in str(original.api.get("/info")["Warnings"])
     copy.api.post("/swarm/leave", force="true")
     assert node(lab, original)["Status"]["State"] == "ready"
