@@ -169,10 +169,10 @@ def test_the_old_task_is_stopped_only_for_a_task_that_can_start(cluster):
         if reason not in error or running(machine) != old:
             wrong.append((reason, error, running(machine) == old))
     assert wrong == []
-    machine.exec("mkdir", "/run/live")
-    inner = mount("bind", "/run/live", "/live")["Mounts"] + mount("tmpfs", "", "/live/t")["Mounts"]
+    (live := cluster.folder / "live").mkdir()
+    inner = mount("bind", str(live), "/live")["Mounts"] + mount("tmpfs", "", "/live/t")["Mounts"]
     assert "not found" in update(machine, {"Mounts": inner, "Command": ["nothing"]})
-    assert machine.exec("ls", "/run/live") == ""
+    assert not list(live.iterdir())
     for change in accepted(machine):
         assert update(machine, change) == "", change
     assert "cannot try" not in machine.log_tail(10_000)
