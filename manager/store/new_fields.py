@@ -13,6 +13,7 @@ import msgspec
 
 from common.errors import Conflict, ShoalError
 from common.model.base import Object
+from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
@@ -50,6 +51,8 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField("waits_for_homes", "0.3.0", "homes of volumes"),
     ),
     VolumeHome: (NewField("volume", "0.3.0", "homes of volumes"),),
+    AcmeAccount: (NewField("directory", "0.3.0", "certificates for routes"),),
+    Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
     Service: (
         NewField("volume_move", "0.2.0", "moves of volumes"),
         NewField("volume_move.more", "0.3.0", "moves of several volumes"),
