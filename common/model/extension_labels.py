@@ -23,6 +23,9 @@ STRATEGY = "shoal.strategy"
 DEVICES = "shoal.devices"
 PRIVILEGED = "shoal.privileged"
 PUBLISH_AT = "shoal.publish.at"
+ROUTE = "shoal.route"
+ROUTE_CERT = "shoal.route.cert"
+ROUTE_TRUSTED = "shoal.route.trusted"  # on the proxy's service: who may send X-Forwarded-For
 # On a service: on or off. On the cluster: number of tasks to move per minute
 REBALANCE = "shoal.rebalance"
 VOLUMES = "shoal.volumes"  # on a service or the cluster: home or anywhere

@@ -13,7 +13,7 @@ from typing import Any
 from common.errors import Invalid
 from common.model import extension_labels
 from common.model.service import ServiceSpec
-from manager.specs import cron
+from manager.specs import cron, route_label
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
 from manager.specs.cron import Cron
 
@@ -119,6 +119,8 @@ class ServiceExtensions:
     - `restore`: a command for the job that restores a backup
     - `backup_of`: the service that a job backs up or restores, if the cluster created the job
     - `volumes`: whether tasks wait for the home of their volumes; "" means the cluster's policy
+    - `cert`: the secret with the certificate for `routes`; "" means one by ACME
+    - `trusted`: the addresses whose X-Forwarded-For the proxy believes
     """
 
     near: tuple[ServiceAffinity, ...] = ()
@@ -139,6 +141,9 @@ class ServiceExtensions:
     restore: str = ""
     backup_of: str = ""
     volumes: str = ""
+    routes: tuple[route_label.Route, ...] = ()
+    cert: str = ""
+    trusted: tuple[str, ...] = ()
 
 
 _NONE = ServiceExtensions()
@@ -490,4 +495,7 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.BACKUP_RESTORE: ("restore", text),
     extension_labels.BACKUP_OF: ("backup_of", text),
     extension_labels.VOLUMES: ("volumes", volume_policy),
+    extension_labels.ROUTE: ("routes", route_label.parse),
+    extension_labels.ROUTE_CERT: ("cert", text),
+    extension_labels.ROUTE_TRUSTED: ("trusted", ranges),
 }

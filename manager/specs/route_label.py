@@ -1,0 +1,88 @@
+"""Parses the label `shoal.route`, such as app.example.com:8000,app.example.com/api:9000.
+
+Hosts and paths end up in HAProxy's files and commands, so only harmless characters are accepted.
+"""
+
+import dataclasses
+import functools
+import re
+
+from common.errors import Invalid
+
+ROUTES_MAX = 100  # of one service
+_HOST_MAX = 253
+_PATH_MAX = 200
+_DNS_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_SEGMENT = re.compile(r"[A-Za-z0-9._~-]+")
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Route:
+    """Requests for `host` whose path is `path` or lies below it go to `port` of the tasks."""
+
+    host: str  # in lower case
+    path: str  # such as "/api"; "": all paths
+    port: int
+
+    @property
+    def name(self) -> str:
+        return self.host + self.path
+
+
+@functools.lru_cache(maxsize=4096)
+def parse(label: str, text: str) -> tuple[Route, ...]:
+    """Return the routes in `text`, the value of `label`. Raises Invalid."""
+    found: dict[str, Route] = {}
+    for part in filter(None, (part.strip() for part in text.split(","))):
+        try:
+            route = _route(part)
+        except ValueError as error:
+            raise Invalid(f"label {label}: {part[:80]!r} is not a route: {error}") from None
+        if found.setdefault(route.name, route) is not route:
+            raise Invalid(f"label {label}: {route.name} is given twice; name it once")
+    if not found:
+        raise Invalid(f"label {label} is empty; write HOST:PORT, such as app.example.com:8000")
+    if len(found) > ROUTES_MAX:
+        raise Invalid(f"label {label} has {len(found)} routes; use {ROUTES_MAX} at most")
+    return tuple(found.values())
+
+
+def _route(text: str) -> Route:
+    if "://" in text:
+        raise ValueError("leave out the scheme, as in app.example.com:8000")
+    if len(text.split()) > 1:
+        raise ValueError("it contains white space; separate routes by commas")
+    name, _, port = text.rpartition(":")
+    if not name or not re.fullmatch(r"[0-9]{1,5}", port) or not 0 < int(port) < 65536:
+        raise ValueError(
+            "write HOST:PORT or HOST/PATH:PORT, with the port (1 to 65535) on which the tasks "
+            "listen, such as app.example.com:8000"
+        )
+    host, slash, path = name.partition("/")
+    return Route(host=_host(host), path=_path((slash + path).removesuffix("/")), port=int(port))
+
+
+def _host(text: str) -> str:
+    if "*" in text:
+        raise ValueError("wildcards are not supported; name each host")
+    if not text.isascii():
+        raise ValueError("write an international name in its ASCII form, which begins with xn--")
+    host = text.lower().removesuffix(".")
+    labels = host.split(".")
+    if len(host) > _HOST_MAX or not all(map(_DNS_LABEL.fullmatch, labels)):
+        raise ValueError(
+            f"a host name has at most {_HOST_MAX} letters, digits, hyphens and dots, and at most "
+            "63 between two dots"
+        )
+    if labels[-1].isdecimal():
+        raise ValueError("use a host name, not an address")
+    return host
+
+
+def _path(path: str) -> str:
+    segments = path.split("/")[1:]
+    if len(path) > _PATH_MAX or not all(_SEGMENT.fullmatch(s) and s.strip(".") for s in segments):
+        raise ValueError(
+            f"a path has at most {_PATH_MAX} letters, digits and . _ ~ - between single slashes"
+        )
+    return path
