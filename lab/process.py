@@ -19,7 +19,7 @@ class Process(msgspec.Struct, frozen=True):
 
     @property
     def alive(self) -> bool:
-        """Whether this process still runs. A zombie process does not count as running."""
+        """Whether this process still has a thread. A zombie process does not count."""
         return _start_of(self.pid) == self.started
 
     def signal(self, number: int) -> None:
@@ -116,4 +116,6 @@ def _start_of(pid: int) -> int | None:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    return None if fields[0] in "ZX" else int(fields[19])
+    # The state is that of the first thread. While others remain, they keep all files open.
+    has_ended = fields[0] in "ZX" and int(fields[17]) <= 1
+    return None if has_ended else int(fields[19])

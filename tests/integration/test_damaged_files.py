@@ -163,10 +163,11 @@ def test_containers_continue_on_a_read_only_disk(node):
         log = node.restart_with({})
         losses, refusals = node.losses(), node.refusals()
         error = node.api.get("/info")["Swarm"]["Error"]
-        node.machine.kill_daemon()
     finally:
-        node.machine.exec("umount", place)
-    node.restart_with({})
+        node.machine.kill_daemon()
+        # A child of the killed daemon, such as nft, may still run for a moment.
+        node.machine.exec("umount", "--lazy", place)
+        node.restart_with({})
     assert (losses, refusals) == ([], "")
     assert "read-only disk" in log
     assert "Read-only file system" in error

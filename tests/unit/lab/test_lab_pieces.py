@@ -1,6 +1,7 @@
 """Tests the files in which the lab stores its state."""
 
 import os
+import subprocess
 import sys
 import tomllib
 from pathlib import Path
@@ -127,3 +128,20 @@ def test_the_shown_lab_command_works_outside_the_virtual_environment(
     assert command("lab") == ".venv/bin/python -m lab"
     monkeypatch.setattr(sys, "executable", "/usr/bin/python3")
     assert command("lab.vms") == "/usr/bin/python3 -m lab.vms"
+
+
+def test_a_process_lives_until_its_last_thread_has_ended() -> None:
+    """After SIGKILL, the first thread can be a zombie while others still hold files and locks."""
+    program = (
+        "import ctypes, sys, threading; threading.Thread(target=sys.stdin.read).start();"
+        "ctypes.CDLL(None).pthread_exit(None)"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE) as child:
+        stat = Path(f"/proc/{child.pid}/stat")
+        wait_until(lambda: ") Z " in stat.read_text(), "the first thread has ended", 60)
+        found = process.of(child.pid)
+        assert found is not None
+        assert not found.wait(0)
+        child.stdin.close()
+        assert found.wait(60)
+        assert not found.alive
