@@ -312,6 +312,10 @@ def test_tasks_get_secrets_and_configs_as_files(
         "service", "update", "-q", "--secret-rm", "key-1",
         "--secret-add", "source=key-2,target=key,uid=33,gid=44,mode=0440", "safe",
     )  # fmt: skip
+    # For a global service, docker counts only the nodes that have a new task already. So it can
+    # return between two nodes' updates.
+    state = ("service", "inspect", "--format", "{{.UpdateStatus.State}}", "safe")
+    wait_until(lambda: docker(*state) == "completed", "all nodes are updated", 60)
     assert docker("exec", container_here(docker, "safe"), "cat", "/run/secrets/key") == "open"
     docker("secret", "rm", "key-1")
     docker("service", "rm", "safe")
