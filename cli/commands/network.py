@@ -271,7 +271,7 @@ def connect(
     "-f",
     "--force",
     is_flag=True,
-    help="As in docker. Never needed, because no endpoint outlives its container.",
+    help="Also disconnect a container whose node is down, and free its address.",
 )
 @click.argument("ref", metavar="NETWORK")
 @click.argument("container")

@@ -25,6 +25,7 @@ from cli.output.plan import dry_run_option, show_plan
 from cli.output.pretty import pretty_node
 from cli.output.tasks import show_tasks, task_list_options
 from common.node_labels import slips
+from common.releases import release_of
 
 
 @click.group()
@@ -264,5 +265,5 @@ def _row(item: dict[str, Any], *, mark: bool) -> tuple[str, ...]:
         fmt.state(item["Status"]["State"]),
         fmt.state(item["Spec"]["Availability"]),
         status,
-        item.get("Description", {}).get("Engine", {}).get("EngineVersion", ""),
+        release_of(item.get("Description", {}).get("Engine", {}).get("EngineVersion", "")),
     )

@@ -8,6 +8,7 @@ from typing import Any
 from cli.flags.service.spec import mode_name
 from cli.output import format as fmt
 from cli.output.times import date
+from common.releases import release_of
 
 Item = Mapping[str, Any]
 
@@ -199,7 +200,7 @@ def pretty_node(item: Item) -> str:
             },
             "Resources": _amounts(about.get("Resources") or {}),
             "Plugins": {kind: ", ".join(names) for kind, names in plugins.items()},
-            "Engine Version": engine.get("EngineVersion"),
+            "Engine Version": release_of(engine.get("EngineVersion", "")),
             "Engine Labels": engine.get("Labels"),
             "TLS Info": {
                 "TrustRoot": (tls.get("TrustRoot") or "").split("\n")[:-1],

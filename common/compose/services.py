@@ -100,8 +100,8 @@ def service(
             }
         ),
         "Mode": mode,
-        "UpdateConfig": _policy(deploy, "update_config", ("continue", "rollback", "pause")),
-        "RollbackConfig": _policy(deploy, "rollback_config", ("continue", "pause")),
+        "UpdateConfig": _policy(deploy, "update_config"),
+        "RollbackConfig": _policy(deploy, "rollback_config"),
         "EndpointSpec": compact(
             {
                 "Mode": deploy.choice_as_docker("endpoint_mode", ("vip", "dnsrr")),
@@ -274,12 +274,12 @@ def _logging(section: Section) -> Spec:
     return compact(found)
 
 
-def _policy(deploy: Section, name: str, actions: tuple[str, ...]) -> Spec:
+def _policy(deploy: Section, name: str) -> Spec:
     policy = deploy.section(name)
     found = {
         "Parallelism": policy.number("parallelism"),
         "Delay": policy.duration("delay"),
-        "FailureAction": policy.choice("failure_action", actions),
+        "FailureAction": policy.choice("failure_action", ("continue", "rollback", "pause")),
         "Monitor": policy.duration("monitor"),
         "MaxFailureRatio": policy.decimal("max_failure_ratio"),
         "Order": policy.choice("order", ("stop-first", "start-first")),

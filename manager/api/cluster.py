@@ -88,6 +88,16 @@ class Clusters:
         why = obstacle(cluster, view.find(Node))
         return f"the cluster still works as release {cluster.release} of Shoal: {why}"
 
+    def warnings(self) -> list[str]:
+        """Return warnings about an unfinished upgrade, and about settings without effect."""
+        cluster, found = _find(self._store.view()), [self.unfinished_upgrade()]
+        if cluster is not None and (kept := cluster.spec.raft.keep_old_snapshots):
+            found.append(
+                f"--max-snapshots {kept} has no effect: managers keep only the newest snapshot; "
+                "to keep older states, run `shoal swarm update --backup 24h`"
+            )
+        return list(filter(None, found))
+
     async def update(
         self,
         spec: ClusterSpec,
@@ -213,11 +223,6 @@ def raft_settings(now: RaftConfig, asked: RaftConfig) -> RaftConfig:
     for field in asked.__struct_fields__:
         if getattr(asked, field) < 0:
             raise Invalid(f"{field.replace('_', ' ')} = {getattr(asked, field)} is less than 0")
-    if asked.keep_old_snapshots:
-        raise NotSupported(
-            f"keep old snapshots = {asked.keep_old_snapshots}: they could not be used, because "
-            "the log before the newest snapshot is not kept; leave it at 0"
-        )
     for field in ("election_tick", "heartbeat_tick"):
         if getattr(asked, field) not in (0, getattr(now, field)):
             raise NotSupported(
@@ -226,6 +231,7 @@ def raft_settings(now: RaftConfig, asked: RaftConfig) -> RaftConfig:
             )
     return replace(
         now,
+        keep_old_snapshots=asked.keep_old_snapshots,
         snapshot_interval=asked.snapshot_interval or now.snapshot_interval,
         log_entries_for_slow_followers=(
             asked.log_entries_for_slow_followers or now.log_entries_for_slow_followers

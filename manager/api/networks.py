@@ -19,7 +19,7 @@ from common.model.network import (
     Network,
     NetworkSpec,
 )
-from common.model.node import Node
+from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
 from common.numbers import is_number
@@ -142,6 +142,35 @@ class Networks:
 
         await self._store.update(write)
 
+    async def release(self, ref: str, container: str) -> None:
+        """Take the network `ref` from a container of a node that is down, and free its address.
+
+        A node that comes back asks for the address again. Raises the errors of `stale_endpoints`.
+        """
+
+        def write(tx: Tx) -> None:
+            for item in stale_endpoints(tx, ref, container):
+                tx.delete(ContainerAttachment, item.id)
+
+        await self._store.update(write)
+
+
+def stale_endpoints(view: View, ref: str, container: str) -> list[ContainerAttachment]:
+    """Return the attachments to the network `ref` of a container whose node is down.
+
+    `container` is a name or a full id. Raises NotFound, Invalid, and Conflict if its node is up.
+    """
+    attached = view.find(ContainerAttachment, network_id=find_network(view, ref).id)
+    found = [item for item in attached if container in (item.name, item.container_id)]
+    if not found:
+        raise NotFound(f"endpoint {container[:80]} not found")
+    nodes = filter(None, (view.get(Node, item.node_id) for item in found))
+    up = {node.id: node for node in nodes if node.status.state is not NodeState.DOWN}
+    if stale := [item for item in found if item.node_id not in up]:
+        return stale
+    host = _hostname(up[found[0].node_id])
+    raise Conflict(f"container {container} is on node {host}, which is up; disconnect it there")
+
 
 def _live(view: View) -> Sequence[Network]:
     return [network for network in view.find(Network) if not network.pending_delete]
@@ -165,7 +194,7 @@ def put_new(tx: Tx, id: str, spec: NetworkSpec) -> Network:
 
 def _put_ingress(tx: Tx, spec: NetworkSpec) -> None:
     if any(network.spec.name == spec.name for network in _live(tx)):
-        raise Conflict(f"network {spec.name} already exists")
+        raise Conflict(f"network with name {spec.name} already exists")
     ingress.create(tx, spec)
 
 
@@ -327,7 +356,7 @@ def check_no_containers(view: View, network: Network) -> None:
         host = _hostname(node) if node is not None else item.node_id
         raise Conflict(
             f"network {network.spec.name} is in use by container {item.name} on node {host}; "
-            "disconnect it first"
+            "disconnect it first, with --force if its node is down"
         )
 
 

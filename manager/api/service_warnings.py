@@ -2,6 +2,7 @@
 
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
+from common.model.task import ResourceRequirements, Resources
 from manager.scheduler.nodeset import is_ready
 from manager.specs import constraint, defaults, extensions, homes, local_volumes
 from manager.specs.task_dirty import constraints
@@ -56,6 +57,22 @@ def _spec_warnings(spec: ServiceSpec) -> list[str]:
             found.append(
                 f"{spec.name} is not spread over {over!r}, which is not a label; "
                 "use node.labels.NAME or engine.labels.NAME"
+            )
+    if spec.rollback_config is not None and spec.rollback_config.failure_action == "rollback":
+        found.append(
+            f"a failed rollback of {spec.name} pauses, because it cannot be rolled back; "
+            "give its rollback_config the failure action pause or continue"
+        )
+    needs = spec.task_template.resources or ResourceRequirements()
+    limit, reserved = needs.limits or Resources(), needs.reservations or Resources()
+    for what, is_above in (
+        ("memory", 0 < limit.memory_bytes < reserved.memory_bytes),
+        ("CPU time", 0 < limit.nano_cpus < reserved.nano_cpus),
+    ):
+        if is_above:
+            found.append(
+                f"{spec.name} reserves more {what} than its limit lets it use; reserve less, or "
+                "raise the limit"
             )
     return found
 

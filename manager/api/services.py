@@ -353,7 +353,7 @@ def _spec_before(service: Service) -> ServiceSpec:
         return service.previous_spec
     if service.previous_spec is not None and (found := _last_kept(service, _FAILED)):
         return found[1]
-    text = f"service {name} has no previous spec to roll back to"
+    text = f"service {name} does not have a previous spec to roll back to"
     if revisions.present(service).cause == _FAILED:
         text += ": its failed update is rolled back already"
     if found := _last_kept(service, _FAILED, "rollback"):

@@ -76,8 +76,8 @@ def service(spec: ServiceSpec) -> None:
         raise Invalid(
             "a job has no update or rollback config, because each change starts a new run"
         )
-    update("update_config", spec.update_config, ("pause", "continue", "rollback"))
-    update("rollback_config", spec.rollback_config, ("pause", "continue"))
+    update("update_config", spec.update_config)
+    update("rollback_config", spec.rollback_config)
     endpoint(spec.endpoint_spec or EndpointSpec())
 
 
@@ -201,17 +201,7 @@ def resources(spec: ResourceRequirements) -> None:
     for what, amount in (("limit", spec.limits), ("reservation", spec.reservations)):
         if amount is not None:
             _amount(what, amount)
-    limit, reserved = spec.limits or Resources(), spec.reservations or Resources()
-    if 0 < limit.memory_bytes < reserved.memory_bytes:
-        raise Invalid(
-            f"memory reservation {reserved.memory_bytes} is above the limit {limit.memory_bytes}; "
-            "reserve less, or raise the limit"
-        )
-    if 0 < limit.nano_cpus < reserved.nano_cpus:
-        raise Invalid(
-            f"CPU reservation {reserved.nano_cpus / 1e9:g} is above the limit "
-            f"{limit.nano_cpus / 1e9:g}; reserve less, or raise the limit"
-        )
+    limit = spec.limits or Resources()
     if spec.swap_bytes is not None and not limit.memory_bytes:
         raise Invalid("memory swap provided, but no memory-limit was set")
     if spec.swap_bytes is not None and spec.swap_bytes < -1:
@@ -239,14 +229,14 @@ def restart(policy: RestartPolicy) -> None:
     _not_negative("restart window", policy.window)
 
 
-def update(field: str, config: UpdateConfig | None, actions: Sequence[str]) -> None:
+def update(field: str, config: UpdateConfig | None) -> None:
     """Check the settings of updates or rollbacks."""
     if config is None:
         return
     _not_negative(f"{field} parallelism", config.parallelism)
     _not_negative(f"{field} delay", config.delay)
     _not_negative(f"{field} monitor", config.monitor)
-    _choice(f"{field} failure action", config.failure_action, actions)
+    _choice(f"{field} failure action", config.failure_action, ("pause", "continue", "rollback"))
     _choice(f"{field} order", config.order, ("stop-first", "start-first"))
     ratio = config.max_failure_ratio
     if math.isnan(ratio) or not 0 <= ratio <= 1:

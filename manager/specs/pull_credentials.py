@@ -57,7 +57,8 @@ def taken_over(service: Service, before: Service, source: str) -> Service:
         spec = before.previous_spec
         if spec is None:
             raise Invalid(
-                f"registryAuthFrom = {source}: service {before.spec.name} has no previous spec"
+                f"service {before.spec.name} does not have a previous spec, which "
+                f"registryAuthFrom = {source} needs"
             )
     elif found(service, service.spec.task_template) is not None:
         return service

@@ -40,6 +40,7 @@ class NetworkRoutes:
         self._daemon = daemon
         self._create_overlay = on_leader(daemon, self._create)
         self._remove_overlay = on_leader(daemon, self._remove)
+        self._release_endpoint = on_leader(daemon, self._release)
 
     def routes(self) -> list[Route]:
         return [
@@ -154,7 +155,32 @@ class NetworkRoutes:
     async def disconnect(self, request: web.Request) -> web.StreamResponse:
         asked = await params.read(request, NetworkDisconnect)
         network = request.match_info["id"]
-        await self._daemon.engine.disconnect(_container(asked.container), network)
+        container, here = _container(asked.container), self._daemon.manager
+        if FORWARDED_HEADER not in request.headers:
+            try:
+                self._daemon.engine.find(container)
+            except NotFound:
+                if not asked.force:
+                    raise
+            else:
+                await self._daemon.engine.disconnect(container, network)
+                return web.Response(status=200)
+            # As in Docker, `force` removes an endpoint that has no container here. Only networks of
+            # the cluster can have one.
+            own = {row[key] for row in self._daemon.networks.list() for key in ("Name", "Id")}
+            if here is None or network in own:
+                raise NotFound(f"endpoint {container[:80]} not found on this node")
+            # Imported on first use, because only managers need it.
+            from manager.specs.node_release import check_managers
+
+            # A leader of an older release would disconnect its own container with this name.
+            check_managers(here.store.view(), "0.3.0", "forced disconnections")
+        return await self._release_endpoint(request)
+
+    async def _release(self, request: web.Request) -> web.StreamResponse:
+        asked = await params.read(request, NetworkDisconnect)
+        networks = leading_manager(self._daemon).api.networks
+        await networks.release(request.match_info["id"], asked.container)
         return web.Response(status=200)
 
     def _of_node(self, ref: str) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from cli.flags.service.flag import Flag, Group, setting
 from cli.flags.types import DURATION
 
 
-def _flags(kind: str, config: str, actions: tuple[str, ...]) -> tuple[Flag, ...]:
+def _flags(kind: str, config: str) -> tuple[Flag, ...]:
     return (
         setting(f"--{kind}-parallelism", path=(config, "Parallelism"), type=int,
                 help="Number of tasks to replace at the same time (default: 1; 0: all)."),
@@ -23,10 +23,10 @@ def _flags(kind: str, config: str, actions: tuple[str, ...]) -> tuple[Flag, ...]
                 help="Share of tasks, from 0 to 1, that may fail before the failure action "
                      "starts (default: 0)."),
         setting(f"--{kind}-failure-action", path=(config, "FailureAction"),
-                type=click.Choice(actions),
+                type=click.Choice(["pause", "continue", "rollback"]),
                 help="What to do if too many new tasks fail (default: pause)."),
     )  # fmt: skip
 
 
-UPDATES = Group("Updates", _flags("update", "UpdateConfig", ("pause", "continue", "rollback")))
-ROLLBACKS = Group("Rollbacks", _flags("rollback", "RollbackConfig", ("pause", "continue")))
+UPDATES = Group("Updates", _flags("update", "UpdateConfig"))
+ROLLBACKS = Group("Rollbacks", _flags("rollback", "RollbackConfig"))

@@ -1,10 +1,13 @@
 """Routes of /nodes: the nodes of the cluster."""
 
+from typing import Any
+
 from aiohttp import web
 
 from common.errors import Invalid
 from common.model.base import Annotations, to_builtins
 from common.model.node import Availability, Node, NodeSpec, Role
+from common.releases import engine_version
 from node.api.cluster.listing import filtered
 from node.api.cluster.services import leading_manager
 from node.api.server import params
@@ -53,11 +56,11 @@ class NodeRoutes:
     async def index(self, request: web.Request) -> web.StreamResponse:
         here = leading_manager(self._daemon)
         nodes = await filtered(here.store, Node, params.filters(request), here.api.nodes.select)
-        return await json_list(nodes, lambda some: to_builtins(here.api.nodes.shown(some)))
+        return await json_list(nodes, lambda some: [_json(n) for n in here.api.nodes.shown(some)])
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         node = leading_manager(self._daemon).api.nodes.get(request.match_info["id"])
-        return json_response(to_builtins(node))
+        return json_response(_json(node))
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         nodes, ref = leading_manager(self._daemon).api.nodes, request.match_info["id"]
@@ -93,3 +96,11 @@ class NodeRoutes:
             return json_response(await api.planner.plan(api.nodes.change(*asked)))
         await api.nodes.update(*asked)
         return web.Response(status=200)
+
+
+def _json(node: Node) -> Any:
+    """Return `node` with the engine version that its own `/version` gives."""
+    found = to_builtins(node)
+    if release := node.description.engine.engine_version:
+        found["Description"]["Engine"]["EngineVersion"] = engine_version(release)
+    return found

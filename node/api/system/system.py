@@ -129,7 +129,7 @@ class SystemRoutes:
             "Warnings": [
                 *missing,
                 *self._network_warnings(),
-                *self._upgrade_warnings(),
+                *self._cluster_warnings(),
                 *damaged,
                 *daemon.disk_warnings,
                 *daemon.swarm.warnings,
@@ -155,10 +155,9 @@ class SystemRoutes:
         line = f"the network of this node was repaired in {found} places; the daemon's log says why"
         return [line] if found else []
 
-    def _upgrade_warnings(self) -> list[str]:
+    def _cluster_warnings(self) -> list[str]:
         manager = self._daemon.manager
-        line = manager.api.cluster.unfinished_upgrade() if manager is not None else ""
-        return [line] if line else []
+        return manager.api.cluster.warnings() if manager is not None else []
 
     def _swarm_info(self) -> dict[str, Any]:
         daemon = self._daemon

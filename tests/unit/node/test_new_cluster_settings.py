@@ -18,7 +18,7 @@ from node.membership.root_ca import root_asked
         (RaftConfig(), ""),
         (RaftConfig(election_tick=10, heartbeat_tick=1, snapshot_interval=5), ""),
         (RaftConfig(election_tick=3), "election tick = 3"),
-        (RaftConfig(keep_old_snapshots=2), "keep old snapshots = 2"),
+        (RaftConfig(keep_old_snapshots=2), ""),
     ],
 )
 def test_raft_settings_that_shoal_would_ignore_are_refused(raft: RaftConfig, refused: str) -> None:

@@ -422,7 +422,6 @@ async def test_rotating_the_worker_token_keeps_the_manager_token(world: World) -
     [
         ({"name": "other"}, Invalid),
         ({"raft": RaftConfig(election_tick=3)}, NotSupported),
-        ({"raft": RaftConfig(keep_old_snapshots=1)}, NotSupported),
         ({"raft": RaftConfig(snapshot_interval=-1)}, Invalid),
         ({"ca_config": CAConfig(signing_ca_cert="another")}, Invalid),
         ({"ca_config": CAConfig(external_cas=(ExternalCA(url="http://x"),))}, Invalid),

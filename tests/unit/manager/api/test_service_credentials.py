@@ -61,7 +61,7 @@ async def test_a_rollback_keeps_the_newest_registry_credentials(world: World) ->
 async def test_an_update_can_use_the_credentials_of_the_previous_spec(world: World) -> None:
     services = world.api.services
     made = await services.create(spec("r.io/a:1"), OLD)
-    with pytest.raises(Invalid, match="has no previous spec"):
+    with pytest.raises(Invalid, match="does not have a previous spec"):
         await services.update(
             made.id, made.version.index, spec("r.io/b:1"), auth_from="previous-spec"
         )

@@ -113,25 +113,6 @@ BAD = [
         Invalid,
         "template {{.X}} cannot",
     ),
-    (
-        with_task(
-            resources=ResourceRequirements(
-                limits=Resources(memory_bytes=10 << 20),
-                reservations=Resources(memory_bytes=20 << 20),
-            )
-        ),
-        Invalid,
-        "memory reservation 20971520 is above the limit",
-    ),
-    (
-        with_task(
-            resources=ResourceRequirements(
-                limits=Resources(nano_cpus=10**9), reservations=Resources(nano_cpus=2 * 10**9)
-            )
-        ),
-        Invalid,
-        "CPU reservation 2 is above the limit 1",
-    ),
     (with_task(resources=ResourceRequirements(swap_bytes=0)), Invalid, "no memory-limit was set"),
     (
         with_task(resources=ResourceRequirements(memory_swappiness=101)),
@@ -163,7 +144,7 @@ BAD = [
     (spec(update=UpdateConfig(delay=-1)), Invalid, "update_config delay is -1"),
     (spec(update=UpdateConfig(parallelism=-1)), Invalid, "parallelism is -1"),
     (spec(update=UpdateConfig(failure_action="panic")), Invalid, "'panic'"),
-    (spec(rollback=UpdateConfig(failure_action="rollback")), Invalid, "rollback_config"),
+    (spec(rollback=UpdateConfig(failure_action="again")), Invalid, "rollback_config"),
     (spec(update=UpdateConfig(max_failure_ratio=1.5)), Invalid, "ratio is 1.5"),
     (spec(update=UpdateConfig(max_failure_ratio=float("nan"))), Invalid, "ratio is nan"),
     (spec(update=UpdateConfig(order="sideways")), Invalid, "'sideways'"),
@@ -331,7 +312,7 @@ async def test_a_service_can_be_updated_and_rolled_back(world: World) -> None:
     assert back.update_status is not None
     assert back.update_status.state == "rollback_started"
     new = await services.create(spec("new"))
-    with pytest.raises(Invalid, match="no previous spec"):
+    with pytest.raises(Invalid, match="does not have a previous spec"):
         await services.update("new", new.version.index, spec("new"), rollback="previous")
 
 

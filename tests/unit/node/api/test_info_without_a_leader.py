@@ -26,7 +26,7 @@ async def test_info_is_marked_as_stale_if_there_is_no_leader(
     async def kernel() -> Any:
         return ALL
 
-    cluster = SimpleNamespace(unfinished_upgrade=str, counts=dict, find=lambda: None)
+    cluster = SimpleNamespace(warnings=list, counts=dict, find=lambda: None)
     manager = SimpleNamespace(
         api=SimpleNamespace(cluster=cluster),
         patience_s=lambda most_s: min(patience_s, most_s),
