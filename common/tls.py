@@ -21,7 +21,7 @@ import msgspec
 from common.der import CERTIFICATE, from_pem
 from common.errors import Forbidden, Invalid
 
-_NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME
+NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME
 _EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 REVOKED = 23  # X509_V_ERR_CERT_REVOKED
 
@@ -67,7 +67,7 @@ def server_context(credentials: Credentials) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_OPTIONAL
-    context.verify_flags |= _NO_CHECK_TIME
+    context.verify_flags |= NO_CHECK_TIME
     # Send no session tickets, because clients could use them after their certificate has expired
     context.num_tickets = 0
     context.load_verify_locations(cadata=credentials.root.decode("ascii"))
@@ -164,7 +164,7 @@ def _handshake(credentials: Credentials, *, timeless: bool) -> dict[str, Any]:
     # Accept any node id. The caller reads it from the certificate after the handshake.
     verifying.check_hostname = False
     if timeless:
-        verifying.verify_flags |= _NO_CHECK_TIME
+        verifying.verify_flags |= NO_CHECK_TIME
     client = verifying.wrap_bio(to_client, to_server)
     server = server_context(credentials).wrap_bio(to_server, to_client, server_side=True)
     for _ in range(4):

@@ -18,6 +18,7 @@ from worker.agent.executor import EngineExecutor, has_path
 from worker.agent.image_peers import ImagePeerDirectory
 from worker.agent.task_secrets import TaskFiles
 from worker.images.layer_fetcher import Peers
+from worker.proxy.node_proxy import NodeProxy
 from worker.task_needs import needs_of
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.volume_requests import VolumeRequestHandler
@@ -59,6 +60,7 @@ def make_agent(
     async def peers(task: Task) -> Peers:
         return Peers(membership.state.node_id, await holders.of(task.id), membership.ask_layer)
 
+    proxy = NodeProxy(config.run_dir / "proxy")
     agent = Agent(
         connect=membership.connect,
         managers=membership.state.manager_addresses,
@@ -71,6 +73,7 @@ def make_agent(
             stop_grace_s=config.stop_grace_s,
             access=config.resource_access,
             peers=peers,
+            proxy=proxy,
         ),
         files=files,
         networks=worker.networks,
@@ -94,6 +97,8 @@ def make_agent(
         boot_id=worker.boot_id,
         refresh_description=update_drivers,
         paths=worker.networks.check_paths,
+        proxy=proxy,
     )
     worker.task_needs = lambda: needs_of(agent.unfinished_tasks(), description())
+    worker.route_counters = proxy.counters
     return agent

@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 import random
 import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from common.clock import Clock
 from common.config import DaemonConfig
@@ -23,6 +24,9 @@ from worker.network.controller.controller import NetworkController
 from worker.task_needs import TaskNeeds
 from worker.volumes import cluster_mounts
 from worker.volumes.offers import VolumeOffers
+
+if TYPE_CHECKING:
+    from worker.proxy.statistics import RouteCounters
 
 
 class Worker:
@@ -61,6 +65,8 @@ class Worker:
         )
         self.disk = DiskWatch(config.state_dir)
         self.task_needs: Callable[[], TaskNeeds] = TaskNeeds  # replaced when an agent is created
+        # replaced when an agent is created
+        self.route_counters: Callable[[], Awaitable[list[RouteCounters]]] | None = None
         self.boot_id = ""  # see `node.host.node_description.boot_id`
         self.agent_folder = config.state_dir / "agent"  # folder of the agent's database
         self.cluster_volumes = config.state_dir / "csi"  # folder with the state of cluster volumes

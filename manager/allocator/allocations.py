@@ -15,6 +15,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.log import limited_logger
+from common.model import routes
 from common.model.attachment import ContainerAttachment
 from common.model.cluster import NODE_POOL, Cluster, node_numbers
 from common.model.network import IPAM, ON_EVERY_NODE, Network
@@ -292,7 +293,7 @@ class AllocationState:
         """
         wishes = list(_wishes(task, view))
         try:
-            return tuple(
+            found = tuple(
                 _attachment(network, wish, () if network.on_nodes else self._take(task.id, network))
                 for network, wish in wishes
             )
@@ -300,6 +301,7 @@ class AllocationState:
             for network, _ in wishes:
                 self._release(task.id, network.id)
             raise
+        return tuple(map(_as_proxy, found)) if routes.is_proxy(task) else found
 
     def release_task(self, task: Task) -> Iterator[Hashable]:
         """Free the addresses of a task that has ended or was deleted.
@@ -435,6 +437,12 @@ def find_network(target: str, view: View) -> Network | None:
     """Return the network with this id or name, or None."""
     found = view.get(Network, target)
     return found or next(iter(view.find(Network, name=target)), None)
+
+
+def _as_proxy(attachment: NetworkAttachment) -> NetworkAttachment:
+    if attachment.network_id != routes.NETWORK_ID:
+        return attachment
+    return replace(attachment, mac=routes.PROXY_MAC + attachment.mac[len(routes.PROXY_MAC) :])
 
 
 def _attachment(

@@ -25,6 +25,7 @@ from common.model.secret import (
 from common.model.service import Service
 from manager.api.list_filters import Filters, Test, select
 from manager.orchestrator import secret_versions
+from manager.routes import checks as route_checks
 from manager.specs import cluster_volumes
 from manager.specs.lookup import outdated, resolve
 from manager.store.store import Store, Tx, View
@@ -147,7 +148,10 @@ class SecretsAndConfigs(Generic[K, S]):
                 templating=spec.templating or old.spec.templating,
             )
             self.check(full)
-            return self.put(tx, old, full)
+            routed = route_checks.users_of(tx, old) if isinstance(old, Secret) else []
+            renewed = self.put(tx, old, full)
+            route_checks.check(tx, routed)
+            return renewed
 
         return await self._store.update(write)
 
@@ -207,6 +211,8 @@ class SecretsAndConfigs(Generic[K, S]):
                 if found.id in secret_versions.references(service.spec)
                 and not service.pending_delete
             ]
+            if isinstance(found, Secret):
+                users += (service.spec.name for service in route_checks.users_of(tx, found))
             if users:
                 many = "services" if len(users) > 1 else "service"
                 raise Invalid(

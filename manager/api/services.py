@@ -1,6 +1,7 @@
 """Reads, creates, changes and removes services."""
 
 import datetime as dt
+import random
 from collections.abc import Callable, Iterable, Sequence
 from collections.abc import Set as AbstractSet
 
@@ -8,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.clock import Clock
-from common.errors import Invalid, NotFound, NotSupported
+from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
 from common.list_filters import has_label
 from common.model import extension_labels
@@ -16,6 +17,7 @@ from common.model.base import Model
 from common.model.image import RegistryAuth
 from common.model.network import INGRESS, ON_EVERY_NODE
 from common.model.node import Node, NodeState
+from common.model.routes import PROXY
 from common.model.service import (
     JobStatus,
     ReplicatedJob,
@@ -39,6 +41,8 @@ from manager.api.list_filters import Filters, Test, one_of, select
 from manager.orchestrator import secret_versions, update
 from manager.orchestrator.conflicts import check_among_others
 from manager.orchestrator.cron_jobs import run_again
+from manager.routes import checks as route_checks
+from manager.routes import proxy_service
 from manager.specs import defaults, extensions, pull_credentials, revisions
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.lookup import check_version, find_network, resolve
@@ -208,7 +212,9 @@ class Services:
         """Remove a service. Users no longer see it, and its tasks are stopped afterwards."""
 
         def write(tx: Tx) -> None:
-            put_removed(tx, find_service(tx, ref))
+            service = find_service(tx, ref)
+            route_checks.check_removal(tx, service)
+            put_removed(tx, service)
 
         await self._store.update(write)
 
@@ -409,10 +415,11 @@ def _run_again(old: Service, service: Service, now: dt.datetime) -> Service:
     return replace(service, job_status=status)
 
 
-def _complete(view: View, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
+def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     """Return `spec` as it is stored: with the ids of its networks, secrets and configs.
 
-    Fields for which Docker always shows a value get their defaults.
+    Fields for which Docker always shows a value get their defaults. The first route also creates
+    the proxy and its network.
     """
     if any(name.startswith(extension_labels.BACKUP) for name in spec.labels):
         # Refuse these labels until all managers know them. A manager of an older release ignores
@@ -424,6 +431,9 @@ def _complete(view: View, spec: ServiceSpec, service_id: str = "") -> ServiceSpe
     networks = _resolve_networks(view, wanted)
     if defaults.endpoint_ports(spec) and any(wish.target == HOST for wish in networks):
         raise Invalid("a service on network host uses the node's ports directly: publish none")
+    networks = proxy_service.networks(view, spec, networks, view.get(Service, service_id))
+    if extension_labels.ROUTE in spec.labels and proxy_service.find(view) is None:
+        _put_proxy(view)
     endpoint, asked = spec.endpoint_spec, spec.task_template
     template = replace(
         asked,
@@ -441,6 +451,14 @@ def _complete(view: View, spec: ServiceSpec, service_id: str = "") -> ServiceSpe
         update_config=_full_update_config(spec.update_config),
         rollback_config=_full_update_config(spec.rollback_config),
     )
+
+
+def _put_proxy(tx: Tx) -> None:
+    if tx.has(Service, name=PROXY):
+        raise Conflict(f"routes need the name {PROXY}; remove that service first")
+    # The id has to differ from that of an earlier proxy, which may still be stopping.
+    ids = Ids(random.Random(f"{PROXY} {tx.version}"))
+    tx.put(Service(id=ids.new(), spec=_complete(tx, proxy_service.SPEC)))
 
 
 def _full_update_config(config: UpdateConfig | None) -> UpdateConfig | None:

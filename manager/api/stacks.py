@@ -28,6 +28,8 @@ from manager.api import networks, services, validate
 from manager.api.list_filters import Filters, Test, select
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.orchestrator import conflicts, secret_versions
+from manager.routes import checks as route_checks
+from manager.routes.proxy_service import with_start_first
 from manager.specs import cluster_volumes
 from manager.specs.lookup import not_found
 from manager.specs.stacks import KINDS, P, Part, living, names
@@ -122,7 +124,8 @@ class Stacks:
         This method and the transaction raise the errors of `deploy`.
         """
         spec = _labelled(spec)
-        spec = replace(spec, services=tuple(map(as_swarm_reads, spec.services)))
+        read = map(as_swarm_reads, spec.services)
+        spec = replace(spec, services=tuple(map(with_start_first, read)))
         self._check(spec)
 
         def write(tx: Tx) -> Outcome:
@@ -306,6 +309,8 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
         found = view.find(Service, network=part.id)
     else:
         found = secret_versions.users_of(view, part)
+    if isinstance(part, Secret):
+        found += route_checks.users_of(view, part)
     users = [f"service {service.spec.name}" for service in found if not service.pending_delete]
     if isinstance(part, Secret):
         volumes = cluster_volumes.volumes_with(view, part.spec.name)

@@ -17,6 +17,7 @@ import msgspec
 
 from common.model.attachment import ContainerAttachment
 from common.model.base import ZERO_TIME, Object, Version
+from common.model.certificates import AcmeAccount, Certificate
 from common.model.image import RegistryAuth
 from common.model.network import Network
 from common.model.node import Node, NodeDescription, NodeState
@@ -26,10 +27,12 @@ from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import EncodedAssign, task_fingerprint
 from common.protocol.endpoint_table import Digest, EncodedChange
 from common.protocol.layer_peers import HOLDERS_MAX
+from common.protocol.routes import RouteChange
 from manager.dispatcher import endpoint_entries
 from manager.dispatcher.driver_secrets import Provisions, SecretRequest, needs_files
 from manager.dispatcher.endpoint_entries import EVERYWHERE, NO_TOPICS, Topics
 from manager.dispatcher.endpoint_table import Deltas, Group, Table, change_for, delta_topics
+from manager.dispatcher.route_table import RouteTable
 from manager.dispatcher.volume_fence import VolumeFence
 from manager.specs import pull_credentials
 
@@ -66,6 +69,7 @@ class _Share:
         self.topics = topics
         self.marks: dict[str, tuple[str, str]] = {}  # task id -> fingerprint of the task
         self.digest = Digest()
+        self.has_routes = False  # whether the node has the route table
 
     def mark(self, task_id: str, task: Task | None) -> None:
         old = self.marks.pop(task_id, None)
@@ -81,6 +85,7 @@ class Assignments:
 
     def __init__(self) -> None:
         self._table = Table()
+        self._routes = RouteTable(lambda id: filter(self._serves, self.tasks_of_service(id)))
         self._tasks: dict[str, Task] = {}  # tasks that have a node
         self._of_node: dict[str, dict[str, None]] = {}
         self._of_service: dict[str, dict[str, None]] = {}
@@ -120,6 +125,7 @@ class Assignments:
         tasks: Iterable[Task],
         files: Iterable[Secret | Config] = (),
         containers: Iterable[ContainerAttachment] = (),
+        certificates: Iterable[Certificate | AcmeAccount] = (),
     ) -> None:
         """Replace the whole state by these objects of the store."""
         new: dict[type[Object], dict[str, Object]] = {
@@ -140,6 +146,9 @@ class Assignments:
             for id in [id for id in ids if id not in new[kind]]:
                 self._remove(kind, id)
         self._files = {file.id: file for file in files}
+        self._routes.forget_certificates()
+        for item in (*self._files.values(), *certificates):
+            self._routes.observe(item, removed=False)
         for objects in new.values():
             for object in objects.values():
                 self.observe(object, removed=False)
@@ -155,6 +164,9 @@ class Assignments:
         """Update the state after a change of one object in the store."""
         if removed:
             self._remove(type(object), object.id)
+        if not isinstance(object, Task):
+            self._routes.observe(object, removed=removed)
+        if removed:
             return
         match object:
             case Task():
@@ -190,7 +202,7 @@ class Assignments:
     @property
     def dirty(self) -> bool:
         """Whether `flush` may have something to send."""
-        changed = self._table.dirty or self._fence.dirty
+        changed = self._table.dirty or self._fence.dirty or self._routes.dirty
         return bool(changed or self._dirty or self._moved or self._new_holds)
 
     def wants(self) -> list[SecretRequest]:
@@ -274,7 +286,8 @@ class Assignments:
             share.mark(task.id, task)
         known = has == self._groups[share.topics].digest
         network = EncodedChange() if known else self._table.complete(share.topics)
-        return self._assign(share, tasks, [], network, complete=True)
+        routes = self._routes_for(node_id, None)
+        return self._assign(share, tasks, [], network, routes, complete=True)
 
     def disconnect(self, node_id: str) -> None:
         share = self._shares.pop(node_id, None)
@@ -292,14 +305,25 @@ class Assignments:
         dirty, self._dirty = self._dirty, {}
         self._unsent = {}
         increments = {}
-        for node_id in sorted({*networks, *(id for id in dirty if id in self._shares)}):
+        change = self._routes.drain()
+        concerned = (*dirty, *(self._routes.nodes if change else ()))
+        for node_id in sorted({*networks, *(id for id in concerned if id in self._shares)}):
             share = self._shares[node_id]
             tasks, removed = self._task_changes(node_id, dirty.get(node_id, {}))
             network = networks.get(node_id)
-            if tasks or removed or network is not None:
+            routes = self._routes_for(node_id, change)
+            if tasks or removed or network is not None or routes is not None:
                 network = network or EncodedChange()
-                increments[node_id] = self._assign(share, tasks, removed, network)
+                increments[node_id] = self._assign(share, tasks, removed, network, routes)
         return Flush(increments, self._take_holds())
+
+    def _routes_for(self, node_id: str, change: RouteChange | None) -> RouteChange | None:
+        """Return what the node lacks of the route table, if it has a proxy."""
+        share = self._shares[node_id]
+        had, share.has_routes = share.has_routes, node_id in self._routes.nodes
+        if not share.has_routes:
+            return None
+        return change if had else self._routes.complete
 
     def _refresh_fence(self) -> None:
         for task in self._fence.refresh():
@@ -395,6 +419,7 @@ class Assignments:
         tasks: list[Task],
         removed: list[str],
         network: EncodedChange,
+        routes: RouteChange | None,
         *,
         complete: bool = False,
     ) -> EncodedAssign:
@@ -414,6 +439,7 @@ class Assignments:
             tasks=provided.tasks,
             removed_tasks=tuple(removed),
             network=network,
+            routes=routes or msgspec.UNSET,
             digest=self._groups[share.topics].digest,
             tasks_digest=share.digest.text,
         )
@@ -481,6 +507,7 @@ class Assignments:
                 del self._network_ids[name]
         elif kind is Service and (service := self._services.pop(id, None)) is not None:
             self._note_networks(service, wanted=False)
+            self._routes.observe(service, removed=True)
             self._set_ingress(id, False)
 
     def _put_node(self, node: Node) -> None:
@@ -613,12 +640,14 @@ class Assignments:
         self._fence.remove(old)
         self._provisions.forget(id)
         self._table.replace(_owner(Task, id), ())
+        self._routes.task_changed(old)
         self._mark_dirty(old)
 
     def _put_entries(self, task: Task) -> None:
         ingress = task.service_id in self._ingress
         entries = endpoint_entries.task_entries(task, ingress=ingress, active=self._serves(task))
         self._table.replace(_owner(Task, task.id), entries)
+        self._routes.task_changed(task)
 
     def _judge_hold(self, old: Task | None, task: Task) -> None:
         if task.id in self._held:
@@ -658,6 +687,7 @@ class Assignments:
         if task is not None and task.networks_attachments and endpoint_entries.has_endpoints(task):
             networks = (attachment.network_id for attachment in task.networks_attachments)
             self._count_networks(task.node_id, networks, step)
+            self._routes.count(task, step)
 
     def _count_networks(self, node_id: str, networks: Iterable[str], step: int) -> None:
         counts = self._networks_on.setdefault(node_id, Counter())

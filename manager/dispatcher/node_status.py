@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from common.model.attachment import ContainerAttachment
 from common.model.base import Object
+from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
 from common.model.network import INGRESS, Network
 from common.model.node import Node, NodeState, NodeStatus, Role
@@ -139,7 +140,7 @@ def known(view: View, observe: Callable[[Object], None]) -> Iterator[None]:
 
     Each object comes after the objects to which it refers.
     """
-    for kind in (Node, Network, Secret, Config, Service):
+    for kind in (Node, Network, Secret, Config, Certificate, AcmeAccount, Service):
         yield from for_each_in_chunks((yield from sorted_by_age(view.all(kind))), observe)
     tasks = yield from sorted_by_age(view.all(Task), lambda task: task.node_id)
     yield from for_each_in_chunks(tasks, observe)

@@ -12,6 +12,7 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import PortConfig
 from manager.orchestrator import dependencies
+from manager.routes import checks as route_checks
 from manager.specs import defaults, homes
 from manager.specs.local_volumes import backup_obstacle
 from manager.specs.node_release import VOLUME_HOMES, check_managers
@@ -29,6 +30,7 @@ def check_among_others(view: View, *services: Service) -> None:
     for service in services:
         _check_ingress(view, service.spec)
         _check_volumes(view, service)
+    route_checks.check(view, services)
     _check_ports(view, services)
     dependencies.check(view, services)
 

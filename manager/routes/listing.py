@@ -3,6 +3,7 @@
 import dataclasses
 
 from common.model import extension_labels
+from common.model.secret import Secret
 from common.model.service import Service
 from manager.specs import extensions
 from manager.store.view import View
@@ -44,3 +45,9 @@ def all_routes(view: View) -> list[ServiceRoute]:
     """Return all routes of the cluster, sorted by host and path."""
     found = (route for service in view.find(Service, routed=True) for route in routes_of(service))
     return sorted(found, key=lambda route: (route.host, route.path))
+
+
+def own_secret(view: View, route: ServiceRoute) -> Secret | None:
+    """Return the secret that `shoal.route.cert` names, or None. That of the stack comes first."""
+    names = extensions.candidates(route.service.spec, route.cert) if route.cert else ()
+    return next((secret for name in names for secret in view.find(Secret, name=name)), None)

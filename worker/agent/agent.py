@@ -47,6 +47,7 @@ from worker.agent.remotes import Remotes
 from worker.agent.session import Ended, Session
 from worker.agent.task_secrets import TaskFiles
 from worker.network.controller.attachable import Attachments
+from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.volume_requests import VolumeRequestHandler
 
@@ -125,6 +126,7 @@ class Agent:
         starts: int = 0,
         refresh_description: Callable[[], Awaitable[None]] = _nothing,
         paths: Callable[[PathCheck], Awaitable[PathReport]] | None = None,
+        proxy: NodeProxy | None = None,
     ) -> None:
         """Create an agent. `run` starts it.
 
@@ -140,6 +142,7 @@ class Agent:
           has no local volumes.
         - `refresh_description` updates the data that `describe` returns.
         - `paths` answers the leader's checks of the overlay data path.
+        - `proxy` gets the route table.
         """
         self._connect = connect
         self._remotes = Remotes(managers, rng)
@@ -159,6 +162,7 @@ class Agent:
         self.holders = holders or ImagePeerDirectory()
         self._local_volumes = local_volumes
         self._paths = paths
+        self._proxy = proxy
         self._boot_id = boot_id
         self._refresh_description = refresh_description
         self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S, rng)
@@ -180,11 +184,14 @@ class Agent:
             async with asyncio.TaskGroup() as group:
                 await self._networks.open_tunnel()
                 await self._tasks.begin(group)
-                volumes = group.create_task(self.volumes.run(), name="cluster volumes")
+                others = [group.create_task(self.volumes.run(), name="cluster volumes")]
+                if self._proxy is not None:
+                    others.append(group.create_task(self._proxy.run(), name="proxy"))
                 await self.volumes.wait_for_plugins()
                 await self._sessions()
                 await self._tasks.remove_all()
-                volumes.cancel()
+                for other in others:
+                    other.cancel()
         finally:
             await self._tasks.close()
 
@@ -337,6 +344,8 @@ class Agent:
         self._networks.attachments.applied()
         self._tasks.apply(assign)
         self._files.take(assign, self._tasks.all())
+        if assign.routes and self._proxy is not None:
+            await self._proxy.take(assign.routes)
         self._backoff.reset()
 
     async def watch(self, is_in_use: Callable[[], bool]) -> None:

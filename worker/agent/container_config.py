@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 import msgspec
 
 from common.errors import Forbidden, Invalid, NotSupported
+from common.model import routes
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig, LogConfig
 from common.model.mounts import Mount
 from common.model.node import NodeDescription
@@ -226,6 +227,10 @@ def _attachments(task: Task) -> tuple[Attachment, ...]:
         for attachment in task.networks_attachments
     ]
     asked = any(wish.target == BRIDGE for wish in task.spec.networks)
+    # A route does not take the bridge from a service that has no other network.
+    asked |= [item.network_id for item in found] == [routes.NETWORK_ID] and not routes.is_proxy(
+        task
+    )
     if asked or (found and _is_entered_by_its_node(task)):
         # Connect the container to the node's bridge, too. Its priority makes the bridge the default
         # route, because answers to clients of published ports must go back through the node.
@@ -239,7 +244,8 @@ def _is_entered_by_its_node(task: Task) -> bool:
     With an overlay network, the container is connected to the node's bridge anyway.
     """
     published = any(port.publish_mode == "ingress" for port in task.ports)
-    return published and not any(item.addresses for item in task.networks_attachments)
+    own = (item for item in task.networks_attachments if item.network_id != routes.NETWORK_ID)
+    return published and not any(item.addresses for item in own)
 
 
 def _aliases(task: Task, attachment: NetworkAttachment) -> tuple[str, ...]:

@@ -7,7 +7,9 @@ Each container is stored with the id of its task. So the executor finds the cont
 the daemon crashes just after the creation.
 """
 
+import asyncio
 import contextlib
+import functools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
@@ -16,6 +18,7 @@ import msgspec
 
 from common.config import ResourceAccess
 from common.errors import Conflict, NotFound
+from common.model import routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.protocol.dispatcher import LogLine, LogRequest
@@ -31,6 +34,8 @@ from worker.engine.exec import ExecConfig, ExecFailed
 from worker.engine.logs import options
 from worker.engine.logs.logs import LogQuery
 from worker.engine.stdio import NullStdio, Pipes
+from worker.proxy import container as proxy_container
+from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
 
 if TYPE_CHECKING:
@@ -136,6 +141,7 @@ class EngineExecutor:
         stop_grace_s: float = 10.0,
         access: Mapping[str, ResourceAccess] | None = None,
         peers: "Callable[[Task], Awaitable[Peers | None]]",
+        proxy: NodeProxy,
     ) -> None:
         """Create an executor that uses this node's container engine.
 
@@ -151,6 +157,7 @@ class EngineExecutor:
         self._stop_grace_s = stop_grace_s
         self._access = access or {}
         self._peers = peers
+        self._proxy = proxy
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
 
@@ -189,18 +196,28 @@ class EngineExecutor:
 
     async def pull(self, task: Task) -> None:
         image = container_config.container_spec(task).image
-        await self._images.ensure(image, self._files.credentials(task), lambda: self._peers(task))
+        if image == routes.NODE_HAPROXY:
+            await self._images.ensure_empty(image)
+        else:
+            auth = self._files.credentials(task)
+            await self._images.ensure(image, auth, lambda: self._peers(task))
         await self._volumes.ready(task)
 
     async def gather(self, task: Task) -> None:
         await self._files.ready(task)
         await self._volumes.ready_again(task)
+        if routes.is_proxy(task):
+            await self._proxy.ready()
 
     async def create(self, task: Task) -> None:
         plan = container_config.plan(task, self._describe(), self._volumes.places(task))
+        body = plan.body
+        if routes.is_proxy(task):
+            await asyncio.to_thread(self._proxy.control.prepare)
+            body = proxy_container.confined(body, self._proxy.control.directory)
         try:
             created = await self._engine.create(
-                add_assigned_resources(plan.body, task.assigned_generic_resources, self._access),
+                add_assigned_resources(body, task.assigned_generic_resources, self._access),
                 plan.name,
                 attachments=plan.attachments,
                 host_ports=plan.host_ports,
@@ -230,7 +247,11 @@ class EngineExecutor:
             self._prove(task)
 
     async def start(self, task: Task) -> None:
-        await self._engine.start(await self._filled(task))
+        start = functools.partial(self._engine.start, await self._filled(task))
+        if routes.is_proxy(task):
+            await self._proxy.start(start, lambda: bool((c := self._find(task.id)) and c.live))
+        else:
+            await start()
         self._prove(task)
 
     def _prove(self, task: Task) -> None:

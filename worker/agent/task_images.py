@@ -5,7 +5,7 @@ The image on the node is used if the registry fails: a service must be able to r
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
@@ -64,6 +64,13 @@ class TaskImages:
         except ShoalError as error:
             log.warning("using this node's image %s, which may be outdated: %s", name, error)
 
+    async def ensure_empty(self, name: str) -> None:
+        """Create an image without files under this name, unless the node has it."""
+        try:
+            self._images.on_use(self._images.get(name).id)
+        except NotFound:
+            await self._images.import_image(_empty_tar(), *name.rsplit(":", 1))
+
     async def _digest(self, tag: Reference, auth: RegistryAuth | None) -> str:
         now = asyncio.get_running_loop().time()
         self._slow_until = {host: end for host, end in self._slow_until.items() if end > now}
@@ -90,6 +97,10 @@ def registry_tag(name: str, image: "Image") -> Reference | None:
         return None
     known = any(parse(one).repository == tag.repository for one in image.repo_digests)
     return tag if known else None
+
+
+async def _empty_tar() -> AsyncIterator[bytes]:
+    yield bytes(1024)
 
 
 def _no_progress(_: object) -> None:

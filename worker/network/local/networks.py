@@ -11,6 +11,7 @@ from itertools import chain, product
 from msgspec import UNSET
 
 from common.errors import Conflict, Forbidden, Invalid, NotFound, ShoalError
+from common.model import routes
 from common.protocol.endpoint_table import (
     NetworkChange,
     NetworkItem,
@@ -269,12 +270,13 @@ class Directory:
 def scopes(record: SandboxRecord, bridge: str) -> list[Scope]:
     """Return the networks on which a sandbox can resolve names.
 
-    The node's own bridge is included only if the user linked containers on it (`--link`).
+    The node's own bridge is included only if the user linked containers on it (`--link`). The
+    proxy's network never is: its names would lead to addresses that tasks cannot reach.
     """
     return [
         Scope(item.network_id, item.network_name, item.address.partition("/")[0])
         for item in record.spec.attachments
-        if item.network_id != bridge or item.links
+        if (item.network_id != bridge or item.links) and item.network_id != routes.NETWORK_ID
     ]
 
 

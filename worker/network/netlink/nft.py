@@ -451,6 +451,16 @@ def ether_source(register: int) -> bytes:
     return _payload(0, 6, 6, register)
 
 
+def frame_has(offset: int, value: bytes) -> list[bytes]:
+    """Return the condition that the Ethernet header has `value` at `offset`."""
+    return [_payload(0, offset, len(value), 0), compare(0, value)]
+
+
+def packet_has(offset: int, value: bytes) -> list[bytes]:
+    """Return the condition that the header after the Ethernet header has `value` at `offset`."""
+    return [_payload(1, offset, len(value), 0), compare(0, value)]
+
+
 def ether_source_end(register: int) -> bytes:
     """Return the expression `@ll,80,16`: the last two bytes of the source MAC address."""
     return _payload(0, 10, 2, register)

@@ -11,6 +11,7 @@ What the node routes is checked by `ingress/guards.py`.
 from collections.abc import Iterable
 from ipaddress import IPv4Interface, IPv4Network, ip_interface
 
+from common.model import routes
 from worker.network.netlink import nft, rtnl
 from worker.network.netlink.codec import Message
 from worker.network.sandbox.sandbox import Endpoint, SandboxRecord
@@ -32,6 +33,34 @@ def is_isolated(record: SandboxRecord, endpoint: Endpoint) -> bool:
 
 def link_rules(record: SandboxRecord, node_mac: str, *, egress: bool) -> list[Message]:
     """Return the content of `LINK_TABLE`. `egress`: whether the kernel can check sent frames."""
+    return [*_bridge_rules(record, node_mac, egress=egress), *_route_rules(record, egress=egress)]
+
+
+def _route_rules(record: SandboxRecord, *, egress: bool) -> list[Message]:
+    """On the proxy's network, a task hears only proxies, and sends only under its own addresses."""
+    endpoint = next((one for one in record.legs if one.network_id == routes.NETWORK_ID), None)
+    if endpoint is None or endpoint.mac.startswith(routes.PROXY_MAC):
+        return []
+    proxy = bytes.fromhex(routes.PROXY_MAC.replace(":", ""))
+    mac, address = rtnl.mac_bytes(endpoint.mac), IPv4Interface(endpoint.address).ip.packed
+
+    def chain(name: str, hook: int, *allowed: list[bytes]) -> list[Message]:
+        return [
+            nft.add_base_chain(LINK_TABLE, name, "filter", hook, nft.FILTER, endpoint.name),
+            *(nft.add_rule(LINK_TABLE, name, *one, nft.verdict(nft.ACCEPT)) for one in allowed),
+            nft.add_rule(LINK_TABLE, name, _DROP),
+        ]
+
+    found = chain("from-proxy", nft.INGRESS, nft.frame_has(6, proxy))
+    if egress:
+        # After the source MAC comes the type of the frame: IPv4 or ARP.
+        ip = [*nft.frame_has(6, mac + b"\x08\x00"), *nft.packet_has(12, address)]
+        arp = [*nft.frame_has(6, mac + b"\x08\x06"), *nft.packet_has(8, mac + address)]
+        found += chain("to-proxy", nft.EGRESS, ip, arp)
+    return found
+
+
+def _bridge_rules(record: SandboxRecord, node_mac: str, *, egress: bool) -> list[Message]:
     endpoint = record.node_endpoint
     if endpoint is None:
         return []

@@ -46,7 +46,9 @@ async def lines(executor: EngineExecutor, task_id: str, request: LogRequest) -> 
 async def test_all_log_options_reach_the_engine() -> None:
     """If the container was deleted in the meantime, the error says so."""
     engine = Engine()
-    executor = EngineExecutor(engine, None, NodeDescription, TaskFiles(), None, peers=None)  # type: ignore[arg-type]
+    executor = EngineExecutor(
+        engine, None, NodeDescription, TaskFiles(), None, peers=None, proxy=None
+    )  # type: ignore[arg-type]
     log_options: dict[str, Any] = {
         "follow": True,
         "tail": 4,

@@ -1,0 +1,21 @@
+"""The names of the service and the network that carry the requests of routes."""
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:  # daemons outside a cluster load this module, but no model of tasks
+    from common.model.task import Task
+
+PROXY = "shoal-proxy"  # name of the global service that runs HAProxy
+PORTS = (80, 443)
+NODE_HAPROXY = "shoal.invalid/node-haproxy:1"  # an empty image; the node's own program is mounted
+NETWORK_NAME = "shoal-routes"
+NETWORK_ID = "shoalroutes00000000000000"  # fixed, so that each part knows the network by its id
+# On that network, only the MAC addresses of proxies begin like this. Tasks accept no other sender.
+PROXY_MAC = "02:53"
+
+
+def is_proxy(task: "Task") -> bool:
+    """Whether `task` is a proxy. The name is not enough: it was free in earlier releases."""
+    return task.service_annotations.name == PROXY and any(
+        wish.target == NETWORK_ID for wish in task.spec.networks
+    )

@@ -1,0 +1,169 @@
+"""Keeps the route table, and calculates its changes for the nodes that have a proxy. Does no I/O.
+
+It goes out with the assignments. So a node that confirms an assignment also confirms that its proxy
+sends no more requests to the tasks that are to stop (`stop_barrier.py`).
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+
+from common.errors import Invalid
+from common.model import extension_labels, routes
+from common.model.base import Object
+from common.model.certificates import AcmeAccount, Certificate
+from common.model.secret import Secret
+from common.model.service import Service
+from common.model.task import Task
+from common.protocol.routes import RouteChange, RouteEntry
+from manager.dispatcher.endpoint_entries import bare, has_endpoints
+from manager.routes import proxy_service
+from manager.routes.listing import ServiceRoute, routes_of
+from manager.specs import extensions, route_label
+from manager.specs.task_dirty import is_dirty
+
+
+class RouteTable:
+    """The routes and certificates that proxies should have."""
+
+    def __init__(self, serving: Callable[[str], Iterable[Task]]) -> None:
+        """`serving` returns the tasks of a service that can take requests."""
+        self._serving = serving
+        self._routes: dict[str, list[ServiceRoute]] = {}  # by service id
+        self._secrets: dict[str, Secret] = {}  # current versions, by name in lower case
+        self._issued: dict[str, bytes] = {}  # by host
+        self._thumbprint = ""
+        self._trusted: tuple[str, ...] = ()
+        self.nodes: Counter[str] = Counter()  # node id -> number of its unfinished proxies
+        self._stale: dict[str, None] = {}  # ids of services whose entries may have changed
+        self._has_news = False  # whether anything else may have changed
+        self._table = RouteChange(complete=True)  # as of the last `drain`
+
+    @property
+    def dirty(self) -> bool:
+        return self._has_news or bool(self._stale)
+
+    @property
+    def complete(self) -> RouteChange:
+        """Return the whole table, as of the last `drain`."""
+        return self._table
+
+    def forget_certificates(self) -> None:
+        """Forget all secrets and certificates, before the whole store is observed again."""
+        self._secrets, self._issued, self._thumbprint = {}, {}, ""
+        self._has_news = True
+
+    def observe(self, object: Object, *, removed: bool) -> None:
+        match object:
+            case Service():
+                self._put_service(object, removed=removed)
+            case Secret():
+                name = object.spec.name.lower()
+                if not (removed or object.needed_by):
+                    self._secrets[name] = object
+                elif name in self._secrets and self._secrets[name].id == object.id:
+                    del self._secrets[name]
+                self._has_news |= bool(self._routes)
+            case Certificate():
+                self._issued.pop(object.id, None)
+                if object.chain and not removed:
+                    self._issued[object.id] = f"{object.chain}\n{object.key}".encode()
+                self._has_news = True
+            case AcmeAccount():
+                self._thumbprint = "" if removed else object.thumbprint
+                self._has_news = True
+
+    def _put_service(self, service: Service, *, removed: bool) -> None:
+        had = self._routes.pop(service.id, None)
+        if not removed and (found := routes_of(service)):
+            self._routes[service.id] = found
+        if had or service.id in self._routes:
+            self._stale[service.id] = None
+            self._has_news = True
+        elif proxy_service.is_proxy(service.spec) and not (removed or service.pending_delete):
+            self._trusted = extensions.parse_stored(service.spec).trusted
+            self._has_news = True
+
+    def task_changed(self, task: Task) -> None:
+        if task.service_id in self._routes:
+            self._stale[task.service_id] = None
+
+    def count(self, task: Task, step: int) -> None:
+        """Count `task` for its node (`step` 1), or no longer (-1), if it is a proxy."""
+        if routes.is_proxy(task) and has_endpoints(task):
+            self.nodes[task.node_id] += step
+            if not self.nodes[task.node_id]:
+                del self.nodes[task.node_id]
+
+    def drain(self) -> RouteChange | None:
+        """Return the change since the last call, or None."""
+        if not self.dirty:
+            return None
+        old = self._table
+        fresh = {id: self._entries(id) for id in self._stale}
+        changed = {id: new for id, new in fresh.items() if new != old.routes.get(id, ())}
+        certificates, renewed = old.certificates, {}
+        if self._has_news:
+            certificates = self._certificates()
+            renewed = dict.fromkeys(old.certificates.keys() - certificates.keys(), b"")
+            renewed |= {h: pem for h, pem in certificates.items() if old.certificates.get(h) != pem}
+        self._stale, self._has_news = {}, False
+        if not (changed or renewed) and (old.thumbprint, old.trusted) == self._settings:
+            return None
+        thumbprint, trusted = self._settings
+        self._table = RouteChange(
+            complete=True,
+            routes={id: entries for id, entries in (old.routes | changed).items() if entries},
+            certificates=certificates,
+            thumbprint=thumbprint,
+            trusted=trusted,
+        )
+        return RouteChange(
+            routes=changed, certificates=renewed, thumbprint=thumbprint, trusted=trusted
+        )
+
+    @property
+    def _settings(self) -> tuple[str, tuple[str, ...]]:
+        return self._thumbprint, self._trusted
+
+    def _entries(self, service_id: str) -> tuple[RouteEntry, ...]:
+        tasks = list(self._serving(service_id))
+        return tuple(
+            RouteEntry(
+                host=route.host,
+                path=route.path,
+                service=route.service.spec.name,
+                servers=tuple(sorted(_servers(route, tasks))),
+            )
+            for route in self._routes.get(service_id, ())
+        )
+
+    def _certificates(self) -> dict[str, bytes]:
+        issued, own = {}, {}
+        for route in (route for found in self._routes.values() for route in found):
+            if route.host in self._issued:
+                issued[route.host] = self._issued[route.host]
+            names = extensions.candidates(route.service.spec, route.cert) if route.cert else ()
+            secret = next(filter(None, map(self._secrets.get, names)), None)
+            if secret is not None and secret.spec.data:
+                own[route.host] = secret.spec.data
+        return issued | own
+
+
+def _servers(route: ServiceRoute, tasks: Iterable[Task]) -> Iterator[str]:
+    for task in tasks:
+        for attachment in task.networks_attachments:
+            if attachment.network_id == routes.NETWORK_ID and attachment.addresses:
+                yield f"{bare(attachment.addresses[0])}:{_port(route, task)}"
+
+
+def _port(route: ServiceRoute, task: Task) -> int:
+    """Return the port of `task`. If an update will replace it, that is the port of its own time."""
+    label = extension_labels.ROUTE
+    text = task.service_annotations.labels.get(label, "")
+    if text == route.service.spec.labels[label] or not is_dirty(route.service, task, None):
+        return route.port
+    try:
+        earlier = route_label.parse(label, text)
+    except Invalid:
+        return route.port
+    return next((one.port for one in earlier if one.name == route.name), route.port)

@@ -1,0 +1,144 @@
+"""Connects routed services to the proxy's network, and describes the proxy's service.
+
+Both come with the first route, and stay until a user removes them. So settings that a user has
+made with `service update shoal-proxy` outlast the removal of a stack.
+"""
+
+from msgspec.structs import replace
+
+from common.errors import Conflict, Invalid
+from common.model import extension_labels, routes
+from common.model.network import ENCRYPTED, OVERLAY, Network, NetworkSpec
+from common.model.node import Node
+from common.model.service import (
+    EndpointSpec,
+    GlobalService,
+    Service,
+    ServiceMode,
+    ServiceSpec,
+    UpdateConfig,
+)
+from common.model.task import (
+    SECOND,
+    ContainerSpec,
+    NetworkAttachmentConfig,
+    PortConfig,
+    RestartPolicy,
+    TaskSpec,
+)
+from manager.specs import defaults
+from manager.specs.node_release import ROUTES, check_managers, check_release
+from manager.store.view import Tx, View
+
+Networks = tuple[NetworkAttachmentConfig, ...]
+
+_WISH = NetworkAttachmentConfig(target=routes.NETWORK_ID)
+SPEC = ServiceSpec(
+    name=routes.PROXY,
+    mode=ServiceMode(global_=GlobalService()),
+    task_template=TaskSpec(
+        container_spec=ContainerSpec(
+            image=routes.NODE_HAPROXY,
+            user="65534:65534",
+            read_only=True,
+            capability_drop=("ALL",),
+            privileges={"NoNewPrivileges": True},
+            # A soft stop would close the ports, and let the next proxy wait for the last client.
+            stop_signal="SIGTERM",
+        ),
+        restart_policy=RestartPolicy(delay=2 * SECOND),
+        networks=(_WISH,),
+    ),
+    endpoint_spec=EndpointSpec(
+        mode="dnsrr",
+        ports=tuple(
+            PortConfig(target_port=port, published_port=port, publish_mode="host")
+            for port in routes.PORTS
+        ),
+    ),
+)
+
+
+def is_proxy(spec: ServiceSpec) -> bool:
+    return spec.name == routes.PROXY and _WISH in spec.task_template.networks
+
+
+def find(view: View) -> Service | None:
+    """Return the proxy's service, or None."""
+    return next((one for one in view.find(Service, name=routes.PROXY) if is_proxy(one.spec)), None)
+
+
+def networks(tx: Tx, spec: ServiceSpec, wanted: Networks, old: Service | None) -> Networks:
+    """Return `wanted` with the proxy's network if the service needs it, and otherwise without it.
+
+    Creates the network if necessary. `old` is the service before its change. Raises Invalid and
+    Conflict.
+    """
+    others = tuple(wish for wish in wanted if wish.target != routes.NETWORK_ID)
+    if extension_labels.ROUTE in spec.labels:
+        _check_releases(tx, is_new=old is None or extension_labels.ROUTE not in old.spec.labels)
+        _put_network(tx)
+    elif spec != SPEC and not (old and is_proxy(old.spec)):
+        # Clients send the stored networks back when they remove the label.
+        if others != wanted and not (old and _WISH in old.spec.task_template.networks):
+            raise Invalid(
+                f"network {routes.NETWORK_NAME} is only for services with the label "
+                f"{extension_labels.ROUTE}, which join it by themselves; leave it out"
+            )
+        return others
+    return (*others, _WISH)  # last, because the first network gives the host name its address
+
+
+def _check_releases(view: View, *, is_new: bool) -> None:
+    """Raise Conflict unless all nodes can run a proxy, and keep tasks on its network apart."""
+    check_managers(view, ROUTES, "routes")
+    for node in view.find(Node) if is_new else ():
+        if node.description.engine.engine_version:
+            try:
+                check_release(node, ROUTES)
+            except Conflict as error:
+                raise Conflict(f"routes need release {ROUTES} on all nodes: {error}") from error
+
+
+def _put_network(tx: Tx) -> None:
+    found = tx.get(Network, routes.NETWORK_ID)
+    if found is not None and not found.pending_delete:
+        return
+    if tx.has(Network, name=routes.NETWORK_NAME):
+        raise Conflict(f"routes need the name {routes.NETWORK_NAME}; remove that network first")
+    if found is not None:
+        tx.put(replace(found, pending_delete=False))
+        return
+    can_encrypt = all(node.description.tunnel_key for node in tx.find(Node))
+    spec = NetworkSpec(
+        name=routes.NETWORK_NAME,
+        driver=OVERLAY,
+        scope="swarm",
+        internal=True,  # a route must not give a service on internal networks a way out
+        options={ENCRYPTED: ""} if can_encrypt else None,
+    )
+    tx.put(Network(id=routes.NETWORK_ID, spec=spec))
+
+
+def with_start_first(spec: ServiceSpec) -> ServiceSpec:
+    """Return `spec` with the order start-first, if it has a route and names no order.
+
+    That is left out if an old and a new task would share files, a port, or the last free place.
+    """
+    template = spec.task_template
+    mounts = template.container_spec.mounts if template.container_spec else ()
+    if (
+        extension_labels.ROUTE not in spec.labels
+        or any(mount.type != "tmpfs" and not mount.read_only for mount in mounts)
+        or defaults.host_ports(spec)
+        or (template.placement and template.placement.max_replicas)
+        or spec.labels.keys() & {extension_labels.APART, extension_labels.DEVICES}
+    ):
+        return spec
+    update, back = spec.update_config or UpdateConfig(), spec.rollback_config or UpdateConfig()
+    order = update.order or "start-first"
+    return replace(
+        spec,
+        update_config=replace(update, order=order),
+        rollback_config=replace(back, order=back.order or order),
+    )

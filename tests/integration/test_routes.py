@@ -1,0 +1,157 @@
+"""Sends requests to routes from outside the cluster, through the machines' own HAProxy."""
+
+import base64
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from common.model.routes import NETWORK_NAME, PROXY
+from lab import routes
+from lab.api import wait_until
+from lab.cluster import Cluster
+from lab.machine import Machine
+from lab.routes import Client, service
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
+
+FIRST, SECOND = (routes.certificate("*.safe.test") for _ in range(2))
+
+
+def shoal(lab: Cluster, *words: str, given: str = "") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "cli.main", *words]
+    environment = lab.machines[0].shell_environment()
+    return subprocess.run(command, input=given, env=environment, capture_output=True, text=True)
+
+
+def deploy(lab: Cluster, stack: str, **services: Any) -> subprocess.CompletedProcess[str]:
+    words = "stack", "deploy", "--resolve-image", "never", "-f", "-", stack
+    return shoal(lab, *words, given=json.dumps({"services": services}))
+
+
+def everywhere(lab: Cluster, what: str, condition: Callable[[Client], object]) -> None:
+    for client in clients(lab):
+        wait_until(lambda client=client: bool(condition(client)), what, 90)
+
+
+def clients(lab: Cluster) -> list[Client]:
+    return [Client(lab, machine.ip) for machine in lab.machines]
+
+
+def shop(version: int, port: int = 8000) -> dict[str, Any]:
+    return {
+        "web": service(f"Shop.test:{port}", port=port, version=version, replicas=2),
+        "api": service("shop.test/api:9000", port=9000, version=100),
+    }
+
+
+def label(lab: Cluster, name: str, labels: dict[str, str]) -> None:
+    api = lab.machines[0].api
+    found = api.get(f"/services/{name}")
+    spec = found["Spec"] | {"Labels": found["Spec"]["Labels"] | labels}
+    api.post(f"/services/{name}/update", spec, version=found["Version"]["Index"])
+
+
+def containers(machine: Machine, name: str) -> list[dict[str, Any]]:
+    return [one for one in machine.api.get("/containers/json") if name in one["Names"][0]]
+
+
+def data(pem: bytes) -> dict[str, str]:
+    return {"Name": "tls", "Data": base64.b64encode(pem).decode()}
+
+
+@pytest.fixture(scope="module")
+def lab(cluster: Cluster) -> Cluster:
+    """Return a manager and a worker with the stacks `shop` and `chat`."""
+    cluster.up(2, 1)
+    routes.load_image(cluster)
+    cluster.machines[0].api.post("/secrets/create", data(FIRST))
+    done = deploy(cluster, "chat", room=service("chat.safe.test:8000", cert="tls"))
+    assert done.returncode == 0, done.stderr
+    done = deploy(cluster, "shop", **shop(1))
+    assert done.returncode == 0, done.stderr
+    for name in ("shop.test", "shop.test/api"):
+        everywhere(cluster, name, lambda client, name=name: client.get(name).status == 200)
+    everywhere(cluster, "chat", lambda client: client.get("chat.safe.test", tls=True).status == 200)
+    return cluster
+
+
+def test_host_and_path_choose_the_service(lab: Cluster) -> None:
+    def version(name: str) -> str:
+        answer = clients(lab)[1].get(name)
+        return answer.text.split()[1] if answer.status == 200 else str(answer.status)
+
+    expected = {
+        "shop.test": "1",
+        "SHOP.test.:80/a?b": "1",
+        "shop.test/api": "100",
+        "shop.test/api/a": "100",
+        "shop.test/apiary": "1",
+        "shop.test.org": "404",
+        "chat.safe.test/a": "308",
+    }
+    assert {name: version(name) for name in expected} == expected
+    assert clients(lab)[0].get("chat.safe.test/a?b").location == "https://chat.safe.test/a?b"
+    assert clients(lab)[0].shown_certificate("shop.test") == b""
+
+
+def test_only_named_addresses_may_forward(lab: Cluster) -> None:
+    claims = {"X-Forwarded-For": "192.0.2.9", "X-Forwarded-Proto": "https"}
+    own = str(lab.switch.address.ip)
+    for client in clients(lab):
+        seen = client.get("shop.test", headers=claims).text
+        assert f"x-forwarded-for: {own}\r" in seen
+        assert "x-forwarded-proto: http\r" in seen
+        assert "192.0.2.9" not in seen
+    label(lab, PROXY, {"shoal.route.trusted": own})
+    everywhere(lab, "trust", lambda one: "192.0.2.9" in one.get("shop.test", headers=claims).text)
+    assert clients(lab)[0].get("chat.safe.test", headers=claims).status == 200
+
+
+def test_tasks_do_not_reach_each_other_on_the_network_of_the_proxy(lab: Cluster) -> None:
+    webs = [one for machine in lab.machines for one in containers(machine, "shop_web")]
+    [(machine, api)] = [(m, one["Id"]) for m in lab.machines for one in containers(m, "shop_api")]
+    usual, routed = (
+        [web["NetworkSettings"]["Networks"][name]["IPAddress"] for web in webs]
+        for name in ("shop_default", NETWORK_NAME)
+    )
+    script = [
+        *(f"nc -w 30 {address} 8000 -e true && echo usual &" for address in usual),
+        *(f"nc -w 1 {address} 8000 -e true && echo routed &" for address in routed),
+        "wait; nslookup -type=a shop_web. 127.0.0.11 | grep Address",
+    ]
+    command = [sys.executable, "-m", "cli.main", "exec", api, "sh", "-c", " ".join(script)]
+    seen = subprocess.run(command, env=machine.shell_environment(), capture_output=True, text=True)
+    assert (seen.stdout.count("usual"), seen.stdout.count("routed")) == (2, 0)
+    assert usual[0].rpartition(".")[0] + "." in seen.stdout
+
+
+def test_changes_lose_no_request_and_cut_no_websocket(lab: Cluster) -> None:
+    first, second = clients(lab)
+    with (
+        second.websocket("chat.safe.test", tls=True) as websocket,
+        first.load("shop.test") as plain,
+        second.load("shop.test") as remote,
+        second.load("chat.safe.test", tls=True) as secure,
+    ):
+        wait_until(lambda: plain["1"] and remote["1"], "the first version answers", 60)
+        assert deploy(lab, "shop", **shop(2, port=8001)).returncode == 0
+        wait_until(lambda: plain["2"] and remote["2"], "the second version answers", 60)
+        lab.machines[0].api.post("/secrets/tls/versions", data(SECOND))
+        chain = SECOND[: SECOND.index(b"-----BEGIN PRIVATE")]
+        everywhere(lab, "renewal", lambda one: one.shown_certificate("chat.safe.test") == chain)
+        lab.machines[1].kill_daemon()
+        lab.machines[1].start_daemon()
+        # More routes than there are spare backends, so HAProxy has to reload
+        for number, name in enumerate(("shop_web", "shop_api", "chat_room")):
+            own = lab.machines[0].api.get(f"/services/{name}")["Spec"]["Labels"]["shoal.route"]
+            port = own.rpartition(":")[2]
+            more = [f"n{number}-{n}.safe.test:{port}" for n in range(80)]
+            label(lab, name, {"shoal.route": ",".join((own, *more))})
+        everywhere(lab, "reload", lambda one: one.get("n2-79.safe.test", tls=True).status == 200)
+        assert routes.echoes(websocket)
+    assert set(plain) == set(remote) == {"1", "2"}
+    assert set(secure) == {"1"}

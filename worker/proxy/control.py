@@ -1,0 +1,89 @@
+"""The directory that the daemon shares with HAProxy: its files, and its sockets.
+
+HAProxy's user may read all of it. On the node, only root can enter the directory.
+"""
+
+import asyncio
+import contextlib
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from common.errors import Unavailable
+from worker.proxy.plan import Command
+
+ANSWER_S = 5.0
+_ANSWER_MAX = 64 << 20
+
+
+class NotRunning(Unavailable):
+    """No HAProxy listens at the socket."""
+
+
+class Control:
+    """Writes files for HAProxy, and sends it commands. The methods without `async` block."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def prepare(self) -> None:
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        for name, mode in (("files", 0o755), ("sockets", 0o777)):
+            (self.directory / name).mkdir(exist_ok=True)
+            (self.directory / name).chmod(mode)
+
+    def write(self, files: Mapping[str, bytes]) -> None:
+        """Replace all files by `files`."""
+        self.prepare()
+        for old in (self.directory / "files").iterdir():
+            shutil.rmtree(old) if old.is_dir() else old.unlink()
+        for name, data in files.items():
+            path = self.directory / "files" / name
+            path.parent.mkdir(exist_ok=True)
+            path.parent.chmod(0o755)
+            path.write_bytes(data)
+            path.chmod(0o644)
+
+    async def run(self, command: Command, *, process: str = "") -> None:
+        """Run `command` in the current worker, or in the one with the id `process`.
+
+        Raises Unavailable.
+        """
+        if process:
+            answer = await self.ask(f"@!{process} {command.text}", "master")
+        else:
+            answer = await self.ask(command.text)
+        if not (command.success in answer if command.success else not answer):
+            raise Unavailable(f"HAProxy answered {command!r} with {answer[:300]!r}")
+
+    async def info(self) -> dict[str, str]:
+        """Return the facts of the current worker, such as Pid. Raises Unavailable."""
+        lines = (await self.ask("show info")).splitlines()
+        return {name.lower(): value for name, _, value in (one.partition(": ") for one in lines)}
+
+    async def ask(self, text: str, socket: str = "admin") -> str:
+        """Send one command, and return the answer. Raises Unavailable."""
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                reader, writer = await self._connect(socket)
+                with contextlib.closing(writer):
+                    writer.write(f"{text}\n".encode())
+                    if socket == "master":  # it would wait for more commands
+                        writer.write_eof()
+                    answer = bytearray()
+                    while len(answer) < _ANSWER_MAX and (more := await reader.read(1 << 16)):
+                        answer += more
+        except (FileNotFoundError, ConnectionRefusedError) as error:
+            raise NotRunning("HAProxy does not run") from error
+        except OSError as error:
+            raise Unavailable(f"HAProxy does not answer: {error or 'timeout'}") from error
+        return answer.decode(errors="replace").strip()
+
+    async def _connect(self, name: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        # The container can write there, so a link must not lead to another socket of the node.
+        handle = os.open(self.directory / "sockets" / name, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            return await asyncio.open_unix_connection(f"/proc/self/fd/{handle}")
+        finally:
+            os.close(handle)

@@ -1,0 +1,99 @@
+"""Returns the files from which a new process of HAProxy reads its state. Does no I/O.
+
+Names that users chose are only in maps and the list of certificates, never in the configuration.
+"""
+
+from collections.abc import Mapping
+
+from common.model.certificates import CHALLENGE_PATH, TOKEN_PATTERN
+from worker.proxy.plan import (
+    CRT_LIST,
+    DIRECTORY,
+    SERVER_OPTIONS,
+    Pem,
+    State,
+    certificate_name,
+    map_path,
+)
+
+CONFIG = "haproxy.cfg"
+KEEP_ALIVE_S = 75  # longer than the 60 s after which most load balancers close idle connections
+_FORWARDING = (
+    "Forwarded",
+    "X-Forwarded-For",
+    "X-Forwarded-Host",
+    "X-Forwarded-Port",
+    "X-Forwarded-Proto",
+    "X-Real-IP",
+)
+_DISTRUST = "\n".join(f"  http-request del-header {name} unless trusted" for name in _FORWARDING)
+
+_FIXED = f"""\
+  stats socket {DIRECTORY}/sockets/admin mode 600 level admin
+  fd-hard-limit 131072
+  log stdout format raw local0 info
+
+defaults
+  mode http
+  timeout connect 2s
+  timeout http-request 30s
+  timeout http-keep-alive {KEEP_ALIVE_S}s
+  timeout client 5m
+  timeout server 5m
+  timeout tunnel 24h
+  timeout client-fin 30s
+  retries 3
+  option redispatch 1
+  retry-on conn-failure empty-response
+  balance roundrobin
+
+frontend routes
+  bind :80
+  bind :443 ssl crt-list {CRT_LIST} strict-sni alpn h2,http/1.1
+  log global
+  option httplog
+  option dontlog-normal
+  option dontlognull
+  option http-ignore-probes
+  option idle-close-on-response
+  option forwardfor
+  acl trusted src,map_ip({map_path("trusted")}) -m found
+  acl challenge path_beg {CHALLENGE_PATH}
+  acl token path_reg '^{CHALLENGE_PATH.replace(".", "[.]")}{TOKEN_PATTERN}$'
+  acl account str(thumbprint),map({map_path("acme")}) -m found
+  acl secure var(txn.host),map({map_path("secure")}) -m found
+  acl was_secure req.hdr(X-Forwarded-Proto) -i https
+  http-request return status 200 content-type text/plain lf-string \
+"%[path,field(4,/)].%[str(thumbprint),map({map_path("acme")})]" if challenge token account
+  http-request deny deny_status 400 if {{ req.hdr(host) -m sub / }}
+{_DISTRUST}
+  http-request set-var(txn.host) req.hdr(host),field(1,:),rtrim(.),lower
+  http-request redirect scheme https code 308 if !{{ ssl_fc }} secure !was_secure !challenge
+  http-request set-header X-Forwarded-Proto https if {{ ssl_fc }}
+  http-request set-header X-Forwarded-Proto http unless was_secure
+  http-request set-var(txn.path) path
+  use_backend %[var(txn.host),concat(,txn.path,/),map_beg({map_path("routes")},unknown)]
+
+backend unknown
+  http-request return status 404 content-type text/plain string "No route has this name.\\n"
+"""
+# A task may have carried out a request before it closed the connection.
+_REPEAT_ONLY_READS = "  http-request disable-l7-retry unless METH_GET"
+
+
+def files(state: State, pems: Mapping[str, Pem], token: str) -> dict[str, bytes]:
+    """Return the files by name. A process that has read them shows `token` as its description."""
+    lines = ["global", f"  description {token}", _FIXED]
+    for backend in (f"r{number}" for number in range(state.size)):
+        lines += (f"backend {backend}", _REPEAT_ONLY_READS)
+        lines += (f"  server {at} {at} {SERVER_OPTIONS}" for at in state.servers.get(backend, ()))
+    texts = {
+        CONFIG: lines,
+        "crt-list": [f"{DIRECTORY}/files/{certificate_name(h)} {h}" for h in state.certificates],
+        **{
+            f"{name}.map": [f"{key} {value}" for key, value in entries.items()]
+            for name, entries in state.maps.items()
+        },
+    }
+    found = {name: "".join(f"{line}\n" for line in text).encode() for name, text in texts.items()}
+    return found | {certificate_name(host): pems[host].data for host in state.certificates}

@@ -1,0 +1,238 @@
+"""Keeps this node's HAProxy in step with the route table.
+
+Changes go through HAProxy's socket, so they cut no connection. If that fails, or the spare backends
+are used up, HAProxy reloads: a new worker process reads new files, while the old one finishes its
+connections. The files exist only for that moment, because they contain keys.
+
+HAProxy continues while no daemon runs. The next daemon reads its state from a file.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from common.backoff import Backoff
+from common.errors import Unavailable
+from common.protocol.routes import RouteChange
+from worker.proxy import container, haproxy_config, plan, statistics
+from worker.proxy.control import Control, NotRunning
+from worker.proxy.plan import State, Wanted
+from worker.proxy.route_table import Checked, RouteTable
+
+log = logging.getLogger(__name__)
+
+SETTLE_S = 5.0  # longest delay of an assignment's confirmation
+LOAD_S = 60.0  # longest time in which a new worker has to read its files
+CHECK_S = 30.0  # time between two checks whether the program was updated
+_POLL_S = 0.02
+
+
+class _Worker(msgspec.Struct, frozen=True, kw_only=True):
+    """A worker process of HAProxy."""
+
+    token: str  # its description, which no other process has
+    pid: str  # in the container
+    installed: tuple[int, ...]  # see `container.installed`
+    state: State
+    draining: frozenset[str] = frozenset()  # removed servers that may have connections
+
+
+class _Retired(NamedTuple):
+    """A worker after a reload. Each of its idle connections may bring one more request."""
+
+    worker: _Worker
+    until: float  # by the event loop's clock
+
+
+class NodeProxy:
+    """This node's proxy, whether one runs or not."""
+
+    def __init__(self, directory: Path) -> None:
+        self.control = Control(directory)
+        self._saved = directory / "state"
+        self._table = RouteTable()
+        self._checked = Checked()
+        self._worker: _Worker | None = None
+        self._retired: list[_Retired] = []
+        self._installed: tuple[int, ...] = ()  # as of the last two checks, if they agree
+        self._lock = asyncio.Lock()
+        self._is_known = asyncio.Event()  # whether a manager has sent the table
+        self._changed = asyncio.Event()
+        self._settled = asyncio.Event()  # whether HAProxy has the table, or cannot get it now
+
+    async def take(self, change: RouteChange) -> None:
+        """Apply `change`, and wait until HAProxy has it, but at most `SETTLE_S` seconds."""
+        self._table.apply(change)
+        self._is_known.set()
+        self._settled.clear()
+        self._changed.set()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SETTLE_S):
+                await self._settled.wait()
+
+    async def ready(self) -> None:
+        """Wait until a proxy can start. Without the table, it would refuse every request."""
+        await asyncio.to_thread(self.control.prepare)
+        await self._is_known.wait()
+
+    async def start(self, start: Callable[[], Awaitable[None]], runs: Callable[[], bool]) -> None:
+        """Start the container with `start`, and wait until it serves, or `runs` returns False."""
+        async with self._lock:
+            self._retired = []
+            await self._load(await self._wanted(), start, runs)
+
+    async def counters(self) -> list[statistics.RouteCounters]:
+        """Return the counters of all routes; none if no proxy answers."""
+        with contextlib.suppress(Unavailable, TimeoutError):
+            async with asyncio.timeout(SETTLE_S), self._lock:
+                if self._worker is not None:
+                    text = await self.control.ask(statistics.COMMAND)
+                    return await asyncio.to_thread(statistics.parse, text, self._worker.state)
+        return []
+
+    async def run(self) -> None:
+        """Send changes to HAProxy until cancelled."""
+        await self._is_known.wait()
+        async with self._lock:
+            self._worker = await asyncio.to_thread(self._read_saved)
+        backoff, pause_s, seen = Backoff(1.0, CHECK_S), CHECK_S, self._installed
+        while True:
+            try:
+                async with asyncio.timeout(pause_s):
+                    await self._changed.wait()
+            except TimeoutError:
+                # A package manager that is still at work may have left the program unusable.
+                before, seen = seen, await asyncio.to_thread(container.installed)
+                self._installed = seen if seen == before else ()
+            self._changed.clear()
+            try:
+                async with self._lock:
+                    await self._update()
+                backoff.reset()
+                pause_s = CHECK_S
+            except NotRunning:
+                self._worker, pause_s = None, CHECK_S
+            except (Unavailable, OSError) as error:
+                log.warning("cannot give the routes to the proxy: %s", error)
+                pause_s = backoff.next_s()
+            if not self._changed.is_set():
+                self._settled.set()
+
+    async def _wanted(self) -> Wanted:
+        while self._checked.given is not self._table.certificates:
+            await asyncio.to_thread(self._checked.update, self._table.certificates)
+        return self._table.wanted(self._checked.pems)
+
+    async def _update(self) -> None:
+        wanted, worker = await self._wanted(), self._worker
+        token = (await self.control.info()).get("description")
+        if worker is not None and worker.token == token:
+            state = plan.next_state(worker.state, wanted)
+            if state is None or self._installed not in ((), worker.installed):
+                until = asyncio.get_running_loop().time() + haproxy_config.KEEP_ALIVE_S + LOAD_S
+                await self._load(wanted, self._reload)
+                self._retired.append(_Retired(worker, until))
+            else:
+                try:
+                    await self._change(worker, state, wanted)
+                except NotRunning:
+                    raise
+                except Unavailable as error:
+                    log.warning("reloading the proxy: %s", error)
+                    await self._load(wanted, self._reload)
+        else:
+            await self._load(wanted, self._reload)
+        await self._update_retired(wanted)
+
+    async def _change(self, worker: _Worker, state: State, wanted: Wanted) -> None:
+        if state == worker.state and not worker.draining:
+            return
+        await self._set_worker(None)  # after a crash or an error, HAProxy's state is unknown
+        for command in plan.commands(worker.state, state, wanted.certificates, worker.draining):
+            await self.control.run(command)
+        draining = _draining(worker, state)
+        for server in sorted(draining):
+            if "deleted" in await self.control.ask(f"del server {server}"):
+                draining -= {server}
+        await self._set_worker(replace(worker, state=state, draining=draining))
+
+    async def _update_retired(self, wanted: Wanted) -> None:
+        """Tell earlier workers the servers of their routes, as long as they may need them."""
+        retired, self._retired = self._retired, []
+        for worker, until in retired:
+            state = plan.with_servers(worker.state, wanted)
+            if until > asyncio.get_running_loop().time():
+                with contextlib.suppress(Unavailable):  # it has ended
+                    for command in plan.commands(worker.state, state, {}, worker.draining):
+                        await self.control.run(command, process=worker.pid)
+                    changed = replace(worker, state=state, draining=_draining(worker, state))
+                    self._retired.append(_Retired(changed, until))
+
+    async def _reload(self) -> None:
+        await self.control.ask("reload", "master")
+
+    async def _load(
+        self,
+        wanted: Wanted,
+        begin: Callable[[], Awaitable[None]],
+        runs: Callable[[], bool] | None = None,
+    ) -> None:
+        """Let `begin` start a worker, and wait until it has read `wanted`. Raises Unavailable."""
+        state, token = plan.first_state(wanted), os.urandom(8).hex()
+        await self._set_worker(None)
+        installed = await asyncio.to_thread(container.installed)
+        files = haproxy_config.files(state, wanted.certificates, token)
+        await asyncio.to_thread(self.control.write, files)
+        try:
+            await begin()
+            pid = await self._pid_of(token, runs)
+        finally:
+            await asyncio.to_thread(self.control.write, {})
+        if pid:
+            await self._set_worker(_Worker(token=token, pid=pid, installed=installed, state=state))
+
+    async def _pid_of(self, token: str, runs: Callable[[], bool] | None) -> str:
+        """Wait for the worker with `token`. Return "" if the container has ended before."""
+        until = asyncio.get_running_loop().time() + LOAD_S
+        while runs is None or runs():
+            try:
+                info = await self.control.info()
+                if info.get("description") == token:
+                    return info["pid"]
+            except NotRunning:
+                if runs is None:  # the socket stays open during a reload
+                    raise
+            except Unavailable:
+                pass
+            if asyncio.get_running_loop().time() > until:
+                raise Unavailable(
+                    "HAProxy has not loaded its files: shoal service logs shoal-proxy"
+                )
+            await asyncio.sleep(_POLL_S)
+        return ""
+
+    async def _set_worker(self, worker: _Worker | None) -> None:
+        self._worker = worker
+        if worker is None:
+            await asyncio.to_thread(self._saved.unlink, missing_ok=True)
+        else:
+            await asyncio.to_thread(self._saved.write_bytes, msgspec.msgpack.encode(worker))
+
+    def _read_saved(self) -> _Worker | None:
+        try:
+            return msgspec.msgpack.decode(self._saved.read_bytes(), type=_Worker)
+        except (OSError, msgspec.DecodeError):  # a reload replaces what is unknown
+            return None
+
+
+def _draining(worker: _Worker, state: State) -> frozenset[str]:
+    """Return the disabled servers that `worker` has after its change to `state`."""
+    back = plan.added_servers(worker.state, state)
+    return worker.draining.difference(back).union(plan.added_servers(state, worker.state))

@@ -1,0 +1,64 @@
+"""Keeps this node's copy of the route table, in memory only."""
+
+import hashlib
+import logging
+
+from common import server_certificate
+from common.errors import Invalid
+from common.protocol.routes import RouteChange, RouteEntry
+from worker.proxy.plan import Pem, Wanted
+
+log = logging.getLogger(__name__)
+
+
+class RouteTable:
+    def __init__(self) -> None:
+        self._routes: dict[str, tuple[RouteEntry, ...]] = {}
+        self._given: dict[str, bytes] = {}  # certificates by host, as the leader sent them
+        self._last = RouteChange()
+
+    def apply(self, change: RouteChange) -> None:
+        # New dicts, because `Checked.update` may be reading the old ones in a thread.
+        routes = change.routes if change.complete else self._routes | change.routes
+        self._routes = {id: entries for id, entries in routes.items() if entries}
+        if change.complete or change.certificates:
+            given = change.certificates if change.complete else self._given | change.certificates
+            self._given = {host: data for host, data in given.items() if data}
+        self._last = change
+
+    @property
+    def certificates(self) -> dict[str, bytes]:
+        """Return the unchecked certificates. It is the same object until one of them changes."""
+        return self._given
+
+    def wanted(self, certificates: dict[str, Pem]) -> Wanted:
+        return Wanted(
+            routes=tuple(route for entries in self._routes.values() for route in entries),
+            certificates=certificates,
+            thumbprint=self._last.thumbprint,
+            trusted=self._last.trusted,
+        )
+
+
+class Checked:
+    """The certificates that work. Each one is checked once, which takes some milliseconds."""
+
+    def __init__(self) -> None:
+        self.given: dict[str, bytes] = {}
+        self.pems: dict[str, Pem] = {}
+
+    def update(self, given: dict[str, bytes]) -> None:
+        """Check the changed certificates. If one is unusable, its host keeps the earlier one."""
+        pems = {host: pem for host, pem in self.pems.items() if host in given}
+        read: dict[bytes, Pem] = {}  # a wildcard certificate comes once for each host
+        for host, data in given.items():
+            if self.given.get(host) == data:
+                continue
+            try:
+                if data not in read:
+                    pem = server_certificate.read(data).pem
+                    read[data] = Pem(hashlib.sha256(pem).hexdigest()[:32], pem)
+                pems[host] = read[data]
+            except Invalid as error:
+                log.warning("cannot use the new certificate of %s: %s", host, error)
+        self.given, self.pems = given, pems

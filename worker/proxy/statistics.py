@@ -1,0 +1,41 @@
+"""Reads the counters of routes from HAProxy's statistics. Does no I/O."""
+
+import csv
+from typing import NamedTuple
+
+from worker.proxy.plan import State
+
+COMMAND = "show stat -1 2 -1"  # all backends, without their servers
+CLASSES = ("1xx", "2xx", "3xx", "4xx", "5xx")
+
+
+class RouteCounters(NamedTuple):
+    """What this node's proxy has counted for a route, since it last started or reloaded."""
+
+    route: str
+    service: str
+    tasks: int
+    responses: dict[str, int]  # by class of status; with the proxy's own, such as 503
+    errors: int  # requests for which no task gave a complete response
+    latency_s: float  # from a request to the headers of its response; mean of the last 1,024
+
+
+def parse(text: str, state: State) -> list[RouteCounters]:
+    rows = {row["# pxname"]: row for row in csv.DictReader(text.splitlines()) if "# pxname" in row}
+
+    def number(backend: str, *names: str) -> int:
+        values = (rows[backend].get(name) or "" for name in names)
+        return sum(int(value) for value in values if value.isdecimal())
+
+    return [
+        RouteCounters(
+            route=name,
+            service=state.services[name],
+            tasks=len(state.servers[backend]),
+            responses={kind: number(backend, f"hrsp_{kind}") for kind in CLASSES},
+            errors=number(backend, "econ", "eresp"),
+            latency_s=number(backend, "qtime", "ctime", "rtime") / 1000,
+        )
+        for name, backend in state.backends.items()
+        if backend in rows
+    ]
