@@ -148,7 +148,9 @@ class SecretsAndConfigs(Generic[K, S]):
                 templating=spec.templating or old.spec.templating,
             )
             self.check(full)
-            routed = route_checks.users_of(tx, old) if isinstance(old, Secret) else []
+            routed: Sequence[Service] = (
+                route_checks.users_of(tx, old) if isinstance(old, Secret) else []
+            )
             renewed = self.put(tx, old, full)
             route_checks.check(tx, routed)
             return renewed
