@@ -439,7 +439,7 @@ class Assignments:
             tasks=provided.tasks,
             removed_tasks=tuple(removed),
             network=network,
-            routes=routes or msgspec.UNSET,
+            routes=routes,
             digest=self._groups[share.topics].digest,
             tasks_digest=share.digest.text,
         )
