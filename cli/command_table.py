@@ -12,6 +12,7 @@ COMMANDS = {
     "secret": ("secret:secret", "Create, show, change and remove secrets for services."),
     "config": ("secret:config", "Create, show, change and remove configs for services."),
     "stack": ("stack:stack", "Deploy, show and remove stacks from compose files."),
+    "certificate": ("certificate:certificate", "Get and show the HTTPS certificates of routes."),
     "image": ("image:image", "Build, pull, show and remove images."),
     "container": ("container:container", "Run, show, change and stop containers of this node."),
     "volume": ("volume:volume", "Create, show, move, restore and remove volumes."),

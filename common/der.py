@@ -1,8 +1,9 @@
-"""Reads subject and public key of a certificate (RFC 5280, 4.1).
+"""Reads lifetime, subject and public key of a certificate (RFC 5280, 4.1).
 
 The package `cryptography` could do this, too, but would cost a daemon 15 MB of memory.
 """
 
+import datetime as dt
 import re
 import ssl
 
@@ -31,15 +32,33 @@ def subject_and_key(certificate: bytes) -> tuple[bytes, bytes]:
     Raises Invalid if they cannot be found. The certificate itself is not checked.
     """
     try:
-        body = _inside(_inside(from_pem(certificate)))
-        if body[0] == _VERSION:
-            body = body[_end(body) :]
-        for _ in range(_BEFORE_SUBJECT):
-            body = body[_end(body) :]
+        body = _fields(certificate, _BEFORE_SUBJECT)
         subject, rest = body[: _end(body)], body[_end(body) :]
         return subject, rest[: _end(rest)]
     except (ValueError, IndexError) as error:
         raise Invalid(f"not a certificate: {error}") from error
+
+
+def lifetime(certificate: bytes) -> tuple[dt.datetime, dt.datetime]:
+    """Return start and end of the first certificate in a PEM text. Raises Invalid."""
+    try:
+        times = _inside(_fields(certificate, _BEFORE_SUBJECT - 1))
+        return _time(_inside(times)), _time(_inside(times[_end(times) :]))
+    except (ValueError, IndexError) as error:
+        raise Invalid(f"not a certificate: {error}") from error
+
+
+def _fields(certificate: bytes, skipped: int) -> bytes:
+    body = _inside(_inside(from_pem(certificate)))
+    for _ in range(skipped + (body[0] == _VERSION)):
+        body = body[_end(body) :]
+    return body
+
+
+def _time(text: bytes) -> dt.datetime:
+    if len(text) == len("YYMMDDHHMMSSZ"):  # the form for the years 1950 to 2049
+        text = (b"19" if text >= b"50" else b"20") + text
+    return dt.datetime.strptime(text.decode("ascii"), "%Y%m%d%H%M%S%z")
 
 
 def _lengths(element: bytes) -> tuple[int, int]:

@@ -14,6 +14,9 @@ from manager.api.manager_status import managers_of
 from manager.ca import certificates
 from manager.ca.join_tokens import new_token
 from manager.ca.root_rotation import RootRotation
+from manager.certificates.acme_client import AcmeClient
+from manager.certificates.issuer import Issuer
+from manager.certificates.probe import probe
 from manager.cluster_release import ClusterRelease
 from manager.component_types import Term
 from manager.control.loop import Loop
@@ -57,6 +60,7 @@ class ManagerParts:
         """`config` contains the folders of this machine's plugins."""
         self._storage = csi.CSIPlugins(config.csi_folder)
         self._plugins = DockerPlugins(config.plugin_dirs, config.proxies)
+        self._authority = AcmeClient(proxies=config.proxies)
         self._store = store
         self._raft = raft
         self._clock = clock
@@ -118,6 +122,7 @@ class ManagerParts:
             Inventories(self._store, dispatcher.local_volumes),
             AbandonedCopies(self._store, dispatcher.local_volumes),
             BeforeCommands(self._store, dispatcher.execs),
+            Issuer(store=self._store, clock=self._clock, authority=self._authority, probe=probe),
         ]
         restores = Restores(self._store, moves, self._clock, self._ids)
         return Term(dispatcher, loops, others, moves, restores)

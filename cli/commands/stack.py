@@ -18,6 +18,7 @@ from cli.flags import types
 from cli.flags.resolve_image import pin_all, resolve_option
 from cli.flags.types import DURATION
 from cli.output import format as fmt
+from cli.output.certificates import after_deployment
 from cli.output.command import for_each, list_options, pass_client
 from cli.output.homes import show_homes
 from cli.output.logs import log_options
@@ -152,6 +153,8 @@ def deploy(
             check(found)
             if not quiet and any(map(_has_mounts, spec["Services"])):
                 show_homes(client, services)
+            if not quiet and any(map(_has_routes, spec["Services"])):
+                after_deployment(client, services.values())
         except CliError as caught:
             error = caught
     if as_json:
@@ -354,6 +357,10 @@ def _logins(services: list[dict[str, Any]]) -> dict[str, dict[str, str]]:
 
     images = {each["Name"]: each["TaskTemplate"]["ContainerSpec"]["Image"] for each in services}
     return {name: login for name, image in images.items() if (login := kept_login(image))}
+
+
+def _has_routes(service: dict[str, Any]) -> bool:
+    return extension_labels.ROUTE in (service.get("Labels") or ())
 
 
 def _has_mounts(service: dict[str, Any]) -> bool:

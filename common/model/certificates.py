@@ -5,7 +5,7 @@ Both contain private keys, which the API never returns. Only `manager/certificat
 
 import datetime as dt
 
-from common.model.base import ZERO_TIME, Object
+from common.model.base import ZERO_TIME, Model, Object
 
 # For GET CHALLENGE_PATH + TOKEN on port 80, each proxy answers TOKEN.THUMBPRINT, for any host name.
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
@@ -30,7 +30,8 @@ class AcmeAccount(Object, frozen=True, kw_only=True):
     email: str = ""
     probes: bool = True  # whether the cluster fetches its probe before each order
     is_off: bool = False  # nothing is ordered or renewed
-    key: str = ""  # PEM; "" until the leader has created it
+    generation: int = 0  # counts the user's changes; each ends the pauses after failures
+    key: str = ""  # PEM
     thumbprint: str = ""  # of `key`, in base64url; public
     paused_until: dt.datetime = ZERO_TIME  # the authority has asked for no requests until then
 
@@ -40,6 +41,28 @@ class AcmeAccount(Object, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         return f"AcmeAccount(directory={self.directory!r})"
+
+
+class Order(Model, frozen=True, kw_only=True):
+    """An order that the authority has accepted. A new leader continues it."""
+
+    url: str
+    key: str  # PEM; of the certificate to come
+    placed_at: dt.datetime
+
+    def __repr__(self) -> str:
+        return f"Order(url={self.url!r})"
+
+
+class Attempts(Model, frozen=True, kw_only=True):
+    """The attempts to get a certificate since the last success."""
+
+    directory: str = ""  # the authority that they went to
+    generation: int = 0  # of the account at that time
+    count: int = 0
+    retry_at: dt.datetime = ZERO_TIME
+    limited_until: dt.datetime = ZERO_TIME  # the authority's own pause, which no user can end
+    order: Order | None = None
 
 
 class Certificate(Object, frozen=True, kw_only=True):
@@ -53,6 +76,10 @@ class Certificate(Object, frozen=True, kw_only=True):
     not_before: dt.datetime = ZERO_TIME
     not_after: dt.datetime = ZERO_TIME
     status: str = ""  # why the last attempt has failed, for users; "" after a success
+    directory: str = ""  # the authority that issued `chain`
+    renew_at: dt.datetime = ZERO_TIME
+    ask_at: dt.datetime = ZERO_TIME  # when to ask the authority if it wants an earlier renewal
+    attempts: Attempts = Attempts()
 
     def __repr__(self) -> str:
         return f"Certificate(id={self.id!r}, status={self.status!r})"

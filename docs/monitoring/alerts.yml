@@ -79,6 +79,24 @@ groups:
           summary: "The certificate of {{ $labels.instance }} ends in less than two days"
           description: "Nodes renew it by themselves much earlier; the daemon's log says why this one could not"
 
+      - alert: ShoalRouteCertificateFails
+        expr: max by (host) (shoal_route_certificate_failing) == 1
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster cannot get or renew the certificate of {{ $labels.host }}"
+          description: "See the reason: shoal why"
+
+      - alert: ShoalRouteCertificateEnds
+        expr: |
+          max by (host) (shoal_route_certificate_expires_timestamp_seconds) - time()
+            < max by (host) (shoal_route_certificate_expires_timestamp_seconds - shoal_route_certificate_starts_timestamp_seconds) / 6
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The certificate of {{ $labels.host }} has less than a sixth of its lifetime left"
+          description: "See why it was not renewed: shoal why"
+
       - alert: ShoalBackupTooOld
         expr: min(shoal_backup_age_seconds) > 2 * 86400
         labels: {severity: warning}

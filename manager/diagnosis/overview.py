@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from common.model.base import Model
+from common.model.certificates import Certificate
 from common.model.extension_labels import STACK
 from common.model.node import Node, NodeState
 from common.model.service import Service
@@ -31,7 +32,7 @@ from manager.store.store import Event
 from manager.store.view import View
 from manager.store.watch import Kinds
 
-KINDS: Kinds = frozenset({Node, Service, Task, VolumeHome})
+KINDS: Kinds = frozenset({Certificate, Node, Service, Task, VolumeHome})
 STEP = 50  # number of services after which the event loop does other work
 
 
@@ -116,11 +117,15 @@ class Overview:
                     self._changed[Node].add(node_id)
 
     async def update(
-        self, view: View, managers: Sequence[ManagerInfo], history: Sequence[TimelineEntry]
+        self,
+        view: View,
+        managers: Sequence[ManagerInfo],
+        history: Sequence[TimelineEntry],
+        others: Iterable[Problem] = (),
     ) -> Changes:
         """Return the rows that may have changed since the last call. The first call returns all.
 
-        The event loop does other work after every STEP services.
+        The event loop does other work after every STEP services. `others` are shown, too.
         """
         changed, self._changed = self._changed, {Service: set(), Node: set()}
         nodes = view.find(Node)
@@ -149,7 +154,7 @@ class Overview:
         ]
         present = {row.id for row in services} | {row.id for row in machines}
         removed = sorted((changed[Service] | changed[Node]) - present - {""})
-        problems = [*manager_problems(managers, nodes), *between_nodes(view, nodes)]
+        problems = [*manager_problems(managers, nodes), *between_nodes(view, nodes), *others]
         problems += [problem for own in self._problems.values() for problem in own]
         shown = tuple(sorted(problems, key=lambda problem: (problem.severity, problem.name)))
         is_same, self._shown = shown == self._shown, shown

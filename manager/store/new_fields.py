@@ -51,7 +51,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField("waits_for_homes", "0.3.0", "homes of volumes"),
     ),
     VolumeHome: (NewField("volume", "0.3.0", "homes of volumes"),),
-    AcmeAccount: (NewField("directory", "0.3.0", "certificates for routes"),),
+    AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
     Service: (
         NewField("volume_move", "0.2.0", "moves of volumes"),

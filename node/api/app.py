@@ -13,6 +13,7 @@ from aiohttp.typedefs import Middleware
 
 from common.errors import NotLeader, ShoalError
 from node.api.cluster.backup import BackupRoutes
+from node.api.cluster.certificates import CertificateRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
 from node.api.cluster.nodes import NodeRoutes
 from node.api.cluster.on_leader import on_leader
@@ -78,6 +79,7 @@ def make_app(daemon: Backend) -> web.Application:
         config_routes(daemon),
         StackRoutes(daemon),
         TaskRoutes(daemon),
+        CertificateRoutes(daemon),
         DiagnosisRoutes(daemon),
         RegistryRoutes(daemon),
         PruneRoutes(daemon),

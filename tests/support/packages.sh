@@ -10,6 +10,7 @@
 #   git                        repositories, to build images from them
 #   haproxy                    a proxy that finds the tasks of a service by DNS
 #   nginx, postgresql, redis   the programs in the lab's images for examples/shop
+#   pebble                     a certificate authority for tests, with a DNS server
 #   prometheus                 reads and checks the metrics
 #   npm, chromium              build and open the web console
 #   systemd                    runs the package's unit; also systemd-networkd
@@ -52,6 +53,7 @@ if [ "${1:-}" != base ]; then
     need crun crun
     need runc runc
     need tini tini
+    need pebble pebble
     need prometheus prometheus
     need chromium chromium
     [ -x /usr/bin/docker ] || missing+=(docker.io) # Debian's old one, even if the PATH has another

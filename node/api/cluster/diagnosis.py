@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from common.apart import calculate
+from common.clock import Clock
 from common.model.node import Node
 from common.model.task import Task
 from common.protocol.usage_history import STEP_S, UsageSeries
@@ -41,6 +42,7 @@ class DiagnosisRoutes:
         """List the problems of the cluster, or only those of `service`, the worst first."""
         # Imported on first use, because only managers need them.
         from manager.api.manager_status import managers_of
+        from manager.diagnosis.certificate_problems import certificate_problems
         from manager.diagnosis.path_problems import concerns
         from manager.diagnosis.problems import all_problems
 
@@ -53,6 +55,8 @@ class DiagnosisRoutes:
             view.count(Task) * view.count(Node),
             lambda: all_problems(view, managers, history, wanted),
         )
+        found += certificate_problems(view, self._daemon.clock.now())
+        found.sort(key=lambda problem: problem.severity)
         if wanted is not None:
             found = [
                 problem
@@ -93,13 +97,15 @@ class DiagnosisRoutes:
 
         Each line is one JSON object. The stream ends when this manager no longer leads.
         """
-        return await json_objects(request, _changes(leading_manager(self._daemon)), _LINES)
+        changes = _changes(leading_manager(self._daemon), self._daemon.clock)
+        return await json_objects(request, changes, _LINES)
 
 
-async def _changes(manager: "Manager") -> AsyncGenerator[object, None]:
+async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, None]:
     """Yield an overview of the cluster, and then each change, while `manager` leads."""
     # Imported on first use, because only managers need them.
     from manager.api.manager_status import managers_of
+    from manager.diagnosis.certificate_problems import certificate_problems
     from manager.diagnosis.overview import KINDS, Overview
     from manager.store.watch import WatchLagged
 
@@ -107,7 +113,9 @@ async def _changes(manager: "Manager") -> AsyncGenerator[object, None]:
         overview = Overview(manager.store.view())
         while manager.is_leader:
             managers, history = managers_of(manager.raft.status), list(manager.history.timeline)
-            changes = await overview.update(manager.store.view(), managers, history)
+            view = manager.store.view()
+            others = certificate_problems(view, clock.now())
+            changes = await overview.update(view, managers, history, others)
             if changes.says_something:
                 yield changes
             await asyncio.sleep(PAUSE_S)

@@ -1,0 +1,93 @@
+"""Asks for an authority's terms, waits for the certificates of routes, and describes them."""
+
+import sys
+import time
+from collections.abc import Callable, Collection
+from typing import Any
+
+import click
+
+from cli.daemon.client import Client
+from cli.output import format as fmt
+from cli.output.times import moment_of
+
+LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
+POLL_S = 0.5
+# A deployment waits so long for an order, and so long for a new proxy to answer the probe.
+ORDER_S = 60.0
+PROBE_S = 15.0
+
+Shown = dict[str, Any]
+
+
+def accepts_terms(directory: str) -> bool:
+    """Ask the user. Without a terminal, the answer is no."""
+    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+        return False
+    terms = (
+        "Let's Encrypt, whose terms are at https://letsencrypt.org/repository/"
+        if directory == LETS_ENCRYPT
+        else f"the authority at {directory}"
+    )
+    click.echo(f"Certificates for HTTPS can come from {terms}", err=True)
+    return click.confirm("Do you accept its terms of service?", err=True)
+
+
+def after_deployment(client: Client, services: Collection[str]) -> None:
+    """Say whether the routes of `services` have certificates. The first time, offer to get them.
+
+    A missing certificate is only a warning: the services run, and DNS records may come later.
+    """
+
+    def is_ours(one: Shown) -> bool:
+        return not set(services).isdisjoint(one["Services"])
+
+    if any(one["State"] == "off" for one in filter(is_ours, client.get("/shoal/certificates"))):
+        if client.get("/shoal/acme")["State"] == "off":
+            return
+        if accepts_terms(LETS_ENCRYPT):
+            client.post("/shoal/acme/enable", {"Directory": LETS_ENCRYPT, "AcceptTerms": True})
+    for one in wait_settled(client, lambda one: is_ours(one) and not one["NotAfter"], is_ours):
+        if one["State"] in ("valid", "own") or (one["State"] == "ordering" and one["NotAfter"]):
+            click.echo(fmt.printable(f"https://{one['Host']}: certificate {described(one)}"))
+        else:
+            hint = "run: shoal certificate enable" if one["State"] == "off" else "see: shoal why"
+            text = f"WARNING: certificate of {one['Host']}: {described(one)}; {hint}"
+            click.echo(fmt.printable(text), err=True)
+
+
+def wait_settled(
+    client: Client, is_awaited: Callable[[Shown], bool], is_wanted: Callable[[Shown], bool]
+) -> list[Shown]:
+    """Wait a limited time for the awaited certificates. Return the wanted ones."""
+    start = time.monotonic()
+    while True:
+        found: list[Shown] = client.get("/shoal/certificates")
+        states = {one["State"] for one in found if is_awaited(one)}
+        patience_s = ORDER_S if "ordering" in states else PROBE_S if "failing" in states else 0
+        if time.monotonic() - start >= patience_s:
+            return list(filter(is_wanted, found))
+        time.sleep(POLL_S)
+
+
+def described(one: Shown) -> str:
+    """Return the state of a certificate, such as "valid until 2027-03-25 10:00"."""
+    parts = []
+    if end := moment_of(one["NotAfter"] or ""):
+        word = "valid until" if end.timestamp() > time.time() else "expired on"
+        parts.append(f"{word} {minute(one['NotAfter'])}")
+    match one["State"]:
+        case "own":
+            parts.append(f"from secret {one['Secret']}")
+        case "off":
+            parts.append("is not renewed" if end else "none is ordered")
+        case "ordering":
+            parts.append("is being renewed" if end else "is being ordered")
+        case "failing":
+            parts.append(f"{'renewal ' if end else ''}waits: {one['Reason']}")
+    return "; ".join(parts)
+
+
+def minute(text: str | None) -> str:
+    moment = moment_of(text or "")
+    return f"{moment.astimezone():%Y-%m-%d %H:%M}" if moment else ""

@@ -1,0 +1,234 @@
+"""One conversation with a certificate authority. It blocks, so it runs in a child process."""
+
+import contextlib
+import datetime as dt
+import email.utils
+import os
+import re
+import ssl
+import time
+from collections.abc import Callable
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+import requests
+from acme import challenges, client, crypto_util, errors, messages
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from josepy.b64 import b64encode
+from josepy.jwa import ES256
+from josepy.jwk import JWKEC
+
+from common.model.certificates import TOKEN_PATTERN, AcmeAccount, Order
+from common.printable import printable
+from common.version import VERSION
+from manager.certificates.authority import Advised, Failure, Issued, Pending, Placed, Registered
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+REQUEST_S = 10
+POLLING_S = 4.0  # after this time, the leader continues the order in another process
+POLL_PAUSE_S = 0.5
+USUAL_PAUSE_S = 3600  # after a 429 without Retry-After
+TEXT_MAX = 400
+CHAIN_MAX = 64 << 10
+
+
+class _Refused(Exception):
+    """The conversation cannot go on. The text is for users."""
+
+
+class Session:
+    """Call the other methods through `run`."""
+
+    _client: client.ClientV2
+
+    def __init__(self, *, account: AcmeAccount, proxy: str) -> None:
+        self._account = account
+        self._pem = account.key or _new_key()
+        self._key = JWKEC(key=_private(self._pem))
+        self._last: requests.Response | None = None  # the library's errors lack status and headers
+        self._net = client.ClientNetwork(
+            self._key, alg=ES256, user_agent=f"shoal/{VERSION}", timeout=REQUEST_S
+        )
+        self._net.session.trust_env = False  # the daemon has chosen the proxy; no .netrc either
+        self._net.session.proxies = {"https": proxy} if proxy else {}
+        self._net.session.hooks["response"].append(self._note)
+
+    def run(
+        self, step: Callable[Concatenate["Session", P], R], *args: P.args, **named: P.kwargs
+    ) -> R | Failure:
+        """Connect and take `step`. Whatever the authority does wrong is returned as a Failure."""
+        with self._net.session, open(os.memfd_create("roots"), "w") as roots:
+            # requests takes only a path, and by default ignores the machine's root certificates.
+            roots.write(self._account.directory_ca)
+            roots.flush()
+            system = ssl.get_default_verify_paths()
+            own = self._account.directory_ca and f"/proc/self/fd/{roots.fileno()}"
+            verify: Any = own or system.cafile or system.capath or True
+            self._net.verify_ssl = verify
+            try:
+                directory = client.ClientV2.get_directory(self._account.directory, self._net)
+                self._client = client.ClientV2(directory, self._net)
+                return step(self, *args, **named)
+            except _Refused as error:
+                return Failure(_line(error), is_final=True)
+            except (requests.ConnectionError, requests.Timeout) as error:
+                return Failure(_line(f"{self._account.directory} {_unreachable(error)}"))
+            # For malformed answers, the library raises all kinds of errors.
+            except Exception as error:  # noqa: BLE001
+                return self._failure(error)
+
+    def register(self) -> Registered:
+        if self._client.external_account_required():
+            raise _Refused("this authority needs an external account binding, which Shoal lacks")
+        found = self._log_in()
+        contact = (f"mailto:{self._account.email}",) if self._account.email else ()
+        if self._account.key:
+            self._client.update_registration(found, messages.Registration(contact=contact))
+        return Registered(self._pem, b64encode(self._key.thumbprint()).decode())
+
+    def place(self, host: str) -> Placed:
+        self._log_in()
+        key = _new_key()
+        return Placed(self._client.new_order(_request(key, host)).uri, key)
+
+    def pursue(self, host: str, order: Order) -> Issued | Pending:
+        self._log_in()
+        end = time.monotonic() + POLLING_S
+        while True:
+            body = messages.Order.from_json(self._fetch(order.url).json())
+            if body.status == messages.STATUS_VALID:
+                return _checked(self._fetch(body.certificate).text, host, order.key)
+            if body.status == messages.STATUS_READY:
+                request = _request(order.key, host)
+                self._client.begin_finalization(messages.OrderResource(body=body, csr_pem=request))
+            elif body.status != messages.STATUS_PROCESSING:
+                for url in body.authorizations:
+                    self._authorize(url)
+                if body.status != messages.STATUS_PENDING:
+                    why = _said(body.error) if body.error else f"it is {body.status.name}"
+                    raise _Refused(f"the authority has given up the order: {why}")
+            if time.monotonic() > end:
+                return Pending()
+            time.sleep(POLL_PAUSE_S)
+
+    def advise(self, chain: str) -> Advised:
+        return Advised(self._client.renewal_time(chain.encode())[0])
+
+    def _log_in(self) -> messages.RegistrationResource:
+        """Find the account by its key. An authority that has lost it gets it again."""
+        new = messages.NewRegistration.from_data(
+            email=self._account.email or None, terms_of_service_agreed=True
+        )
+        try:
+            return self._client.new_account(new)
+        except errors.ConflictError as known:
+            found = messages.RegistrationResource(uri=known.location, body=messages.Registration())
+            self._net.account = found
+            return found
+
+    def _authorize(self, url: str) -> None:
+        """Tell the authority to send its challenge, unless it has been told."""
+        body = messages.Authorization.from_json(self._fetch(url).json())
+        if body.status == messages.STATUS_VALID:  # from an earlier order
+            return
+        offered = [each for each in body.challenges if isinstance(each.chall, challenges.HTTP01)]
+        if not offered:
+            raise _Refused("the authority offers no HTTP challenge for this name")
+        challenge = offered[0]
+        if challenge.status == messages.STATUS_INVALID:
+            raise _Refused(f"the authority could not verify the name: {_said(challenge.error)}")
+        if not re.fullmatch(TOKEN_PATTERN, challenge.chall.encode("token")):
+            raise _Refused("the authority's challenge has a token that the proxies do not answer")
+        if challenge.status == messages.STATUS_PENDING and body.status == messages.STATUS_PENDING:
+            try:
+                self._client.answer_challenge(challenge, challenge.chall.response(self._key))
+            except messages.Error:
+                # Some authorities show a challenge as pending while they check it, and refuse a
+                # second answer if the check has ended meanwhile.
+                refusal = self._last
+                if messages.Authorization.from_json(self._fetch(url).json()) == body:
+                    self._last = refusal
+                    raise
+
+    def _fetch(self, url: str) -> requests.Response:
+        """POST-as-GET (RFC 8555, 6.3), for which the library has no public method."""
+        nothing: Any = None
+        return self._net.post(url, nothing, new_nonce_url=self._client.directory["newNonce"])
+
+    def _note(self, response: requests.Response, **_: object) -> None:
+        self._last = response
+
+    def _failure(self, error: Exception) -> Failure:
+        status = self._last.status_code if self._last is not None else 0
+        said = _said(error) if isinstance(error, messages.Error) else f"HTTP status {status}"
+        code = error.code if isinstance(error, messages.Error) else None
+        pause_s = _retry_after(self._last) if self._last is not None and status >= 400 else 0
+        if status == 429 or code == "rateLimited":
+            text = f"the authority's rate limit is reached: {said}"
+            return Failure(_line(text), pause_s=pause_s or USUAL_PAUSE_S)
+        if status >= 400:
+            is_final = status < 500 and code != "badNonce"
+            return Failure(_line(f"the authority answers: {said}"), is_final, pause_s)
+        return Failure(_line(f"{self._account.directory} does not answer as ACME asks: {error!r}"))
+
+
+def _new_key() -> str:
+    key = ec.generate_private_key(ec.SECP256R1())
+    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    return key.private_bytes(*form, serialization.NoEncryption()).decode()
+
+
+def _private(pem: str) -> ec.EllipticCurvePrivateKey:
+    key = serialization.load_pem_private_key(pem.encode(), None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey)
+    return key
+
+
+def _request(key: str, host: str) -> bytes:
+    return crypto_util.make_csr(key.encode(), [host])
+
+
+def _checked(chain: str, host: str, key: str) -> Issued:
+    """Return `chain`, written anew, so that proxies get nothing but certificates that fit."""
+    try:
+        found = x509.load_pem_x509_certificates(chain[:CHAIN_MAX].encode())
+        names = found[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (ValueError, x509.ExtensionNotFound) as error:
+        raise _Refused("the authority has sent an unreadable certificate") from error
+    own = found[0]
+    if x509.DNSName(host) not in names or own.public_key() != _private(key).public_key():
+        raise _Refused("the authority has sent a certificate for another name or key")
+    text = b"".join(each.public_bytes(serialization.Encoding.PEM) for each in found).decode()
+    return Issued(text, own.not_valid_before_utc, own.not_valid_after_utc)
+
+
+def _retry_after(response: requests.Response) -> float:
+    """Return the header Retry-After, which has seconds or a date, in seconds."""
+    text = response.headers.get("Retry-After", "").strip()
+    if re.fullmatch("[0-9]{1,12}", text):
+        return int(text)
+    with contextlib.suppress(ValueError, TypeError, OverflowError):
+        left = email.utils.parsedate_to_datetime(text) - dt.datetime.now(dt.UTC)
+        return max(left.total_seconds(), 0)
+    return 0
+
+
+def _unreachable(error: requests.RequestException) -> str:
+    cause: BaseException = error
+    while inner := cause.__cause__ or cause.__context__:
+        cause = inner
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        return f"is not trusted ({cause.verify_message}); name its root with --authority-ca"
+    return f"cannot be reached: {getattr(cause, 'strerror', None) or cause}"
+
+
+def _said(error: messages.Error | None) -> str:
+    return str(error.detail or error.description or error.typ) if error else "no reason given"
+
+
+def _line(text: object) -> str:
+    """Return a text that the authority has written a part of as one short line."""
+    return "".join(c if c.isprintable() else " " for c in printable(text)[:TEXT_MAX])

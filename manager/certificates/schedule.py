@@ -1,0 +1,151 @@
+"""Decides the next step for a certificate, and what the result of a step changes. Does no I/O.
+
+    due --> probe --> count the attempt --> place the order --> pursue it --> issued
+     ^                                                                          |
+     +------------------ two thirds of its lifetime later ----------------------+
+
+An attempt is counted, and its pause stored, before the authority hears of it. So leaders that die
+in mid-order use no more of the authority's limits than one that fails.
+"""
+
+import datetime as dt
+import enum
+
+from msgspec.structs import replace
+
+from common.model.certificates import AcmeAccount, Attempts, Certificate, Order
+from manager.certificates.authority import Advised, Failure, Issued, Pending, Placed
+
+SECOND = dt.timedelta(seconds=1)
+# Pauses grow fourfold, which gives five attempts in the first hour. Let's Encrypt allows five
+# failed ones for a name in an hour.
+FIRST_PAUSE = 15 * SECOND
+LONGEST_PAUSE = dt.timedelta(hours=6)
+LONGEST_LIMIT_S = 7 * 86400  # the longest window of Let's Encrypt; more is taken for a mistake
+# Most limits count for one name, so a 429 stops the other names only for this time.
+OTHERS_PAUSE = 60 * SECOND
+ORDER_LIFETIME = dt.timedelta(hours=1)
+ASK_EVERY = dt.timedelta(hours=6)
+
+
+class Step(enum.Enum):
+    PLACE = enum.auto()
+    PURSUE = enum.auto()
+    ASK = enum.auto()
+
+
+def attempts_of(certificate: Certificate, account: AcmeAccount) -> Attempts:
+    """Return the attempts that still count after the user's changes of `account`."""
+    found = certificate.attempts
+    if found.directory != account.directory:
+        return Attempts(directory=account.directory, generation=account.generation)
+    if found.generation != account.generation:
+        return replace(without_pause(found), generation=account.generation)
+    return found
+
+
+def without_pause(attempts: Attempts) -> Attempts:
+    return replace(attempts, count=0, retry_at=attempts.limited_until)
+
+
+def next_step(certificate: Certificate, account: AcmeAccount) -> tuple[dt.datetime, Step]:
+    """Return the next step, and the earliest time for it."""
+    attempts = attempts_of(certificate, account)
+    free_at = max(attempts.retry_at, account.paused_until)
+    if attempts.order is not None:
+        return free_at, Step.PURSUE
+    if certificate.directory != account.directory:  # there is none, or one of another authority
+        return free_at, Step.PLACE
+    if certificate.ask_at < certificate.renew_at:
+        return max(free_at, certificate.ask_at), Step.ASK
+    return max(free_at, certificate.renew_at), Step.PLACE
+
+
+def kept_until(certificate: Certificate) -> dt.datetime:
+    """Return when a certificate without a route is deleted.
+
+    Until then, a stack that is removed and deployed again finds its certificate, or its pause.
+    """
+    attempts = certificate.attempts
+    until = max(certificate.not_after, attempts.retry_at)
+    return max(until, attempts.order.placed_at + ORDER_LIFETIME) if attempts.order else until
+
+
+def counted(certificate: Certificate, account: AcmeAccount, now: dt.datetime) -> Certificate:
+    """Return `certificate` with one more attempt, and the pause for the case that it fails."""
+    attempts = attempts_of(certificate, account)
+    attempts = replace(attempts, count=attempts.count + 1)
+    return replace(certificate, attempts=replace(attempts, retry_at=now + _pause(attempts)))
+
+
+def after(
+    certificate: Certificate,
+    account: AcmeAccount,
+    result: Placed | Pending | Issued | Failure,
+    now: dt.datetime,
+) -> Certificate:
+    """Return `certificate` after a step of an order."""
+    attempts = attempts_of(certificate, account)
+    order = attempts.order
+    if isinstance(result, Placed):
+        order = Order(url=result.url, key=result.key, placed_at=now)
+        return replace(certificate, attempts=replace(attempts, order=order, retry_at=now))
+    if isinstance(result, Failure):
+        return _failed(certificate, attempts, result, now)
+    if order is None:
+        return certificate
+    if isinstance(result, Pending):
+        if (age := now - order.placed_at) < ORDER_LIFETIME:
+            return replace(certificate, attempts=replace(attempts, retry_at=now + SECOND + age / 4))
+        text = "the authority has not finished the order in an hour"
+    elif result.not_after > now:
+        # Authorities date certificates back, so a short one could be due as soon as it arrives.
+        start = max(result.not_before, now)
+        return replace(
+            certificate,
+            chain=result.chain,
+            key=order.key,
+            not_before=result.not_before,
+            not_after=result.not_after,
+            status="",
+            directory=account.directory,
+            renew_at=start + (result.not_after - start) * 2 / 3,
+            ask_at=now + ASK_EVERY,
+            attempts=Attempts(),
+        )
+    else:
+        text = "the new certificate has expired already; check the clock of the leading manager"
+    return _failed(certificate, attempts, Failure(text, is_final=True), now)
+
+
+def advised(certificate: Certificate, result: Advised | Failure, now: dt.datetime) -> Certificate:
+    """Return `certificate` with the authority's advice, which can only bring a renewal forward."""
+    wanted = result.renew_at if isinstance(result, Advised) else None
+    renew_at = min(certificate.renew_at, wanted or certificate.renew_at)
+    return replace(certificate, renew_at=renew_at, ask_at=now + ASK_EVERY)
+
+
+def paused(account: AcmeAccount, failure: Failure, now: dt.datetime) -> AcmeAccount:
+    """Return `account` after the authority has asked for a pause."""
+    return replace(account, paused_until=now + min(_limit(failure), OTHERS_PAUSE))
+
+
+def _failed(
+    certificate: Certificate, attempts: Attempts, failure: Failure, now: dt.datetime
+) -> Certificate:
+    if failure.is_final:
+        attempts = replace(attempts, order=None)
+    elif attempts.order is not None:  # its certificate may be issued already, so keep it
+        attempts = replace(attempts, count=attempts.count + 1)
+    limited_until = now + _limit(failure)
+    retry_at = max(now + _pause(attempts), limited_until)
+    attempts = replace(attempts, retry_at=retry_at, limited_until=limited_until)
+    return replace(certificate, status=failure.text, attempts=attempts)
+
+
+def _pause(attempts: Attempts) -> dt.timedelta:
+    return min(FIRST_PAUSE * (1 << 2 * min(max(attempts.count - 1, 0), 10)), LONGEST_PAUSE)
+
+
+def _limit(failure: Failure) -> dt.timedelta:
+    return min(failure.pause_s, LONGEST_LIMIT_S) * SECOND

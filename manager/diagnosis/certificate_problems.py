@@ -1,0 +1,65 @@
+"""Finds host names of routes that have no certificate, or whose certificate is not renewed."""
+
+import datetime as dt
+from collections.abc import Iterator
+
+from common.model.certificates import ACCOUNT_ID, AcmeAccount
+from manager.certificates.hosts import ShownCertificate, routed_hosts, shown
+from manager.diagnosis.advice import command
+from manager.diagnosis.problems import Problem
+from manager.store.view import View
+
+_ENABLE = "shoal certificate enable"
+
+
+def certificate_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
+    """Yield a problem for each service of such a host name.
+
+    It is an error if there is no valid certificate, or less than a sixth of its lifetime is left.
+    """
+    account = view.get(AcmeAccount, ACCOUNT_ID)
+    for routed in routed_hosts(view):
+        one = shown(view, routed, now)
+        end, start = one.not_after, one.not_before
+        is_urgent = end is None or start is None or end - now < (end - start) / 6
+        text = f"{one.host} has no certificate"
+        if end is not None:
+            text = f"the certificate of {one.host} {'ends' if now < end else 'ended'} on {_at(end)}"
+        if one.state == "failing":
+            reason, remedy = one.reason, _remedy(one)
+        elif one.state == "own" and end is not None and is_urgent:
+            reason = f"it is in secret {one.secret}, which the cluster does not renew"
+            remedy = f"store a new one: {command('secret', 'update', one.secret)} FILE"
+        elif one.state == "off" and account is None:
+            is_urgent, reason = False, "nobody has accepted the terms of a certificate authority"
+            remedy = f"get certificates: {_ENABLE}; or do without them: shoal certificate disable"
+        elif one.state == "off" and end is not None and is_urgent:
+            reason, remedy = "renewals are switched off", f"switch them on: {_ENABLE}"
+        else:
+            continue
+        for service in routed.services:
+            yield Problem(
+                severity="error" if is_urgent else "warning",
+                kind="service",
+                id=service.id,
+                name=service.spec.name,
+                text=text,
+                reasons=(reason,),
+                tried=f"the next attempt is on {_at(one.next_order)}" if one.next_order else "",
+                remedy=remedy,
+            )
+
+
+def _remedy(one: ShownCertificate) -> str:
+    if one.reason.startswith("the name "):  # from the probe
+        return (
+            f"let all A and AAAA records of {one.host} name nodes of this cluster, and open "
+            f"their port 80; or, if only the cluster cannot reach its address: {_ENABLE} --no-probe"
+        )
+    if "rate limit" in one.reason:
+        return "wait for the next attempt"
+    return f"mend the cause, then: {command('certificate', 'renew', one.host)}"
+
+
+def _at(moment: dt.datetime) -> str:
+    return f"{moment:%Y-%m-%d %H:%M} UTC"

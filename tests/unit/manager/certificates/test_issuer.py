@@ -1,0 +1,297 @@
+"""Runs the issuer in virtual time against an authority in memory, and kills its leaders."""
+
+import asyncio
+import contextlib
+import datetime as dt
+import itertools
+
+import pytest
+
+from common.asyncio_tasks import cancel_and_wait
+from common.errors import Conflict, Invalid, NotFound, Unavailable
+from common.model.base import to_json
+from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
+from common.model.service import Service
+from manager.certificates import account
+from manager.certificates.account import Settings
+from manager.certificates.authority import Advised, Failure, Issued, Pending, Placed, Registered
+from manager.certificates.hosts import all_shown
+from manager.certificates.issuer import Issuer
+from manager.diagnosis.certificate_problems import certificate_problems
+from node.metrics.certificate_metrics import certificate_metrics
+from tests.support import build
+from tests.support.memory_proposer import LoopClock, memory_store
+
+HOUR = 3600
+APP, API = "app.test", "api.test"
+DIRECTORY = "https://authority.test/dir"
+WRONG_DNS = "the name leads to 198.51.100.7, which is not this cluster"
+
+
+class World:
+    """A store, the authority, and the DNS. Each request and each write takes a second."""
+
+    def __init__(self):
+        self.store, self.clock = memory_store(delay_s=1), LoopClock()
+        self.placed, self.pursued, self.issued = [], [], {}  # issued: order's URL -> certificate
+        self.refusals = {}  # (method, host) -> result
+        self.dns = {}  # host -> what the probe says
+        self.lifetime = dt.timedelta(hours=30)
+        self.advice = None
+
+    async def register(self, account):
+        return self.refusals.get(("register", "")) or Registered(account.key or "KEY", "thumb")
+
+    async def place(self, account, host):
+        await asyncio.sleep(0.5)
+        self.placed.append((host, self.clock.now()))
+        number = len(self.placed)
+        await asyncio.sleep(0.5)
+        return self.refusals.get(("place", host)) or Placed(f"order-{number}", f"KEY-{number}")
+
+    async def pursue(self, account, host, order):
+        await asyncio.sleep(0.5)
+        self.pursued.append(order.url)
+        result = self.refusals.get(("pursue", host))
+        if result is None and self.pursued.count(order.url) > 1:
+            now = self.clock.now()
+            new = Issued(f"chain for {order.key}", now - dt.timedelta(hours=1), now + self.lifetime)
+            result = self.issued.setdefault(order.url, new)
+        await asyncio.sleep(0.5)
+        return result or Pending()
+
+    async def advise(self, account, chain):
+        return Advised(self.advice)
+
+    async def probe(self, host, answer):
+        assert answer.endswith(".thumb")
+        await asyncio.sleep(1)
+        return self.dns.get(host, "")
+
+    async def route(self, host, **labels):
+        labels = {"shoal.route": f"{host}:80"} | {f"shoal.route.{k}": v for k, v in labels.items()}
+        await self.store.update(lambda tx: tx.put(build.service(host[:3], labels=labels)))
+
+    async def enable(self, directory=DIRECTORY, **more):
+        settings = Settings(directory=directory, accept_terms=True, **more)
+        await account.enable(self.store, self, settings)
+
+    @contextlib.asynccontextmanager
+    async def leader(self):
+        issuer = Issuer(store=self.store, clock=self.clock, authority=self, probe=self.probe)
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(issuer.run())
+            yield
+            await cancel_and_wait(task)
+
+    async def lead(self, seconds):
+        async with self.leader():
+            await asyncio.sleep(seconds)
+
+    def stored(self, host=APP):
+        return self.store.view().get(Certificate, host)
+
+    def states(self):
+        return {one.host: one.state for one in all_shown(self.store.view(), self.clock.now())}
+
+    def problems(self):
+        return list(certificate_problems(self.store.view(), self.clock.now()))
+
+    def orders(self, host=APP):
+        return [at for name, at in self.placed if name == host]
+
+
+@pytest.fixture
+async def world():
+    made = World()
+    await made.route(APP)
+    await made.enable()
+    return made
+
+
+async def test_nothing_is_ordered_until_the_terms_are_accepted():
+    world = World()
+    await world.route(APP)
+    async with world.leader():
+        with pytest.raises(Invalid, match="--accept-terms"):
+            await account.enable(world.store, world, Settings(directory=DIRECTORY))
+        await asyncio.sleep(HOUR)
+        assert not world.placed
+        assert [p.severity for p in world.problems()] == ["warning"]
+        await account.disable(world.store)
+        await asyncio.sleep(HOUR)
+        assert (world.placed, world.problems()) == ([], [])
+        await world.enable()
+        await asyncio.sleep(60)
+    assert (world.states(), world.problems()) == ({APP: "valid"}, [])
+
+
+@pytest.mark.parametrize("half_seconds", range(1, 26))
+async def test_a_leader_that_dies_at_any_moment_costs_no_second_certificate(world, half_seconds):
+    await world.lead(half_seconds / 2 + 0.01)
+    await world.lead(60)
+    [issued] = world.issued.values()
+    assert world.stored().chain == issued.chain == f"chain for {world.stored().key}"
+    assert len(world.placed) <= 2
+
+
+@pytest.mark.parametrize("term_s", [2.7, 3.2, 7, 100, HOUR])
+@pytest.mark.parametrize("step", ["place", "pursue"])
+async def test_no_series_of_leaders_makes_over_five_failing_orders_in_an_hour(world, step, term_s):
+    world.refusals[step, APP] = Failure("no", is_final=True)
+    for _ in range(int(min(HOUR / term_s, 150))):
+        await world.lead(term_s)
+    assert 2 <= len(world.orders()) <= 5
+
+
+async def test_a_name_that_leads_elsewhere_is_not_ordered_and_harms_no_other(world):
+    world.dns[APP] = WRONG_DNS
+    await world.route(API)
+    async with world.leader():
+        await asyncio.sleep(600)
+        version = world.store.version
+        await asyncio.sleep(600)
+        assert world.store.version == version
+        assert (world.orders(), world.states()) == ([], {API: "valid", APP: "failing"})
+        [problem] = world.problems()
+        assert (problem.severity, problem.name, problem.reasons) == ("error", "app", (WRONG_DNS,))
+        assert "--no-probe" in problem.remedy
+        del world.dns[APP]
+        await asyncio.sleep(60)
+    assert world.states()[APP] == "valid"
+
+
+async def test_the_probe_can_be_switched_off(world):
+    world.dns[APP] = WRONG_DNS
+    async with world.leader():
+        await asyncio.sleep(60)
+        await world.enable(probes=False)
+        await asyncio.sleep(20)
+    assert world.states() == {APP: "valid"}
+
+
+async def test_the_pause_of_a_429_outlasts_leaders_and_users_but_spares_other_names(world):
+    world.refusals["place", APP] = Failure("rate limit", pause_s=5 * HOUR)
+    await world.lead(10)
+    world.refusals.clear()
+    await world.route(API)
+    await world.enable(email="ops@example.com")
+    with pytest.raises(Conflict, match="takes no order"):
+        await account.renew(world.store, world.clock, APP)
+    await world.lead(6 * HOUR)
+    first, second = world.orders()
+    assert 5 * HOUR <= (second - first).total_seconds() < 5 * HOUR + 60
+    assert 60 <= (world.orders(API)[0] - first).total_seconds() < 120
+    assert set(world.states().values()) == {"valid"}
+
+
+async def test_renewals_come_after_two_thirds_of_the_lifetime_with_new_keys(world):
+    await world.lead(61 * HOUR)
+    gaps = [(b - a).total_seconds() / HOUR for a, b in itertools.pairwise(world.orders())]
+    assert gaps == [pytest.approx(20, abs=0.1)] * 3
+    assert world.stored().key == "KEY-4"
+
+
+async def test_the_authority_can_ask_for_an_earlier_renewal_but_not_for_endless_ones(world):
+    world.advice = world.clock.now()
+    await world.lead(13 * HOUR)
+    assert len(world.orders()) == 3
+
+
+@pytest.mark.parametrize("lifetime_s", [-10, 90])
+async def test_short_and_expired_certificates_cause_no_storm_of_orders(world, lifetime_s):
+    world.lifetime = dt.timedelta(seconds=lifetime_s)
+    await world.lead(300)
+    assert 2 <= len(world.orders()) <= 5
+
+
+async def test_a_failing_renewal_keeps_the_certificate_and_is_reported_long_before_its_end(world):
+    async with world.leader():
+        await asyncio.sleep(60)
+        chain = world.stored().chain
+        world.refusals["pursue", APP] = Failure("CAA forbids it", is_final=True)
+        for hours, severity in (20.1, "warning"), (5, "error"):
+            await asyncio.sleep(hours * HOUR)
+            [problem] = world.problems()
+            assert (problem.severity, problem.reasons) == (severity, ("CAA forbids it",))
+        *_, failing = certificate_metrics(world.store.view(), world.clock.now())
+        assert failing.values == [({"host": APP}, 1)]
+        assert world.stored().chain == chain
+        world.refusals.clear()
+        await account.renew(world.store, world.clock, "App.Test.")
+        await asyncio.sleep(20)
+    assert (world.states(), world.problems()) == ({APP: "valid"}, [])
+
+
+async def test_an_order_survives_an_outage_of_the_authority_but_not_an_endless_wait(world):
+    world.refusals["pursue", APP] = Failure("cannot be reached")
+    await world.lead(600)
+    assert len(world.placed) == 1
+    world.refusals["pursue", APP] = Pending()
+    await world.lead(1.5 * HOUR)
+    assert len(world.placed) == 2
+
+
+async def test_another_authority_replaces_the_certificates_with_the_same_account_key(world):
+    await world.lead(60)
+    with pytest.raises(Invalid, match="not accepted"):
+        await account.enable(world.store, world, Settings(directory="https://other.test/"))
+    await world.enable("https://other.test/")
+    await world.lead(60)
+    assert (world.stored().directory, len(world.issued)) == ("https://other.test/", 2)
+    assert world.store.view().get(AcmeAccount, ACCOUNT_ID).key == "KEY"
+
+
+async def test_a_certificate_outlives_its_route_until_it_expires(world):
+    async with world.leader():
+        await asyncio.sleep(60)
+        for hours in 1, 31:
+            await world.route(APP)
+            await asyncio.sleep(60)
+            await world.store.update(lambda tx: tx.delete(Service, "service-app"))
+            await asyncio.sleep(hours * HOUR)
+    assert (len(world.placed), world.stored()) == (1, None)
+
+
+async def test_a_name_with_its_own_certificate_is_not_ordered(world):
+    await world.route(API, cert="wildcard")
+    await world.lead(60)
+    assert (world.orders(API), world.states()[API]) == ([], "own")
+    with pytest.raises(Conflict, match="secret wildcard"):
+        await account.renew(world.store, world.clock, API)
+    with pytest.raises(NotFound):
+        await account.renew(world.store, world.clock, "unknown.test")
+
+
+async def test_no_key_is_shown_at_any_moment(world):
+    async with world.leader():
+        for _ in range(20):
+            await asyncio.sleep(1)
+            view = world.store.view()
+            shown = to_json([all_shown(view, world.clock.now()), account.shown_account(view)])
+            assert "KEY" not in f"{shown} {world.stored()} {view.get(AcmeAccount, ACCOUNT_ID)}"
+    assert "KEY" in world.stored().key
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        *(("directory", url) for url in ("http://a.test/", "a.test", "https://", "https://a:b/")),
+        *(("directory", url) for url in ("https://u:p@a.test/", "https://a.test/\n", "https://[")),
+        *(("email", text) for text in ("ops", "a@b.test,c@d.test", "a@b.test\n")),
+        ("directory_ca", "text"),
+        ("directory_ca", "-----BEGIN CERTIFICATE-----\nä\n-----END CERTIFICATE-----"),
+    ],
+)
+async def test_bad_settings_change_nothing(world, field, value):
+    version = world.store.version
+    with pytest.raises(Invalid, match=f"(?i){field.replace('_', '')}"):
+        await world.enable(**{field: value})
+    assert world.store.version == version
+
+
+async def test_an_authority_that_does_not_answer_is_not_stored(world):
+    world.refusals["register", ""] = Failure("cannot be reached")
+    with pytest.raises(Unavailable, match="nothing was changed"):
+        await world.enable("https://other.test/")
+    assert account.shown_account(world.store.view()).directory == DIRECTORY
