@@ -22,11 +22,10 @@ def network() -> None:
 @click.option(
     "-d",
     "--driver",
-    default="overlay",
-    show_default=True,
     help=(
         "Kind of network: overlay connects all nodes of the cluster; bridge, macvlan "
-        "and ipvlan exist on this node only."
+        "and ipvlan exist on this node only (default: overlay; with --config-only, "
+        "--config-from or --scope local: bridge)."
     ),
 )
 @click.option(
@@ -94,7 +93,7 @@ def network() -> None:
 def create(
     client: Client,
     /,
-    driver: str,
+    driver: str | None,
     ipv4: bool | None,
     ipv6: bool,
     subnet: tuple[str, ...],
@@ -129,11 +128,12 @@ def create(
             entry[field] = text
     for key, text in types.pairs(aux_address, "--aux-address").items():
         _around(ranges, "--aux-address", text).setdefault("AuxiliaryAddresses", {})[key] = text
+    is_on_node = config_only or config_from or scope == "local"  # which no overlay can be
     answer = client.post(
         "/networks/create",
         {
             "Name": name,
-            "Driver": driver,
+            "Driver": driver or ("bridge" if is_on_node else "overlay"),
             "CheckDuplicate": True,
             "Internal": internal,
             "Attachable": attachable,

@@ -114,7 +114,9 @@ def test_all_nodes_pull_a_private_image_with_the_login_of_the_service(
 
     said = docker("login", host, "-u", registries.USER, "-p", registries.PASSWORD)
     assert "Login Succeeded" in said
-    docker("service", "update", "-d", "--with-registry-auth", "sleeper")
+    remedy = "shoal service update --with-registry-auth sleeper"
+    wait_until(lambda: remedy in str(api.get("/shoal/problems")), "why names the remedy", 60)
+    docker(*remedy.split()[1:], "--detach")
     wait_until(lambda: states("running").count("running") == 3, "it runs on all three", 60)
     blobs = re.findall(r'"GET /v2/team/sleeper/blobs/(\S+) HTTP/1.1" 200', _log(tmp_path))
     assert len(blobs) < 9, "two layers and a configuration each, were nothing shared"

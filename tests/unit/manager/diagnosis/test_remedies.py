@@ -26,7 +26,7 @@ DB = "service create --name db"
 DATA = "--mount type=volume,source=data,target=/data"
 # These commands only show something.
 SHOWING = ("why ", "service logs ", "service ps ", "volume homes", "top")
-MOVING = "volume move "  # needs the disks of real nodes
+MOVING = "volume move "  # needs real nodes: tests/integration/test_remedies.py
 
 
 @pytest.fixture
