@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from common import files
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
@@ -107,7 +108,7 @@ def test_a_node_that_boots_with_an_old_clock_comes_back(
     with_clock(worker, offset, monkeypatch)
     assert "not valid yet" in info(worker)["Error"]
     worker.exec("hostname", "on-time")
-    offset.write_text("+0d")
+    files.replace(offset, b"+0d")
     wait_until(lambda: node(lab, worker)["Description"]["Hostname"] == "on-time", "known", WAIT_S)
 
 
@@ -120,7 +121,7 @@ def test_a_manager_that_boots_with_a_clock_far_ahead_comes_back(
     with_clock(manager, offset, monkeypatch)
     wait_until(lambda: info(manager)["ControlAvailable"], "it runs", WAIT_S)
     worker.exec("hostname", "back")
-    offset.write_text("+0d")
+    files.replace(offset, b"+0d")
     wait_until(lambda: node(lab, worker)["Description"]["Hostname"] == "back", "known", WAIT_S)
 
 
@@ -132,6 +133,8 @@ def with_clock(machine: Machine, offset: Path, monkeypatch: pytest.MonkeyPatch) 
     command = machine.daemon_command()
     monkeypatch.setattr(machine, "daemon_command", lambda: ["env", *faked, *command])
     machine.stop_daemon()
+    # The library names files there by process ids, which are the same on all lab machines.
+    machine.exec("mount", "-t", "tmpfs", "tmpfs", "/dev/shm")
     machine.start_daemon()
 
 
@@ -151,12 +154,14 @@ def test_a_manager_that_boots_before_its_vpn_waits_for_it(lab: Cluster) -> None:
     asked = {"AdvertiseAddr": vpn.ip, "ListenAddr": vpn.ip, "DataPathAddr": data.ip}
     machine.api.post("/swarm/init", {key: str(value) for key, value in asked.items()})
     machine.kill()
+    machine.settings = {**machine.settings, "metrics_addr": f"{vpn.ip}:9323"}
     machine.start_daemon()
     wait_until(lambda: f"waits for its address {vpn.ip}" in info(machine)["Error"], "says", WAIT_S)
     assert listeners(machine) == []
     assert info(machine)["NodeAddr"] == str(vpn.ip)
     set_addresses("add", vpn)
     wait_until(lambda: listeners(machine) == [f"{vpn.ip}:2377"], "it listens", WAIT_S)
+    assert "shoal_" in machine.exec("busybox", "wget", "-qO-", f"{vpn.ip}:9323/metrics")
     wait_until(lambda: str(data.ip) in str(machine.api.get("/shoal/problems")), "why", WAIT_S)
     set_addresses("add", data)
     wait_until(lambda: "waits" not in warnings(), "it has all addresses", WAIT_S)
