@@ -5,6 +5,7 @@
 
 import errno
 import ipaddress
+import logging
 import socket
 from collections import defaultdict
 from collections.abc import Sequence
@@ -14,6 +15,10 @@ import msgspec
 from common import port_holder
 from common.errors import Invalid
 from common.numbers import is_number
+
+log = logging.getLogger(__name__)
+
+_IP_FREEBIND = 15  # from linux/in.h
 
 
 class Interface(msgspec.Struct, frozen=True):
@@ -180,17 +185,29 @@ def machine_interfaces() -> list[Interface]:
 
 
 def bind(
-    host: str, port: int, remedy: str = "stop what uses it or choose another port"
+    host: str,
+    port: int,
+    remedy: str = "stop what uses it or choose another port",
+    *,
+    may_be_late: bool = False,
 ) -> socket.socket:
     """Return a listening TCP socket. Raises Invalid with the reason.
 
     `remedy` tells the user what to do if the port is in use. Call it in a thread: the search for
-    the program that uses the port blocks.
+    the program that uses the port blocks. With `may_be_late`, the machine need not have `host` yet,
+    as with a VPN that starts after the daemon.
     """
     listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind((host, port))
+        try:
+            listener.bind((host, port))
+        except OSError as error:
+            if error.errno != errno.EADDRNOTAVAIL or not may_be_late:
+                raise
+            listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+            listener.bind((host, port))
+            log.warning("port %d answers only when this machine has the address %s", port, host)
         listener.listen(1024)
         listener.setblocking(False)
     except OSError as error:

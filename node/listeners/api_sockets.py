@@ -78,7 +78,7 @@ def _open(host: str, group: str, secure: bool) -> socket.socket:
         except OSError as error:
             raise Invalid(f"cannot listen on {path}: {error.strerror}") from error
     if host.startswith(TCP):
-        return bind(*tcp_address(host, secure=secure))
+        return bind(*tcp_address(host, secure=secure), may_be_late=True)
     raise Invalid(f"host {host!r} is neither unix://PATH nor tcp://ADDRESS:PORT")
 
 

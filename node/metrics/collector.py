@@ -105,7 +105,7 @@ async def serving(daemon: Backend, address: str) -> AsyncIterator[None]:
     runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=1.0)
     await runner.setup()
     try:
-        listening = await asyncio.to_thread(bind, host, port)
+        listening = await asyncio.to_thread(bind, host, port, may_be_late=True)
         server, cap = runner.server, new_cap()
         assert server is not None, "the runner has been set up"
         accepting = await asyncio.get_running_loop().create_server(
