@@ -42,6 +42,8 @@ class _Part:
         # Task id -> time just after its last line that arrived. After a reconnect, the logs of the
         # task continue from there.
         self.continue_ns: dict[str, int] = {}
+        self.after: dict[str, tuple[int, int]] = {}  # the same, but exact: see LogRequest
+        self.asked_ns = 0  # time of the first attempt to send the request
 
 
 class _Subscription:
@@ -156,6 +158,7 @@ class LogRelay:
             return
         part.credit -= 1
         part.continue_ns.update({line.task_id: line.time_ns + 1 for line in lines})
+        part.after.update({line.task_id: line.mark for line in lines if line.mark})
         reader.push(chunk.request_id, lines)
 
     def end(self, node_id: str, end: LogEnd) -> None:
@@ -210,6 +213,8 @@ class LogRelay:
             self._open(reader, _Part(node_id, tuple(ids), reader.request.since_ns, tail))
 
     def _open(self, reader: _Subscription, part: _Part) -> None:
+        now_ns = self._clock_ns()
+        part.asked_ns = part.asked_ns or now_ns
         if not reader.has_room:
             reader.held.append(part)
             return
@@ -223,6 +228,8 @@ class LogRelay:
             tail=part.tail,
             credit=CREDIT,
             continue_ns=part.continue_ns.copy(),
+            after=part.after.copy(),
+            late_ns=max(now_ns - part.asked_ns, 0),
         )
         if self._send(part.node_id, request):
             reader.parts[request_id] = part

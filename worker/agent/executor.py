@@ -286,6 +286,8 @@ class EngineExecutor:
             since_ns=request.since_ns,
             until_ns=request.until_ns,
             tail=request.tail,
+            late_ns=request.late_ns,
+            after=request.after.get(task_id),
         )
         id = self._must_find(task_id)
         details = options.details(self._engine.find(id).record)
@@ -298,6 +300,7 @@ class EngineExecutor:
                     time_ns=line.time_ns,
                     data=line.data,
                     details=details,
+                    mark=line.mark,
                 )
 
     async def usage(self, task_id: str) -> TaskUsage | None:

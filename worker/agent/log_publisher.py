@@ -73,7 +73,9 @@ class LogSender:
             if not is_there:
                 return  # without a container, there are no lines and no error
             request = self._request
-            if task_id in request.continue_ns:
+            if task_id in request.after:
+                request = msgspec.structs.replace(request, tail=-1)
+            elif task_id in request.continue_ns:
                 since_ns = request.continue_ns[task_id]
                 request = msgspec.structs.replace(request, since_ns=since_ns, tail=-1)
             lines = self._executor.logs(task_id, request)

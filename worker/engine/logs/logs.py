@@ -5,6 +5,7 @@ The keeper process starts the containers, and outlives the daemon.
 
 import asyncio
 import contextlib
+import itertools
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
@@ -25,14 +26,20 @@ _BACK = 1 << 19
 _FURTHER = 8  # if that was not enough, go back this many times as far
 # The machine's clock may have been set back by this time while the log was written.
 _CLOCK_CHANGE_NS = 3600 * 10**9
+_NEVER = 1 << 63
 
 
 class LogLine(msgspec.Struct, frozen=True):
-    """One line of a log, including the line break at its end, if there is one."""
+    """One line of a log, including the line break at its end, if there is one.
+
+    `mark` tells lines apart: the time of the output that ends the line, and the number of the line
+    among those that end at this time.
+    """
 
     stream: int  # 1: stdout, 2: stderr
     time_ns: int
     data: bytes
+    mark: tuple[int, int] = (0, 0)
 
 
 class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +47,9 @@ class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     `tail` is the number of last lines, or -1 for all. With `follow`, new lines are also read, until
     the container has ended. With `restarts`, reading continues when the container is restarted.
+
+    To continue an interrupted reading: `after` is the mark of the last line that was read. If none
+    was, `late_ns` is the time since the reading began, and `tail` counts back from then.
     """
 
     follow: bool = False
@@ -49,6 +59,8 @@ class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
     until_ns: int = 0
     tail: int = -1
     restarts: bool = False
+    after: tuple[int, int] | None = None
+    late_ns: int = 0
 
     def passes(self, line: LogLine) -> bool:
         """Whether a line's stream is wanted, and the line is not older than `since_ns`."""
@@ -69,6 +81,11 @@ class Lines:
     def __init__(self) -> None:
         self._partial: dict[int, tuple[int, bytearray]] = {}
         self._torn: set[int] = set()  # streams whose next line may lack its beginning
+        self._end_ns = self._count = 0  # the mark of the last line
+
+    def _line(self, stream: int, time_ns: int, data: bytes) -> LogLine:
+        self._count += 1
+        return LogLine(stream, time_ns, data, (self._end_ns, self._count))
 
     def skip_gap(self) -> None:
         """Handle missing data in the log: drop the incomplete lines before and after the gap."""
@@ -90,10 +107,13 @@ class Lines:
 
     def feed(self, frame: logfile.Frame) -> Iterator[LogLine]:
         lines: list[bytes | bytearray] = [*frame.data.split(b"\n")]
+        if frame.time_ns != self._end_ns:
+            self._end_ns, self._count = frame.time_ns, 0
         if frame.stream in self._torn:
             del lines[0]
             if not lines:
                 return
+            self._count += 1
             self._torn.remove(frame.stream)
         time_ns = frame.time_ns
         if (begun := self._partial.pop(frame.stream, None)) is not None:
@@ -101,11 +121,11 @@ class Lines:
             data += lines[0]  # append in place, because many programs write a line letter by letter
             lines[0] = data
         for line in lines[:-1]:
-            yield LogLine(frame.stream, time_ns, bytes(line) + b"\n")
+            yield self._line(frame.stream, time_ns, bytes(line) + b"\n")
             time_ns = frame.time_ns
         rest = lines[-1]
         if len(rest) >= _LONGEST:
-            yield LogLine(frame.stream, time_ns, bytes(rest))
+            yield self._line(frame.stream, time_ns, bytes(rest))
         elif rest:
             kept = rest if isinstance(rest, bytearray) else bytearray(rest)
             self._partial[frame.stream] = (time_ns, kept)
@@ -117,7 +137,22 @@ class Lines:
         )
         self._partial = {}
         for time_ns, stream, data in waiting:
-            yield LogLine(stream, time_ns, bytes(data))
+            yield self._line(stream, time_ns, bytes(data))
+
+
+class _Wanted:
+    """Selects the lines of a query from those of a log, which it gets in their order."""
+
+    def __init__(self, query: LogQuery) -> None:
+        self._query, self._after = query, query.after
+
+    def of(self, lines: Iterator[LogLine]) -> list[LogLine]:
+        # Marks are compared only until this one is reached, since the clock may be set back later.
+        while self._after and (line := next(lines, None)):
+            if line.mark >= self._after:
+                lines = lines if line.mark == self._after else itertools.chain([line], lines)
+                self._after = None
+        return [line for line in lines if self._query.passes(line)]
 
 
 Batches = AsyncGenerator[list[LogLine], None]
@@ -168,12 +203,15 @@ class Logs:
                 grown = await stack.enter_async_context(self.growing(container))
             if query.tail >= 0:
                 flush = not (query.follow and container.live)
-                if last := await asyncio.to_thread(_last, reader, lines, query, flush):
+                now_ns = int(self._clock.now().timestamp() * 1e9)
+                asked_ns = now_ns - query.late_ns if query.late_ns and query.follow else _NEVER
+                if last := await asyncio.to_thread(_last, reader, lines, query, flush, asked_ns):
                     yield last
                 if not query.follow:
                     return  # without the lines that were written meanwhile
-            elif query.since_ns:
-                await asyncio.to_thread(_skip_older, reader, lines, query.since_ns)
+            elif since_ns := query.after[0] if query.after else query.since_ns:
+                await asyncio.to_thread(_skip_older, reader, lines, since_ns)
+            wanted = _Wanted(query)
             while True:
                 grown.clear()
                 live = container.live
@@ -186,7 +224,7 @@ class Logs:
                 if reader.lost > lost:
                     lines.skip_gap()
                 before = [frame for frame in frames if not query.over(frame.time_ns)]
-                if found := [line for f in before for line in lines.feed(f) if query.passes(line)]:
+                if found := wanted.of(line for frame in before for line in lines.feed(frame)):
                     yield found
                 if len(before) < len(frames):
                     if container.exits > exits:
@@ -197,7 +235,7 @@ class Logs:
                         break
                     if not await self._wait(grown, query.until_ns):
                         break
-            if found := [line for line in lines.flush() if query.passes(line)]:
+            if found := wanted.of(lines.flush()):
                 yield found
 
     async def _wait(self, grown: asyncio.Event, until_ns: int) -> bool:
@@ -241,8 +279,12 @@ def _until_start(query: LogQuery, container: Container) -> LogQuery:
     return msgspec.structs.replace(query, until_ns=min(query.until_ns or before, before))
 
 
-def _last(reader: Reader, lines: Lines, query: LogQuery, flush: bool) -> list[LogLine]:
-    """Return the last `query.tail` lines of the log that match `query`.
+def _last(
+    reader: Reader, lines: Lines, query: LogQuery, flush: bool, asked_ns: int = _NEVER
+) -> list[LogLine]:
+    """Return the last `query.tail` lines that match `query` and ended by `asked_ns`.
+
+    Some later lines may follow; the reader then has the rest.
 
     With `flush`, a last line without a line break is one of them. Otherwise it stays in
     `lines`, and the container can complete it.
@@ -250,13 +292,14 @@ def _last(reader: Reader, lines: Lines, query: LogQuery, flush: bool) -> list[Lo
     size = _BACK
     while reader.seek_back(size):
         older = reader.batch()
-        if lines.begin_after(older):
-            found = _rest(reader, lines, query, flush)
-            if len(found) == query.tail or _is_before(older, query.since_ns):
+        if all(frame.time_ns <= asked_ns for frame in older) and lines.begin_after(older):
+            found = _rest(reader, lines, query, flush, asked_ns)
+            count = sum(line.mark[0] <= asked_ns for line in found)
+            if count == query.tail or _is_before(older, query.since_ns):
                 return found
         size *= _FURTHER
     lines.begin_after(())
-    return _rest(reader, lines, query, flush)
+    return _rest(reader, lines, query, flush, asked_ns)
 
 
 def _skip_older(reader: Reader, lines: Lines, since_ns: int) -> None:
@@ -275,8 +318,10 @@ def _is_before(frames: list[logfile.Frame], time_ns: int) -> bool:
     return bool(frames) and frames[-1].time_ns < time_ns - _CLOCK_CHANGE_NS
 
 
-def _rest(reader: Reader, lines: Lines, query: LogQuery, flush: bool) -> list[LogLine]:
-    """Read to the end of the log, and return the last `query.tail` lines that match `query`."""
+def _rest(
+    reader: Reader, lines: Lines, query: LogQuery, flush: bool, asked_ns: int = _NEVER
+) -> list[LogLine]:
+    """Do what `_last` does, from the reader's position on."""
     kept: deque[LogLine] = deque(maxlen=query.tail)
     lost = reader.lost
     while frames := reader.batch():
@@ -284,8 +329,12 @@ def _rest(reader: Reader, lines: Lines, query: LogQuery, flush: bool) -> list[Lo
             lost = reader.lost
             lines.skip_gap()
         for frame in frames:
+            if frame.time_ns > asked_ns and kept.maxlen is not None:
+                kept = deque(kept)
             if not query.over(frame.time_ns):
                 kept.extend(line for line in lines.feed(frame) if query.passes(line))
+        if kept.maxlen is None:
+            return list(kept)
     if flush:
         kept.extend(line for line in lines.flush() if query.passes(line))
     return list(kept)

@@ -35,7 +35,7 @@ class Engine:
 
     async def logs(self, id: str, query: LogQuery) -> AsyncIterator[SimpleNamespace]:
         self.queries.append({"id": id, **msgspec.structs.asdict(query)})
-        yield SimpleNamespace(stream=2, time_ns=9, data=b"line\n")
+        yield SimpleNamespace(stream=2, time_ns=9, data=b"line\n", mark=None)
 
 
 async def lines(executor: EngineExecutor, task_id: str, request: LogRequest) -> list[LogLine]:
@@ -52,6 +52,7 @@ async def test_all_log_options_reach_the_engine() -> None:
     log_options: dict[str, Any] = {
         "follow": True,
         "tail": 4,
+        "late_ns": 3,
         "since_ns": 5,
         "until_ns": 7,
         "stdout": False,
@@ -60,7 +61,7 @@ async def test_all_log_options_reach_the_engine() -> None:
     request = LogRequest(request_id="r", task_ids=("t1", "t2"), **log_options)
     found = await lines(executor, "t1", request)
     assert found == [LogLine(task_id="t1", stream=2, time_ns=9, data=b"line\n", details="A=1")]
-    assert engine.queries == [{"id": "c1", "restarts": False, **log_options}]
+    assert engine.queries == [{"id": "c1", "restarts": False, "after": None, **log_options}]
     with pytest.raises(NotFound, match="container of task t2 is gone"):
         await lines(executor, "t2", request)
 

@@ -1,6 +1,6 @@
 """Follows a log of numbered lines, while others act on it between the reader's system calls.
 
-`make fuzz` tries many more seeds.
+`make exact` tries many more seeds.
 """
 
 import contextlib
@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.seeds import for_seeds
 from worker.engine.logs.reader import Reader
 from worker.runtime import logfile
 from worker.runtime.plan import Log
@@ -164,10 +165,4 @@ def check(seed: int, troubles: tuple[str, ...]) -> None:
     "troubles", ["", "kill", "compress", "truncate", "delete", "kill compress truncate delete"]
 )
 def test_a_follower_gets_each_line_once(troubles: str) -> None:
-    one = os.environ.get("SEED")
-    for seed in [int(one)] if one else range(int(os.environ.get("INPUTS", 25))):
-        try:
-            check(seed, tuple(troubles.split()))
-        except Exception as error:
-            error.add_note(f"repeat it with: SEED={seed} pytest {__file__}")
-            raise
+    for_seeds(lambda seed: check(seed, tuple(troubles.split())), 25)
