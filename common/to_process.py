@@ -34,11 +34,6 @@ class _Answer(msgspec.Struct, frozen=True):
     invalid: str = ""
 
 
-async def run_inline(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-    """Call `function` in this process. Tests use it in place of `run_in_process`."""
-    return function(*args, **kwargs)
-
-
 async def run_in_process(function: Callable[P, R], *args: P.args, **named: P.kwargs) -> R:
     """Run `function(*args)` in a new process, and return its result.
 

@@ -87,7 +87,7 @@ _SYSTEM = (
 )
 _MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}  # names of the architectures in Python packages
 ARCHS = list(_MACHINES)
-_TOOLS = ("hypothesis", "msgpack", "pytest")
+_TOOLS = ("dnspython", "hypothesis", "msgpack", "pytest")
 _SIZE = "10G"  # maximum size of the disk, which is a sparse file
 
 _UNIT = """\

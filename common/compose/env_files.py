@@ -102,8 +102,9 @@ def _value(
     bare = text[place:end].strip()
     quote = bare[:1]
     if quote not in ("'", '"') or not quote:
-        # A comment begins with a # after a space.
-        plain = re.split(r"\s#", text[place:end], maxsplit=1)[0].strip()
+        # A comment begins with a # after a space, and not after a tab. As in the manual of
+        # compose, but unlike its program, it can also follow an empty value.
+        plain = text[place:end].partition(" #")[0].strip()
         return substitute(plain, values, unset.append), end, ""
     first = text.index(quote, place) + 1
     inner = _QUOTED[quote].match(text, first)

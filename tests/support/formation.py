@@ -27,7 +27,6 @@ from common.message_stream import Stream, StreamClosed
 from common.model.cluster import ClusterSpec
 from common.model.node import Node, NodeDescription, NodeState, Role
 from common.protocol import dispatcher as protocol
-from common.to_process import run_inline
 from manager.ca import revocation, root_rotation
 from manager.ca.authority import Authority
 from manager.ca.join_tokens import new_token
@@ -39,6 +38,7 @@ from node.membership.identity import IdentityFiles
 from node.membership.member import AgentMembership, MembershipDeps
 from node.membership.requests import InitRequest, JoinRequest
 from node.membership.swarm import Swarm
+from tests.support.inline import run_inline
 from worker.engine.events import EventBus
 
 

@@ -29,7 +29,7 @@ from common.model.node import Node, NodeDescription
 from common.model.service import Endpoint, Service, VirtualIP
 from common.model.task import NetworkAttachment, PortConfig, Task, TaskState
 from manager.allocator.ipam import mac
-from tests.support import build
+from tests.support import build, dns_wire
 from tests.support.agents_world import AgentsWorld, Machine
 from tests.support.fake_engine import FakeEngine
 from tests.support.fake_kernel import FakeKernel, Namespace
@@ -261,10 +261,10 @@ class NetMachine(Machine):
         for service in self.world.services():
             for name in (service.spec.name, f"tasks.{service.spec.name}"):
                 for kind in (message.A, message.AAAA):
-                    query = message.parse(message.make_query(1, name, kind))
+                    query = message.parse(dns_wire.make_query(1, name, kind))
                     answer = resolver._own(query, stream=True)
                     if answer is not None:
-                        records = message.parse_answer(answer).records
+                        records = dns_wire.parse_answer(answer).records
                         found.add((name, kind, *sorted(str(ip_address(item)) for item in records)))
         return found
 

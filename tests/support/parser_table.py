@@ -49,6 +49,7 @@ from node.api.server import params
 from node.buildkit import frontend_attrs
 from node.buildkit import messages as buildkit
 from node.host import address
+from tests.support import dns_wire
 from tests.support.fuzz import Parser
 from tests.support.inner_parsers import INNER_PARSERS
 from tests.unit.worker.dockerfile.test_growth import carry_out
@@ -245,7 +246,7 @@ PARSERS = {
         ["120", "Fri, 31 Dec 2027 23:59:59 GMT"], (),
     ),
     # messages
-    "dns": Parser(dns.parse, [dns.make_query(7, "tasks.web.net", dns.A)], (dns.Malformed,)),
+    "dns": Parser(dns.parse, [dns_wire.make_query(7, "tasks.web.net", dns.A)], (dns.Malformed,)),
     "protobuf": Parser(
         functools.partial(protobuf.decode, buildkit.SOLVE.request),
         [protobuf.encode(buildkit.SOLVE.request,

@@ -4,6 +4,7 @@ Messages come from containers and other DNS servers, so nothing in them is trust
 in questions are refused.
 """
 
+import itertools
 import struct
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv6Address
@@ -120,8 +121,8 @@ def answer(query: Query, records: Sequence[bytes], ttl: int, stream: bool = Fals
     if len(whole) <= limit:
         return whole
     room = limit - len(_respond(query, NOERROR, []))
-    kept = packed[: room // len(packed[0])]
-    return _respond(query, NOERROR, kept, _TRUNCATED)
+    count = sum(size <= room for size in itertools.accumulate(map(len, packed)))
+    return _respond(query, NOERROR, packed[:count], _TRUNCATED)
 
 
 def refuse(query: Query, code: int) -> bytes:
@@ -183,39 +184,3 @@ def reverse_address(name: str) -> str:
     except ValueError:
         pass
     return ""
-
-
-def make_query(identity: int, name: str, kind: int) -> bytes:
-    """Return a DNS query, like one from a client library."""
-    head = _HEADER.pack(identity, _WANTED, 1, 0, 0, 0)
-    return head + encode_name(name) + struct.pack("!HH", kind, INTERNET)
-
-
-class Answer(NamedTuple):
-    """The content of a DNS answer. `records` has the data of each record."""
-
-    identity: int
-    code: int
-    truncated: bool
-    records: tuple[bytes, ...]
-    ttl: int
-
-
-def parse_answer(data: bytes) -> Answer:
-    """Return the content of the DNS answer `data`. Raises Malformed.
-
-    The function assumes that all records have the question's name, in compressed form.
-    """
-    if len(data) < 12:
-        raise Malformed("shorter than a header")
-    identity, flags, _, answers, _, _ = _HEADER.unpack_from(data)
-    _, offset = _labels(data, 12, identity)
-    offset += 4
-    records, ttl = [], 0
-    for _ in range(answers):
-        if offset + 12 > len(data):
-            raise Malformed("cut off in a record", identity)
-        _, _, _, ttl, length = struct.unpack_from("!HHHIH", data, offset)
-        records.append(data[offset + 12 : offset + 12 + length])
-        offset += 12 + length
-    return Answer(identity, flags & 15, bool(flags & _TRUNCATED), tuple(records), ttl)

@@ -23,11 +23,11 @@ from common.model.node import (
 from common.protocol.ca import IssueRequest, RenewRequest
 from common.protocol.dispatcher import Hello
 from common.tls import Credentials, Identity, fingerprint, inspect
-from common.to_process import run_inline
 from manager.ca import certificates, join_tokens
 from manager.ca.authority import Authority
 from manager.dispatcher.node_status import set_ready
 from manager.store.store import Store, Tx
+from tests.support.inline import run_inline
 
 NOW = dt.datetime.now(dt.UTC)
 RNG = random.Random(1)

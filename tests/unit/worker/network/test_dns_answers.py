@@ -16,6 +16,7 @@ from common.protocol.endpoint_table import (
     ServiceEntry,
     Subnet,
 )
+from tests.support import dns_wire
 from worker.network.dns import message, names
 from worker.network.dns.message import AAAA, PTR, A, Malformed
 from worker.network.dns.names import Answer, Scope
@@ -23,7 +24,7 @@ from worker.network.endpoint_table import Table
 
 
 def query(name: str = "web", kind: int = A, edns: int = 0) -> message.Query:
-    data = message.make_query(7, name, kind)
+    data = dns_wire.make_query(7, name, kind)
     if edns:
         data = data[:10] + b"\0\1" + data[12:] + b"\0\0\x29" + edns.to_bytes(2, "big") + bytes(6)
     return message.parse(data)
@@ -37,18 +38,18 @@ def test_the_name_in_a_dns_query_is_converted_to_lower_case() -> None:
 
 def test_a_dns_answer_has_the_records_and_the_id_of_the_query() -> None:
     data = message.answer(query(), [b"\x0a\0\1\2"], 2)
-    found = message.parse_answer(data)
-    assert found == message.Answer(7, 0, False, (b"\x0a\0\1\2",), 2)
+    found = dns_wire.parse_answer(data)
+    assert found == dns_wire.Answer(7, 0, False, (b"\x0a\0\1\2",), 2)
 
 
 def test_large_dns_answers_are_truncated_over_udp_but_not_over_tcp() -> None:
     records = [number.to_bytes(4, "big") for number in range(200)]
-    short = message.parse_answer(message.answer(query(), records, 2))
+    short = dns_wire.parse_answer(message.answer(query(), records, 2))
     assert short.truncated
     assert 0 < len(short.records) < 40
     assert len(message.answer(query(), records, 2)) <= 512
     assert len(message.answer(query(edns=4096), records, 2)) <= 1232
-    whole = message.parse_answer(message.answer(query(), records, 2, stream=True))
+    whole = dns_wire.parse_answer(message.answer(query(), records, 2, stream=True))
     assert not whole.truncated
     assert len(whole.records) == 200
 

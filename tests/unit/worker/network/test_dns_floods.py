@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from common.protocol.endpoint_table import NetworkChange
+from tests.support import dns_wire
 from tests.unit.worker.network.test_resolver import ROUND, SCOPES, WEB, NoUpstream, task
 from worker.network import netns
 from worker.network.dns import budget, message
@@ -51,7 +52,7 @@ async def served():
 
 async def test_one_query_by_tcp_is_answered_in_each_turn_and_none_is_lost(served) -> None:
     resolver, client = served
-    query = message.make_query(7, "web", message.A)
+    query = dns_wire.make_query(7, "web", message.A)
     for _ in range(12):
         client(socket.SOCK_STREAM).sendall((len(query).to_bytes(2, "big") + query) * 20)
     while resolver.answers.total() < 12 * 20:
@@ -63,7 +64,7 @@ async def test_one_query_by_tcp_is_answered_in_each_turn_and_none_is_lost(served
 @pytest.mark.parametrize(("name", "units"), [("web", 1), ("rr", 61)])
 async def test_a_flood_by_udp_ends_at_the_budget_and_goes_on_later(served, name, units) -> None:
     resolver, client = served
-    sock, query = client(socket.SOCK_DGRAM), message.make_query(7, name, message.A)
+    sock, query = client(socket.SOCK_DGRAM), dns_wire.make_query(7, name, message.A)
 
     async def flood() -> int:
         """Return the number of answers. The virtual clock stands still meanwhile."""

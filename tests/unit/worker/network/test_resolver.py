@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from common.protocol.endpoint_table import NetworkChange, OverlayEndpoint, ServiceEntry, key
+from tests.support import dns_wire
 from worker.network.dns import message
 from worker.network.dns.message import AAAA, ANY, PTR, A
 from worker.network.dns.names import Scope
@@ -100,7 +101,7 @@ def test_an_invalid_dns_query_gets_one_valid_answer_or_none(
 
     The test changes some bytes of a valid query, cuts it, and adds to it.
     """
-    data = bytearray(message.make_query(7, name, kind) + tail)
+    data = bytearray(dns_wire.make_query(7, name, kind) + tail)
     for place, value in flips:
         if 12 <= place < len(data) or place in (2, 3, 10, 11):
             data[place % len(data)] = value
@@ -115,7 +116,7 @@ def test_an_invalid_dns_query_gets_one_valid_answer_or_none(
     (answer,) = ask(make_resolver(table), question)
     assert message.is_answer(answer, question)
     assert len(answer) <= max(512, query.udp_size)
-    message.parse_answer(answer)
+    dns_wire.parse_answer(answer)
 
 
 def own_answer(table: Table, query: message.Query) -> bytes | None:
@@ -123,7 +124,7 @@ def own_answer(table: Table, query: message.Query) -> bytes | None:
 
 
 def test_an_unknown_edns_version_is_answered_with_badvers(table: Table) -> None:
-    question = message.make_query(7, "web", A)
+    question = dns_wire.make_query(7, "web", A)
     edns = b"\0\0\x29\x10\0\0\1\0\0\0\0"  # an EDNS record with version 1
     (answer,) = ask(make_resolver(table), question[:10] + b"\0\1" + question[12:] + edns)
     assert answer[3] & 15 == 0
@@ -132,19 +133,19 @@ def test_an_unknown_edns_version_is_answered_with_badvers(table: Table) -> None:
 
 
 def test_long_dns_answers_are_truncated_and_in_random_order(table: Table) -> None:
-    resolver, question = make_resolver(table), message.make_query(7, "rr", A)
-    first, second = (message.parse_answer(*ask(resolver, question)) for _ in range(2))
+    resolver, question = make_resolver(table), dns_wire.make_query(7, "rr", A)
+    first, second = (dns_wire.parse_answer(*ask(resolver, question)) for _ in range(2))
     assert first.truncated
     assert first.records != second.records
     assert first.ttl <= 2
     whole = resolver._own(message.parse(question), stream=True)
     assert whole is not None
-    assert len(set(message.parse_answer(whole).records)) == 80
+    assert len(set(dns_wire.parse_answer(whole).records)) == 80
 
 
 def test_reverse_lookups_skip_networks_with_names_too_long_for_dns(table: Table) -> None:
     resolver = make_resolver(table, [Scope("blue", LONG), Scope("blue", "second")])
-    (answer,) = ask(resolver, message.make_query(7, "2.1.0.10.in-addr.arpa", PTR))
+    (answer,) = ask(resolver, dns_wire.make_query(7, "2.1.0.10.in-addr.arpa", PTR))
     assert b"second" in answer
 
 
@@ -181,5 +182,5 @@ def test_after_any_changes_exactly_the_active_tasks_have_dns_names(
 
 
 def addresses(resolver: Resolver, name: str) -> set[str]:
-    (answer,) = ask(resolver, message.make_query(7, name, A))
-    return {socket.inet_ntoa(record) for record in message.parse_answer(answer).records}
+    (answer,) = ask(resolver, dns_wire.make_query(7, name, A))
+    return {socket.inet_ntoa(record) for record in dns_wire.parse_answer(answer).records}

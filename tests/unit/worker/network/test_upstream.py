@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 import uvloop
 
-from worker.network.dns import message, upstream
+from tests.support import dns_wire
+from worker.network.dns import upstream
 from worker.network.dns.message import A
 from worker.network.dns.upstream import Upstream
 
 pytestmark = pytest.mark.real_time
 
-QUESTION = message.make_query(7, "elsewhere.example", A)
+QUESTION = dns_wire.make_query(7, "elsewhere.example", A)
 RECORD = bytes.fromhex("c00c 0001 0001 0000003c 0004 c0000207")
 
 
@@ -35,7 +36,7 @@ def silent(data: bytes) -> list[bytes]:
 def forged(data: bytes) -> list[bytes]:
     """Send answers with a wrong id, another question, or no answer, and then a good one."""
     (answer,) = good(data)
-    other = message.make_query(0, "another.example", A)
+    other = dns_wire.make_query(0, "another.example", A)
     return [
         bytes([data[0] ^ 1]) + answer[1:],
         data[:2] + good(other)[0][2:],

@@ -14,8 +14,8 @@ from common.clock import SystemClock
 from common.docker_plugins import DockerPlugins, Place
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.ids import Ids
-from common.to_process import run_inline
 from tests.support.fake_plugin import FakePlugin, running
+from tests.support.inline import run_inline
 from worker.background_tasks import BackgroundTasks
 from worker.volumes import driver_registry, plugin_driver, volume_service
 from worker.volumes import mount as mounting
