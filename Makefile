@@ -85,6 +85,13 @@ lab-tests:
 other-tests:
 	@{ set -x; $(BIN)/pytest -q -rsfE -n auto --dist worksteal $(OTHER_TESTS); } >$(LOG) 2>&1
 
+RUNTIMES := runc crun
+ENGINE_TESTS := $(wildcard tests/integration/test_engine_*.py)
+
+.PHONY: runtime-test
+runtime-test: packages setup ## run the tests of containers with runc and with crun; or one: make runtime-test RUNTIMES=crun (root)
+	for runtime in $(RUNTIMES); do SHOAL_TEST_RUNTIME=$$runtime $(BIN)/pytest -q -rsfE $(ENGINE_TESTS) || exit; done
+
 .PHONY: upgrade-test
 upgrade-test: packages setup ## upgrade clusters of the released version in every order, while a service is used (root)
 	$(BIN)/pytest -q -rs tests/upgrade
@@ -98,6 +105,8 @@ DEBIAN := 12
 vm-test: setup ## run the tests that depend on the kernel in a virtual machine: make vm-test DEBIAN=13 (root; slow without KVM)
 	@./tests/support/packages.sh vm
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) .venv/bin/pytest -q -rs --timeout 900 $(VM_TESTS)
+	for runtime in $(RUNTIMES); do $(BIN)/python -m lab.vm --debian $(DEBIAN) env SHOAL_TEST_RUNTIME=$$runtime \
+		.venv/bin/pytest -q -rs --timeout 900 $(ENGINE_TESTS) || exit; done
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) env SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -rs tests/integration/test_reachability.py
 
 .PHONY: vm-service
@@ -127,9 +136,14 @@ package-lock: setup ## write the newest versions of all dependencies to package/
 		--output-file package/requirements.txt pyproject.toml
 
 .PHONY: fuzz
-fuzz: setup ## try many more mutated inputs on each parser, and on followers of logs: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7
+fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7
 	INPUTS=$${INPUTS:-5000} $(BIN)/pytest -q --timeout 0 tests/unit/test_parsers.py -k withstands
-	[ -n "$$PARSER" ] || INPUTS=$${INPUTS:-5000} $(BIN)/pytest -q --timeout 0 tests/unit/worker/engine/test_exact_logs.py
+
+EXACT_TESTS := tests/unit/oracles $(wildcard tests/unit/worker/*/test_exact_*.py) tests/unit/worker/runtime/test_keeper_states.py
+
+.PHONY: exact
+exact: setup ## with new seeds until Ctrl-C: compare with libraries, and count lines through logs and the keeper's connection
+	while FIRST=$$((RANDOM << 30 | RANDOM << 15)) TIMES=5 $(BIN)/pytest -q -x --timeout 0 $(EXACT_TESTS); do :; done; false
 
 .PHONY: sim
 sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, or one: make sim SEED=7 TEST=stores

@@ -39,7 +39,7 @@ class Worker:
     def __init__(self, config: DaemonConfig, clock: Clock, rng: random.Random) -> None:
         """Create all parts; `opened` starts them. Raises Invalid if a setting is wrong."""
         try:
-            Runtimes(config.runtimes, config.runtime)
+            Runtimes(config.runtimes, config.runtime, config.cgroup_root)
         except Invalid as error:
             raise Invalid(f"runtime = {config.runtime!r}: {error}") from error
         self._config = config

@@ -5,16 +5,20 @@ This needs root. If no lab can run, the tests are skipped with the reason.
 
 import fcntl
 import os
+import re
 import shutil
-from collections.abc import Iterator
+import traceback
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
 
+from common.errors import ShoalError
 from lab import leaks
 from lab.api import patience
 from lab.cluster import Cluster
 from lab.machine import Machine
+from tests.support.fake_node import RUNTIME
 
 _LOOP_CTL_ADD = 0x4C80  # from the kernel's header linux/loop.h
 
@@ -35,10 +39,25 @@ LONG = (
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
 SHORT = ("test_engine_", "test_oci_")
+REFUSED = "(mounts of images need|cgroup_root needs) the built-in|runtime .* needs --userns=host"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: (item.path.name not in LONG, item.path.name.startswith(SHORT)))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    """With another runtime, skip a test if `create` refuses it as docs/limits.md says."""
+    if RUNTIME != "shoal" and item.get_closest_marker("built_in"):
+        pytest.skip("tests the inside of the built-in runtime")
+    try:
+        return (yield)
+    except ShoalError as error:
+        at_create = any(f.name == "create" for f in traceback.extract_tb(error.__traceback__))
+        if RUNTIME != "shoal" and at_create and re.search(REFUSED, str(error)):
+            pytest.skip(str(error))
+        raise
 
 
 def missing_requirement() -> str:

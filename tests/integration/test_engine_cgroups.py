@@ -10,7 +10,7 @@ import pytest
 
 from common.errors import ShoalError
 from common.model.container import DeviceMapping, HostConfig, ThrottleDevice
-from tests.support.fake_node import EngineNode, engine_node
+from tests.support.fake_node import RUNTIME, EngineNode, engine_node
 from tests.support.inside import begin, inside
 from worker.agent.executor import task_usage
 from worker.engine.config import oci_spec
@@ -113,9 +113,10 @@ async def test_a_paused_container_uses_no_cpu_time(node: EngineNode) -> None:
 
 
 async def test_a_container_sees_only_its_own_cgroup(node: EngineNode, version: str) -> None:
-    text = await inside(
-        node, "cut -d: -f3 /proc/self/cgroup | sort -u; ls /sys/fs/cgroup/; touch /sys/fs/cgroup/x"
-    )
+    # runc leaves the tmpfs writable that holds the controllers of version 1.
+    new = "pids/x" if (RUNTIME, version) == ("runc", "v1") else "x"
+    script = "cut -d: -f3 /proc/self/cgroup | sort -u; ls /sys/fs/cgroup/"
+    text = await inside(node, f"{script}; mkdir /sys/fs/cgroup/{new}")
     assert "Read-only" in text
     assert node.config.cgroup_parent not in text
 

@@ -166,6 +166,7 @@ async def test_a_link_in_a_volume_does_not_lead_a_mount_outside(
     assert os.listdir(outside) == []
 
 
+@pytest.mark.built_in
 async def test_a_link_does_not_lead_a_mount_to_what_a_container_needs(
     node: EngineNode, tmp_path: Path
 ) -> None:

@@ -14,7 +14,7 @@ from common.model.container import ContainerCreate, HostConfig
 from common.model.image import ImageConfig
 from common.model.mounts import Mount, TmpfsOptions, VolumeOptions
 from common.model.task import Ulimit
-from tests.support.fake_node import EngineNode, busybox_root, engine_node
+from tests.support.fake_node import RUNTIME, EngineNode, busybox_root, engine_node, own_words
 from tests.support.inside import begin, inside, status
 from worker.engine.logs.logs import LogQuery
 from worker.runtime import capabilities
@@ -113,6 +113,7 @@ async def test_a_forbidden_operation_fails_in_a_container(node: EngineNode, atte
     assert text.splitlines()[-1] == "held"
 
 
+@pytest.mark.built_in
 async def test_the_mounts_of_a_container_share_one_small_tmpfs(node: EngineNode) -> None:
     """Each file system needs kernel memory."""
     text = await inside(node, "stat -c %a /dev/shm; df -k /dev/shm; cat /proc/self/mountinfo")
@@ -194,7 +195,7 @@ async def test_proc_as_a_link_is_refused(node: EngineNode, tmp_path: Path) -> No
     (root / "proc").symlink_to("/elsewhere")
     node.images.add("evil", (root,), ImageConfig(env=("PATH=/bin",)))
     ref = await node.engine.create(ContainerCreate(image="evil", cmd=("true",)))
-    with pytest.raises(ShoalError, match="mounting proc at /proc"):
+    with pytest.raises(ShoalError, match=own_words("mounting proc at /proc", "proc")):
         await node.engine.start(ref)
 
 
@@ -383,13 +384,17 @@ async def test_the_init_process_passes_on_signals_and_the_exit_code(node: Engine
     ref = await node.engine.create(body)
     await node.engine.start(ref)
     async for line in node.engine.logs(ref, LogQuery(follow=True)):
-        assert line.data == b"2\n"
+        assert line.data == b"2\n" or RUNTIME != "shoal"  # runc's threads take numbers, too
         break
     await node.engine.stop(ref, timeout_s=10)
     assert node.engine.find(ref).exit_code == 9
     missing = await node.engine.create(
         ContainerCreate(image="busybox", cmd=("nosuch",), host_config=HostConfig(init=True))
     )
+    if RUNTIME != "shoal":  # tini has started by the time it misses the program
+        await node.engine.start(missing)
+        assert await node.engine.wait(missing) == 127
+        return
     with pytest.raises(Invalid, match="executable file not found"):
         await node.engine.start(missing)
 
@@ -406,6 +411,7 @@ async def test_an_image_can_have_a_hundred_layers(node: EngineNode, tmp_path: Pa
     assert (await inside(node, "ls / | grep -c file-", image="deep")).strip() == "100"
 
 
+@pytest.mark.built_in
 async def test_the_init_shows_nothing_of_the_keeper(node: EngineNode) -> None:
     """A container's init process does not reveal the keeper's program or memory.
 

@@ -12,7 +12,7 @@ import pytest
 
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy, Ulimit
-from tests.support.fake_node import EngineNode, engine_node
+from tests.support.fake_node import EngineNode, engine_node, own_words
 from worker.engine.engine import Engine
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.logs.logs import LogQuery
@@ -111,7 +111,9 @@ async def test_a_failed_start_names_the_refused_mount_or_limit(
     if "binds" in host:
         host = {"binds": tuple(bind.format(tmp_path) for bind in host["binds"])}
     ref = await engine.create(sh("true", host_config=HostConfig(**host)))
-    with pytest.raises(ShoalError, match=re.escape(text.format(tmp_path))):
+    with pytest.raises(
+        ShoalError, match=own_words(re.escape(text.format(tmp_path)), "mount|rlimit")
+    ):
         await engine.start(ref)
 
 

@@ -107,6 +107,7 @@ async def test_the_exit_code_is_known_if_no_daemon_ran_at_the_end(node: EngineNo
     Path(f"/proc/{pid}/root/go").touch()  # noqa: ASYNC240
     await wait_ended(pid)
     engine = await node.restart(orderly=False)
+    await engine.wait(ref)  # another runtime may still be deleting it
     container = engine.find(ref)
     assert (container.state, container.exit_code) == ("exited", 6)
     assert await printed(engine, ref) == [b"late\n"]
@@ -220,6 +221,7 @@ def in_own_pids(pid: int) -> bool:
     return os.readlink(f"/proc/{pid}/ns/pid") != os.readlink("/proc/self/ns/pid")
 
 
+@pytest.mark.built_in
 async def test_the_keeper_prepares_a_process_for_the_next_container(node: EngineNode) -> None:
     """The prepared process cannot use the machine's mounts and files."""
     engine = node.engine
@@ -248,6 +250,7 @@ async def test_the_keeper_prepares_a_process_for_the_next_container(node: Engine
         await wait_ended(pid)
 
 
+@pytest.mark.built_in
 async def test_a_container_starts_with_a_small_table_of_open_files(node: EngineNode) -> None:
     """The keeper has a large one in this test."""
     engine = node.engine

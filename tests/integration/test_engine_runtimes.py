@@ -12,13 +12,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from common.errors import Invalid, ShoalError
+from common.errors import Invalid, NotSupported, ShoalError
 from common.fd_ready import ready
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig
 from common.model.task import Ulimit
+from tests.integration import test_engine_isolation, test_engine_lifecycle, test_engine_namespaces
+from tests.support import fake_node
 from tests.support.fake_node import EngineNode, abandon, engine_node
 from tests.support.inside import begin, inside, is_expected_exit_code, status
 from worker.engine.config.oci_spec import MASKED
+from worker.engine.config.runtimes import Runtimes
 from worker.runtime import syscalls as sc
 
 pytestmark = pytest.mark.root
@@ -253,6 +256,34 @@ async def test_the_program_of_a_container_waits_for_its_network(
 async def test_the_init_process_works_with_crun(node: EngineNode) -> None:
     host = HostConfig(runtime="crun", init=True)
     assert "docker-init" in await inside(node, "cat /proc/1/cmdline | tr '\\000' ' '", host)
+
+
+@pytest.mark.parametrize("runtime", OTHERS)
+@pytest.mark.parametrize(
+    "test",
+    [
+        test_engine_isolation.test_the_sys_folder_of_the_machine_can_be_mounted,
+        test_engine_namespaces.test_containers_can_share_dev_shm,
+        lambda node: test_engine_lifecycle.test_a_process_killed_for_its_memory_is_reported(
+            node.engine
+        ),
+    ],
+    ids=["sys", "shm", "oom"],
+)
+async def test_what_once_differed_works_with_other_runtimes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, runtime: str, test: Any
+) -> None:
+    """`make runtime-test` runs all tests of containers in this way."""
+    monkeypatch.setattr(fake_node, "RUNTIME", runtime)
+    async with engine_node(tmp_path) as node:
+        await test(node)
+
+
+def test_other_runtimes_are_refused_with_other_cgroups(tmp_path: Path) -> None:
+    runtimes = Runtimes({"other": "/bin/other"}, "shoal", tmp_path)
+    assert runtimes.for_new("") == ""
+    with pytest.raises(NotSupported, match="cgroup_root needs the built-in runtime"):
+        runtimes.for_new("other")
 
 
 async def test_an_unknown_runtime_is_refused(node: EngineNode) -> None:

@@ -106,6 +106,7 @@ async def test_a_volume_stays_mounted_until_its_last_container_ends(node: Engine
     await ready(pidfd)
     os.close(pidfd)
     await node.restart(orderly=False)
+    await node.engine.wait(third)  # another runtime may still be deleting it
     assert node.engine.find(third).state == "exited"
     assert mounting.is_mounted(place)
     assert await inside(node, "cat /v/f", mounts("mem")) == "1\n"

@@ -22,11 +22,17 @@ from worker.runtime import cgroups
 from worker.runtime import syscalls as sc
 
 BUSYBOX = Path("/usr/bin/busybox")
+RUNTIME = os.environ.get("SHOAL_TEST_RUNTIME", "shoal")  # see `make runtime-test`
 _APPLETS = (
     "sh cat chmod chown cp dd df echo env grep hostname id ip kill ln ls mkdir mknod mount nc ping "
     "ps pwd readlink rm seq sleep stat stty sync tail test touch tr true false tty umount uname "
     "unshare wc wget yes head sort su tee xargs yes chroot nproc sysctl dmesg httpd printf cut sed"
 )
+
+
+def own_words(pattern: str, others: str) -> str:
+    """Return the pattern for an error of the built-in runtime, or that for runc's and crun's."""
+    return pattern if RUNTIME == "shoal" else others
 
 
 def busybox_root(root: Path) -> Path:
@@ -171,6 +177,7 @@ class EngineNode:
             run_dir=base / "run",
             cgroup_root=Path(cgroup_root),
             cgroup_parent=group or f"shoal-test-{os.getpid()}",
+            runtime=RUNTIME,
             stop_grace_s=5.0,
             log_opts={"max-file": "3"},
         )

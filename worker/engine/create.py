@@ -139,7 +139,7 @@ class Creation:
         # Do not check the CPUs of tasks, because a service may run on nodes with different CPUs.
         if not owner:
             cpuset.check(body.host_config)
-        runtime = self._runtimes.path(body.host_config.runtime)
+        runtime = self._runtimes.for_new(body.host_config.runtime)
         self._users.check(body.host_config, runtime)
         host = self._completed(body.host_config)
         body = msgspec.structs.replace(body, host_config=host)

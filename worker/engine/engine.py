@@ -93,7 +93,7 @@ class Engine:
     ) -> None:
         if text := architecture.problem():
             raise Invalid(text)
-        self.runtimes = Runtimes(config.runtimes, config.runtime)
+        self.runtimes = Runtimes(config.runtimes, config.runtime, config.cgroup_root)
         self._users = users = userns_remap.load(config.userns_remap)
         self._clock = clock
         self._resources = generic_resources.parse(config.node_generic_resources)

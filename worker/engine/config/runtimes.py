@@ -2,23 +2,35 @@
 
 import shutil
 from collections.abc import Mapping
+from pathlib import Path
 
-from common.errors import Invalid
+from common.errors import Invalid, NotSupported
 
 BUILT_IN = "shoal"
 # These runtimes are available if they are installed, even without a setting.
 _FOUND = ("crun", "runc")
+_CGROUPS = Path("/sys/fs/cgroup")
 
 
 class Runtimes:
     """The OCI runtimes of this node. `configured`: the paths in the daemon's settings, by name."""
 
-    def __init__(self, configured: Mapping[str, str], default: str) -> None:
+    def __init__(self, configured: Mapping[str, str], default: str, cgroup_root: Path) -> None:
         """Find the installed runtimes. Raises Invalid if the default runtime is unknown."""
         self.paths = {name: path for name in _FOUND if (path := shutil.which(name))}
         self.paths |= configured
         self.default = default
         self.path("")
+        self._cgroup_root = cgroup_root
+
+    def for_new(self, name: str) -> str:
+        """Like `path`, for a new container. Also raises NotSupported."""
+        path = self.path(name)
+        if path and not (_CGROUPS.exists() and _CGROUPS.samefile(self._cgroup_root)):
+            raise NotSupported(
+                f"this node's cgroup_root needs the built-in runtime: {path} only uses {_CGROUPS}"
+            )
+        return path
 
     def path(self, name: str) -> str:
         """Return the path of the runtime `name`, or "" for the built-in one.

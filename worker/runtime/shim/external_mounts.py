@@ -2,7 +2,8 @@
 
 The runtime runs in a private mount namespace, to which nothing propagates. And its option `ro` does
 not cover the mounts below a bind mount. So such a source is opened as the built-in runtime does it,
-and mounted in that namespace. The runtime gets this mount as the source.
+and mounted in that namespace. The runtime gets this mount as the source. The same goes for the
+/dev/shm of another container.
 """
 
 import os
@@ -20,12 +21,15 @@ def _propagation(mount: Mount) -> int:
 
 def open_sources(plan: Plan) -> dict[int, int]:
     """Return detached mounts by their index in the plan. Call it in the machine's namespace."""
-    return {
-        index: mounts.open_bind(mount, -1)
-        for index, mount in enumerate(plan.mounts)
-        if mount.kind == "bind"
-        and (_propagation(mount) != sc.MS_PRIVATE or (mount.recursive and mount.attributes))
-    }
+    found = {}
+    for index, mount in enumerate(plan.mounts):
+        if mount.kind == "shm-of":
+            found[index] = mounts.shared_memory_of(mount.source)
+        elif mount.kind == "bind" and (
+            _propagation(mount) != sc.MS_PRIVATE or (mount.recursive and mount.attributes)
+        ):
+            found[index] = mounts.open_bind(mount, -1)
+    return found
 
 
 def prepare(config: dict[str, Any], plan: Plan, sources: dict[int, int], directory: str) -> None:
@@ -38,6 +42,12 @@ def prepare(config: dict[str, Any], plan: Plan, sources: dict[int, int], directo
     for index, source in sources.items():
         mounts.place(source, base, f"/source-{index}")
         config["mounts"][index]["source"] = f"{directory}/source-{index}"
+        if plan.mounts[index].kind == "shm-of":
+            config["mounts"][index] |= {"type": "bind", "options": ["bind"]}
+    if sources:
+        # runc uses the first mount of cgroups that it finds, and newer kernels list mounts by age.
+        # In a copy of the namespace, /sys/fs/cgroup is older than a read-only source that has it.
+        sc.unshare(sc.CLONE_NEWNS)
     for index, mode in tmpfs_modes.inherited(plan, root).items():
         config["mounts"][index]["options"].append(f"mode={mode}")
     kinds = {_propagation(mount) for mount in plan.mounts}

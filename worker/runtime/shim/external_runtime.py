@@ -20,7 +20,7 @@ from worker.runtime import state_file, user_lookup
 from worker.runtime import syscalls as sc
 from worker.runtime.init import container_init, exec, mounts, process_setup
 from worker.runtime.init import launcher as launch
-from worker.runtime.oci_plan import PREFIX, PlanError
+from worker.runtime.oci_plan import PREFIX
 from worker.runtime.plan import Plan
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import external_mounts
@@ -41,15 +41,12 @@ def configuration(
     available: list[str],
     open_files: tuple[int, int],
 ) -> dict[str, Any]:
-    """Return `config` in a form that all OCI runtimes accept. Does no I/O. Raises PlanError.
+    """Return `config` in a form that all OCI runtimes accept. Does no I/O.
 
     Shoal's annotations are removed, and so are capabilities that are not in `available`. The user
     is written as a number. If the container has no limit of open files, it gets the limit
     `open_files`, because it would otherwise inherit the higher limit of the keeper process.
     """
-    for mount in config.get("mounts") or ():
-        if mount.get("type") == "shm-of":
-            raise PlanError("only the built-in runtime can share another container's /dev/shm")
     mounts = [
         mount | {"options": [word for word in mount.get("options") or () if word != "idmap"]}
         for mount in config.get("mounts") or ()

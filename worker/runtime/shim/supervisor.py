@@ -162,19 +162,19 @@ class Supervisor:
         if code is None and self._retry_reap(process, lambda: self._ended(container)):
             return
         self._close(process)
-        if code == _KILLED and name and self.oom_kills(container):
+        oom = self.oom_kills(container) > 0  # before `on_end`, where a runtime removes the cgroup
+        if code == _KILLED and name and oom:
             container.victim = Killed(name, process.pid)
         if container.on_end is not None:
-            container.on_end(lambda: self._finish(container, process, code))
+            container.on_end(lambda: self._finish(container, process, code, oom))
         else:
-            self._finish(container, process, code)
+            self._finish(container, process, code, oom)
 
-    def _finish(self, container: Container, process: Process, code: int | None) -> None:
+    def _finish(self, container: Container, process: Process, code: int | None, oom: bool) -> None:
         container.process = None
         if not container.own_pids:
             self.kill_all(container)
         container.relay.finish()
-        oom = self.oom_kills(container) > 0
         self._tell_last_kills(container, oom)
         self.leave_cgroup(container)
         if process.failure is not None:
