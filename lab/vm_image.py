@@ -69,7 +69,7 @@ echo 'deb [trusted=yes] file:/opt/debs ./' >/etc/apt/sources.list
         packages=(
             *("nftables", "iptables", "conntrack", "tcpdump", "iperf3", "iputils-ping"),
             *("ca-certificates", "curl", "python3", "python3-venv"),
-            *("busybox-static", "docker-registry", "crun", "tini", "git"),
+            *("busybox-static", "docker-registry", "crun", "runc", "tini", "git"),
         ),
         offered=(),
         finish=f"""\

@@ -20,6 +20,7 @@ from worker.engine.engine import Engine
 from worker.network.model import Attachment, Sandbox, SandboxSpec
 from worker.runtime import cgroups
 from worker.runtime import syscalls as sc
+from worker.runtime.keeper_states import Event
 
 BUSYBOX = Path("/usr/bin/busybox")
 RUNTIME = os.environ.get("SHOAL_TEST_RUNTIME", "shoal")  # see `make runtime-test`
@@ -233,6 +234,7 @@ async def abandon(engine: Engine) -> None:
     """Stop an engine as if it were killed."""
     engine._closing = True
     await engine._background.close()
+    engine._keeper._on(Event.CLOSE)
     if engine._keeper._connection is not None:
         engine._keeper._disconnect()
 

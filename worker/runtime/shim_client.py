@@ -3,7 +3,7 @@
 The keeper is the process that starts containers and outlives the daemon. A running keeper may have
 other code than the installed one. If this code is not of a later release, the keeper changes to the
 installed code when the daemon connects. If that fails, a new keeper replaces the old one as soon as
-no container runs.
+no container runs. `keeper_states.py` has the protocol and its states.
 """
 
 import asyncio
@@ -21,6 +21,7 @@ from typing import Any
 from common.errors import ShoalError, Unavailable
 from worker.runtime import ipc, shim_version
 from worker.runtime import syscalls as sc
+from worker.runtime.keeper_states import SENDING, WAITING, Event, State, step
 
 _KEEPER = Path(__file__).with_name("shim") / "run.py"
 # Timeout in seconds for the start of a keeper process, which is slow while the machine boots.
@@ -31,6 +32,7 @@ _AT_ONCE = 64  # read at most this many messages before the event loop does othe
 # Wait this many seconds until a keeper process without containers exits. If it does not exit, it is
 # used again.
 _END_S = 5.0
+_GONE = "the container keeper is gone; it is being started again"
 _log = logging.getLogger(__name__)
 
 
@@ -77,46 +79,65 @@ class KeeperClient:
         self._number = 0
         # Set when the keeper process accepts messages again, or when it is lost.
         self._writable = asyncio.Event()
-        self._established = False
+        self._state = State.DOWN
+        self._changed = asyncio.Event()  # set when the state changes, or a request ends
         self.keeper_pid = 0
         # Version of the installed code for keepers. If it is unknown (""), no keeper is renewed.
         self._code = ""
-        # Whether the keeper process runs older code, and could not be renewed.
-        self._outdated = False
         # Whether `_replace` has to check again for running containers.
         self._must_check = False
         self._replacing: asyncio.Task[None] | None = None
-        # Set while requests can be sent. Not set while the keeper process is being replaced.
-        self._may_send = asyncio.Event()
-        self._may_send.set()
-        self._requests = 0  # number of requests in progress
-        self._all_answered = asyncio.Event()  # set while no request is in progress
-        self._all_answered.set()
+        self._requests = 0  # number of requests that wait or are in progress
         # Containers to which clients have attached. The next request `start` or `forget` for a
         # container removes it from this set.
         self._attached_early: set[str] = set()
-        # While the keeper process is being replaced: the running containers that it has listed.
-        # Otherwise None.
-        self._running: list[str] | None = None
+        self._is_busy = False  # whether the keeper has listed a running container while CHECKING
 
     @property
     def connected(self) -> bool:
-        """Whether the keeper process has answered, and the connection was not lost since then."""
-        return self._connection is not None and self._established
+        """Whether requests are served, now or after the keeper's replacement."""
+        return self._state in (*SENDING, *WAITING)
+
+    def _on(self, event: Event) -> None:
+        """Change the state. Nothing else does."""
+        self._state, is_loss = step(self._state, event)
+        self._changed.set()
+        if is_loss:
+            self._on_lost()
+
+    async def _until(self, is_true: Callable[[], bool]) -> None:
+        while not is_true():
+            self._changed.clear()
+            await self._changed.wait()
 
     async def open(self) -> None:
         """Connect to the keeper process, and start one if none listens. Raises Unavailable.
 
         If possible, a keeper with older code changes to the installed code.
         """
+        await self._until(lambda: self._state not in (State.OPENING, *WAITING))
+        self._on(Event.OPEN)
+        await self._open()
+        self._replace_soon()
+
+    async def _open(self) -> None:
+        try:
+            self._on(await self._meet_in_attempts())
+        except BaseException:
+            if self._connection is not None:
+                self._disconnect()
+            self._on(Event.FAILED)
+            raise
+
+    async def _meet_in_attempts(self) -> Event:
         for _ in range(_OPEN_ATTEMPTS - 1):
             # Try again after an error, because a keeper process without containers may just be
             # exiting.
             with contextlib.suppress(Unavailable):
-                return await self._open()
-        await self._open()
+                return await self._meet()
+        return await self._meet()
 
-    async def _open(self) -> None:
+    async def _meet(self) -> Event:
         hello = await self._greet()
         plan = shim_version.plan(hello.get("code"), self._code)
         if plan is shim_version.Plan.RENEW and await self._renew():
@@ -125,17 +146,14 @@ class KeeperClient:
             _log.info("the container keeper now runs the installed code: %s", hello.get("code"))
         if self._connection is None:
             raise Unavailable("the container keeper ended right after its start; try again")
-        self._outdated = plan is not shim_version.Plan.KEEP
         self.keeper_pid = hello["pid"]
-        self._established = True
-        self._replace_soon()
+        return Event.CURRENT if plan is shim_version.Plan.KEEP else Event.OLD
 
     async def _greet(self) -> dict[str, Any]:
         """Connect to the keeper process, and return its description of itself.
 
         If no keeper process listens, one is started.
         """
-        self._established = False
         if self._connection is not None:  # the keeper process serves only the newest connection
             self._disconnect()
         loop = asyncio.get_running_loop()
@@ -148,12 +166,7 @@ class KeeperClient:
             connecting.add_done_callback(_close_result)
             raise
         loop.add_reader(self._connection.fileno(), self._on_readable)
-        try:
-            return await self._ask("hello")
-        except BaseException:
-            if self._connection is not None:
-                self._disconnect()
-            raise
+        return await self._ask("hello")
 
     async def _renew(self) -> bool:
         """Make the keeper process continue with the installed code.
@@ -182,42 +195,37 @@ class KeeperClient:
 
         Call this again after the end of each container.
         """
-        self._must_check = self._outdated
+        self._must_check = self._state in (State.OUTDATED, *WAITING)
         if self._must_check and (self._replacing is None or self._replacing.done()):
             self._replacing = asyncio.get_running_loop().create_task(self._replace())
 
     async def _replace(self) -> None:
         while self._must_check:  # another container may have ended during the last attempt
             self._must_check = False
-            await self._replace_if_idle()
+            await self._until(lambda: not self._requests)
+            if self._state is State.OUTDATED and not self._attached_early:
+                try:
+                    await self._replace_if_empty()
+                except (KeeperError, Unavailable) as error:
+                    _log.warning("cannot replace the container keeper: %s", error)
 
-    async def _replace_if_idle(self) -> None:
-        """Replace the keeper process if no container runs. Requests wait meanwhile."""
-        await _until_set(self._all_answered)
-        if self._attached_early or not self.connected:
-            return
-        self._may_send.clear()
-        given_up = False
+    async def _replace_if_empty(self) -> None:
+        self._on(Event.QUIET)
+        self._is_busy, found = False, Event.BUSY
         try:
-            self._running = []
             await self._ask("list")
-            if not self._running:
-                # Do not report the end of this keeper process as a loss.
-                given_up, self._established = True, False
-                await self._end_keeper()
-                await self.open()
-        except (KeeperError, Unavailable) as error:
-            _log.warning("cannot replace the container keeper: %s", error)
-            if given_up:
-                self._on_lost()
+            found = Event.BUSY if self._is_busy else Event.EMPTY
         finally:
-            self._running = None
-            self._may_send.set()
+            if self._state is State.CHECKING:  # or the keeper was lost, perhaps after its answer
+                self._on(found)
+        if self._state is State.REPLACING:
+            await self._end_keeper()
+            await self._open()
 
     async def _end_keeper(self) -> None:
         """Ask the keeper process to exit, and wait for that, but at most `_END_S` seconds."""
         connection = self._connection
-        with contextlib.suppress(Unavailable):  # the keeper process exited without an answer
+        with contextlib.suppress(Unavailable, KeeperError):  # it may exit without an answer
             await self._ask("bye")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_END_S):
@@ -292,26 +300,26 @@ class KeeperClient:
 
         The caller closes the descriptors `fds`.
         """
-        await _until_set(self._may_send)
         self._requests += 1
-        self._all_answered.clear()
-        if op == "attach" and self._connection is not None:
-            self._attached_early.add(fields["container"])
         try:
+            await self._until(lambda: self._state not in WAITING)
+            if self._state not in SENDING:
+                raise Unavailable(_GONE)
+            if op == "attach":
+                self._attached_early.add(fields["container"])
             return await self._ask(op, fds, timeout, **fields)
         finally:
             if op in ("start", "forget") and fields.get("container") in self._attached_early:
                 self._attached_early.remove(fields["container"])
                 self._replace_soon()  # the client may have prevented the last replacement
             self._requests -= 1
-            if not self._requests:
-                self._all_answered.set()
+            self._changed.set()
 
     async def _ask(
         self, op: str, fds: tuple[int, ...] = (), timeout: float = _REQUEST_S, **fields: Any
     ) -> dict[str, Any]:
         if self._connection is None:
-            raise Unavailable("the container keeper is gone; it is being started again")
+            raise Unavailable(_GONE)
         self._number += 1
         number = self._number
         try:
@@ -331,7 +339,7 @@ class KeeperClient:
     async def _send(self, message: dict[str, Any], fds: tuple[int, ...]) -> None:
         while True:
             if self._connection is None:
-                raise Unavailable("the container keeper is gone; it is being started again")
+                raise Unavailable(_GONE)
             try:
                 ipc.send(self._connection, message, fds)
             except ValueError as error:
@@ -380,8 +388,8 @@ class KeeperClient:
             future.set_exception(KeeperError(text, message.get("code", 0)))
 
     def _handle_event(self, event: dict[str, Any]) -> None:
-        if self._running is not None and event["event"] == "container":
-            self._running += [event["container"]] if event["running"] else []
+        if self._state is State.CHECKING and event["event"] == "container":
+            self._is_busy |= event["running"]
             return
         self._on_event(event)
         if event["event"] == "exit":
@@ -392,9 +400,7 @@ class KeeperClient:
             return
         self._disconnect()
         self._attached_early.clear()
-        if self._established:
-            self._established = False
-            self._on_lost()
+        self._on(Event.LOST)
 
     def _disconnect(self) -> None:
         assert self._connection is not None
@@ -408,7 +414,7 @@ class KeeperClient:
 
     async def close(self) -> None:
         """Close the connection. The keeper process continues as long as a container runs."""
-        self._outdated = False  # do not begin to replace the keeper process now
+        self._on(Event.CLOSE)
         if self._replacing is not None:
             self._replacing.cancel()
             await asyncio.wait([self._replacing])
@@ -418,12 +424,6 @@ class KeeperClient:
             await self._ask("bye", timeout=2.0)
         if self._connection is not None:
             self._disconnect()
-
-
-async def _until_set(event: asyncio.Event) -> None:
-    """Return while `event` is set. `Event.wait` also returns if it was cleared again meanwhile."""
-    while not event.is_set():
-        await event.wait()
 
 
 def _interpreter() -> int:

@@ -125,22 +125,6 @@ async def test_a_second_open_closes_the_first_connection(pair: tuple[KeeperClien
     assert client.connected
 
 
-async def test_a_request_waits_for_a_replacement_that_follows_another(
-    pair: tuple[KeeperClient, Keeper],
-) -> None:
-    client, keeper = pair
-    client._may_send.clear()
-    async with asyncio.TaskGroup() as group:
-        group.create_task(client.request("start"))
-        await asyncio.sleep(0)
-        client._may_send.set()
-        client._may_send.clear()
-        await asyncio.sleep(0)
-        assert not client._pending
-        client._may_send.set()
-        await keeper.answer({})
-
-
 async def test_clients_of_a_lost_keeper_do_not_delay_a_replacement(
     pair: tuple[KeeperClient, Keeper],
 ) -> None:
