@@ -92,6 +92,31 @@ ENGINE_TESTS := $(wildcard tests/integration/test_engine_*.py)
 runtime-test: packages setup ## run the tests of containers with runc and with crun; or one: make runtime-test RUNTIMES=crun (root)
 	for runtime in $(RUNTIMES); do SHOAL_TEST_RUNTIME=$$runtime $(BIN)/pytest -q -rsfE $(ENGINE_TESTS) || exit; done
 
+TESTS := $(OTHER_TESTS) $(LAB_TESTS)
+
+.PHONY: coverage
+coverage: setup ## show which lines and branches the tests reach, also in daemons; or some: make coverage TESTS=FILE (root)
+	@rm -rf $(VENV)/coverage; mkdir $(VENV)/coverage
+	-SHOAL_LAB_PATIENCE=3 $(BIN)/coverage run -m pytest -q --timeout 900 $(TESTS)
+	@$(BIN)/coverage combine --quiet
+	@$(BIN)/coverage report
+	@$(BIN)/coverage html --directory $(VENV)/coverage/html
+
+# Tests of the code that uses private names of aiohttp, grpclib, tarfile and others. They need none of the system
+# calls that conda's Python lacks.
+LIBRARY_TESTS := tests/unit/oracles tests/unit/node/buildkit tests/unit/common/csi tests/unit/cli/test_build_session.py \
+	$(addprefix tests/unit/node/,test_connection.py test_api_tls.py test_tls_accept.py api/test_hijacked_connections.py) \
+	tests/unit/worker/images/test_tar_reader.py tests/unit/worker/network/test_upstream.py \
+	tests/unit/common/test_regex_search.py tests/unit/common/test_aead.py
+OLDEST_TESTS := $(OTHER_TESTS) tests/integration/test_main_job.py tests/integration/test_builds.py
+
+.PHONY: versions-test
+versions-test: setup ## test the lowest versions that pyproject.toml allows, and the newest Python (root; needs micromamba)
+	./tests/support/versions.sh oldest $(PYTHON)
+	$(VENV)/oldest/bin/pytest -q $(OLDEST_TESTS)
+	./tests/support/versions.sh newest $(PYTHON)
+	$(VENV)/newest/bin/pytest -q $(LIBRARY_TESTS)
+
 .PHONY: upgrade-test
 upgrade-test: packages setup ## upgrade clusters of the released version in every order, while a service is used (root)
 	$(BIN)/pytest -q -rs tests/upgrade
@@ -139,11 +164,13 @@ package-lock: setup ## write the newest versions of all dependencies to package/
 fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7
 	INPUTS=$${INPUTS:-5000} $(BIN)/pytest -q --timeout 0 tests/unit/test_parsers.py -k withstands
 
-EXACT_TESTS := tests/unit/oracles $(wildcard tests/unit/worker/*/test_exact_*.py) tests/unit/worker/runtime/test_keeper_states.py
+EXACT_TESTS := tests/unit/oracles $(wildcard tests/unit/worker/*/test_exact_*.py) \
+	tests/unit/worker/runtime/test_keeper_states.py tests/unit/worker/runtime/test_seccomp_oracle.py
 
 .PHONY: exact
 exact: setup ## with new seeds until Ctrl-C: compare with libraries, and count lines through logs and the keeper's connection
-	while FIRST=$$((RANDOM << 30 | RANDOM << 15)) TIMES=5 $(BIN)/pytest -q -x --timeout 0 $(EXACT_TESTS); do :; done; false
+	@while first=$$((RANDOM << 30 | RANDOM << 15)); FIRST=$$first TIMES=5 $(BIN)/pytest -q -x --timeout 0 $(EXACT_TESTS); do :; done; \
+		echo "The last round had FIRST=$$first TIMES=5"; false
 
 .PHONY: sim
 sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, or one: make sim SEED=7 TEST=stores

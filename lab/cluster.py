@@ -1,5 +1,7 @@
 """A cluster on one computer: several simulated machines, connected by a network switch."""
 
+import contextlib
+import os
 import shutil
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -172,6 +174,9 @@ class Cluster:
 
         This also works if another process created the lab, or if that process has crashed.
         """
+        if "COVERAGE_PROCESS_CONFIG" in os.environ:  # a killed daemon would not save its results
+            with contextlib.suppress(LabError):
+                self.each(Machine.stop_daemon, [m for m in self.machines if m.daemon])
         self.each(lambda machine: machine.kill(), self.machines or self._strays())
         self.switch.down()
         left = cgroups.remove(self.prefix)

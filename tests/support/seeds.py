@@ -3,15 +3,16 @@
 import os
 from collections.abc import Callable
 
+FIRST = int(os.environ.get("FIRST", 0))
+
 
 def for_seeds(check: Callable[[int], object], count: int) -> None:
     """Call `check` with `count` seeds. A failure says how to repeat it.
 
     In the environment, TIMES multiplies `count`, FIRST is the first seed, and SEED the only one.
     """
-    first, times = int(os.environ.get("FIRST", 0)), int(os.environ.get("TIMES", 1))
-    one = os.environ.get("SEED")
-    for seed in [int(one)] if one else range(first, first + count * times):
+    one, times = os.environ.get("SEED"), int(os.environ.get("TIMES", 1))
+    for seed in [int(one)] if one else range(FIRST, FIRST + count * times):
         try:
             check(seed)
         except Exception as error:

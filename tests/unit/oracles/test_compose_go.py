@@ -44,7 +44,7 @@ def by_compose(directory: Path, service: dict[str, object]) -> dict[str, str]:
     command = [COMPOSE, "-p", "p", "-f", directory / "c.yaml", "config"]
     done = subprocess.run(command, env=OUTSIDE | {"HOME": str(directory)}, capture_output=True)
     assert done.stdout, done.stderr[-500:]
-    found = yaml.load(done.stdout, yaml.CBaseLoader)["services"]["s"]["environment"]
+    found = yaml.load(done.stdout, yaml.BaseLoader)["services"]["s"]["environment"]
     return {name: value.replace("$$", "$") for name, value in found.items()}
 
 

@@ -7,6 +7,7 @@ import tempfile
 
 import pytest
 
+from tests.support.seeds import FIRST
 from tests.unit.worker.runtime.test_seccomp import ALLOW, EPERM, I386, X86_64, execute
 from worker.runtime.seccomp import default
 from worker.runtime.seccomp.profile import compile_oci, numbers
@@ -99,7 +100,7 @@ def decisions(rng: random.Random, profile: dict):
 
 
 def test_one_rule_for_each_call_is_decided_as_by_libseccomp() -> None:
-    rng, seen = random.Random(1), set()
+    rng, seen = random.Random(FIRST + 1), set()
     for _ in range(100):
         usual, other = rng.sample(ACTIONS, 2)
         rules = [random_rule(rng, name, other, 2) for name in rng.sample(NAMES, 4)]
@@ -111,7 +112,7 @@ def test_one_rule_for_each_call_is_decided_as_by_libseccomp() -> None:
 
 
 def test_contradicting_rules_allow_nothing_that_libseccomp_refuses() -> None:
-    rng, refused = random.Random(2), 0
+    rng, refused = random.Random(FIRST + 2), 0
     for _ in range(100):
         names = rng.choices(("kill", "socket", "socketcall"), k=4)
         rules = [
