@@ -195,10 +195,12 @@ class Forwarder:
     async def _deliver(self, messages: Iterable[Message]) -> None:
         size = 1 if self._driver.endpoint.datagrams else _GROUP
         left = iter(messages)
+        # Skip without a pause. If the daemon stopped in between, it would save an older position.
+        known = sum(1 for _ in itertools.islice(left, self._skip))
+        self._skip -= known
+        self._mark = msgspec.structs.replace(self._mark, sent=self._mark.sent + known)
         while group := list(itertools.islice(left, size)):
-            known = min(self._skip, len(group))
-            self._skip -= known
-            new = [packet for message in group[known:] for packet in self._driver.encode(message)]
+            new = [packet for message in group for packet in self._driver.encode(message)]
             if new:
                 await self._connection.deliver(new)
             self._mark = msgspec.structs.replace(self._mark, sent=self._mark.sent + len(group))

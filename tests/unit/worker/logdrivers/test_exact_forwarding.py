@@ -180,4 +180,5 @@ def test_a_log_server_gets_each_line_once(name: str, monkeypatch: pytest.MonkeyP
         ):
             runner.run(play(seed, Path(folder), name))
 
-    for_seeds(check, 4)
+    check(21903224700929)  # two restarts in quick succession
+    for_seeds(check, 3)
