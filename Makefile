@@ -24,12 +24,14 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
-$(VENV)/.ready: pyproject.toml
-	@test -n "$(PYTHON)" || { echo "Shoal needs Python 3.11 or newer with venv: apt-get install python3 python3-venv"; exit 1; }
+NEED_PYTHON = test -n "$(PYTHON)" || { echo "Shoal needs Python 3.11 or newer with venv: apt-get install python3 python3-venv"; exit 1; }
+
+$(VENV)/.ready: pyproject.toml package/constraints-dev.txt
+	@$(NEED_PYTHON)
 	@echo "Making a virtual environment in $(VENV) with $$($(PYTHON) --version)"
 	@$(PYTHON) -m venv $(VENV)
 	@echo "Installing Shoal and what its tests need there; this takes a minute or two"
-	@$(BIN)/pip install -qq --disable-pip-version-check --editable '.[dev]'
+	@$(BIN)/pip install -qq --disable-pip-version-check --constraint package/constraints-dev.txt --editable '.[dev]'
 	@$(BIN)/python -m compileall -qq cli common lab manager node worker # or the first daemons all do it at once
 	@echo "Done: $(BIN)/shoal and $(BIN)/shoald are ready"
 	@touch $@
@@ -135,12 +137,12 @@ vm-test: setup ## run the tests that depend on the kernel in a virtual machine: 
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) env SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -rs tests/integration/test_reachability.py
 
 .PHONY: vm-service
-vm-service: package ## test the Debian package in a virtual machine: restarts, an upgrade, a reboot, removal; also ARCH=arm64
+vm-service: package setup ## test the Debian package in a virtual machine: restarts, an upgrade, a reboot, removal; also ARCH=arm64
 	@./tests/support/packages.sh vm $(ARCH)
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) $(if $(ARCH),--arch $(ARCH)) --stock --reboots tests/vm/service.sh
 
 .PHONY: vms
-vms: package ## test the Debian package on three virtual machines: an update, a lost machine, reboots; counts failed requests
+vms: package setup ## test the Debian package on three virtual machines: an update, a lost machine, reboots; counts failed requests
 	@./tests/support/packages.sh vm
 	$(BIN)/python -m lab.vms --debian $(DEBIAN) play
 
@@ -148,17 +150,33 @@ vms: package ## test the Debian package on three virtual machines: an update, a 
 console: ## build the page of the web console (needs npm)
 	@./console/build.sh
 
+# Packaging needs no test tools, but the product's libraries: the man pages come from the commands.
+PACKAGING := build/venv
+
+$(PACKAGING)/.ready: package/requirements.txt
+	@$(NEED_PYTHON)
+	@$(PYTHON) -m venv --clear $(PACKAGING)
+	@$(PACKAGING)/bin/pip install -qq --disable-pip-version-check --no-compile --requirement $<
+	@touch $@
+
 .PHONY: package
-package: setup ## build the Debian package in dist/; also ARCH=arm64
+package: $(PACKAGING)/.ready ## build the Debian package in dist/; also ARCH=arm64
 	@if command -v npm >/dev/null; then ./console/build.sh; else echo "npm is missing, so the package will not contain the web console"; fi
-	@$(BIN)/python -m package.build_deb $(if $(ARCH),--arch $(ARCH))
+	@$(PACKAGING)/bin/python -m package.build_deb $(if $(ARCH),--arch $(ARCH))
 
 .PHONY: package-lock
-package-lock: setup ## write the newest versions of all dependencies to package/requirements.txt
+UPGRADE := --upgrade
+LOCK = $(BIN)/uv pip compile --quiet $(UPGRADE) --no-annotate --python-version 3.11 \
+	--python-platform x86_64-manylinux_2_28 --custom-compile-command "make package-lock" pyproject.toml
+package-lock: ## pin the newest versions of all dependencies and tools in package/; only those of new ones: UPGRADE=
+	@test -x $(BIN)/pip || $(MAKE) setup
 	@$(BIN)/pip install -qq --disable-pip-version-check uv
-	@$(BIN)/uv pip compile --quiet --upgrade --generate-hashes --no-annotate --python-version 3.11 \
-		--python-platform x86_64-manylinux_2_28 --custom-compile-command "make package-lock" \
-		--output-file package/requirements.txt pyproject.toml
+	@$(LOCK) --generate-hashes --output-file package/requirements.txt
+	@$(LOCK) --extra dev --constraint package/requirements.txt --output-file package/constraints-dev.txt
+
+.PHONY: reference
+reference: setup ## write docs/commands.md, from the help of all commands
+	@$(BIN)/python -m package.manual markdown docs/commands.md
 
 .PHONY: fuzz
 fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7

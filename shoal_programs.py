@@ -1,34 +1,13 @@
-"""Starts the programs that pip installs: `shoal`, `shoald` and `shoal-runtime`.
+"""Keeps the programs of an editable installation from before release 0.3.0 working.
 
-If a folder in PYTHONPATH has its own package `common` or `cli`, Python would import that instead of
-Shoal's package. So the programs start again without PYTHONPATH.
+Their scripts import this module, and cannot find the package `shoal`. Wheels do not contain it.
 """
 
 import os
 import sys
 
+sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
-def shoal() -> None:
-    _leave_out_python_path()
-    from cli.main import main
+from shoal import shoal, shoal_runtime, shoald
 
-    main()
-
-
-def shoald() -> None:
-    _leave_out_python_path()
-    from node.main import main
-
-    main()
-
-
-def shoal_runtime() -> None:
-    _leave_out_python_path()
-    from worker.runtime.oci.cli import main
-
-    main()
-
-
-def _leave_out_python_path() -> None:
-    if os.environ.get("PYTHONPATH") and not sys.flags.ignore_environment:
-        os.execv(sys.executable, [sys.executable, "-E", *sys.orig_argv[1:]])
+__all__ = ["shoal", "shoal_runtime", "shoald"]

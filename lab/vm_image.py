@@ -270,7 +270,7 @@ def _download(wheels: Path, release: Release, arch: str) -> None:
     _run(
         *(sys.executable, "-m", "pip", "download", "-qq", "--dest", str(wheels)),
         *("--only-binary=:all:", f"--python-version={release.python}", *platforms),
-        *("setuptools>=65", "wheel", *_requirements()),
+        *("hatchling", "editables", *_requirements()),
     )
 
 

@@ -45,8 +45,8 @@ def console(client: Client, port: int, open_it: bool) -> None:
     client.check_shoal()
     if not (PAGE / "index.html").is_file():
         raise CliError(
-            "the console's page is not part of this installation: run `make console` in the "
-            "sources and install them again, or install the Debian package"
+            "the console's page is not part of this installation: install npm, and then Shoal "
+            "again; in a checkout, run `make console`"
         )
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(_serve(client, port, open_it))

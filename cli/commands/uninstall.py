@@ -27,6 +27,7 @@ from common.mount_table import read_mounts
 from common.remove_tree import remove_tree
 
 _PYTHON = (sys.executable, "-P", "-m")  # -P: do not import modules from the current folder
+_CODE = str(Path(__file__).resolve().parents[2])  # in a wheel, Python does not search there
 _CONFIG = Path("/etc/shoal/shoald.toml")
 # Seconds to wait until the keeper process has ended. It starts containers, and ends after them.
 _KEEPER_END_S = 3.0
@@ -198,7 +199,12 @@ def _daemon(
         start = [*_PYTHON, "node.main", "--host", f"unix://{place}"]
         start += ["--config", str(config)] if config is not None else []
         daemon = subprocess.Popen(
-            start, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            start,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+            env=os.environ | {"PYTHONPATH": _CODE},
         )
         try:
             while not place.exists():  # once the socket exists, the daemon will answer
@@ -216,7 +222,8 @@ def _daemon(
 def _run(host: str, *command: str) -> str:
     """Run a command of `shoal` with the daemon at `host`. Raises CliError if it fails."""
     line = [*_PYTHON, "cli.main", "-H", host, *command]
-    done = subprocess.run(line, capture_output=True, text=True, check=False)
+    environment = os.environ | {"PYTHONPATH": _CODE}
+    done = subprocess.run(line, env=environment, capture_output=True, text=True, check=False)
     if done.returncode:
         why = done.stderr.strip().removeprefix("Error: ")
         raise CliError(f"`shoal {command[0]}`: {why}; no folder was deleted")

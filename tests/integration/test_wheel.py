@@ -1,28 +1,122 @@
-"""Tests that pip builds the web console's page into the wheel."""
+"""Installs the last commit with pip, from a wheel and from a git URL, and uses it elsewhere.
 
+The wheel is built from the source archive, so it has only what that archive has.
+"""
+
+import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import zipfile
 from pathlib import Path
 
+import pytest
+
+from lab.api import wait_until
+from lab.images import web_name
 from package.build_deb import PROJECT
 
-# npm takes long, and test_console.py tests its result.
-BUILD = 'page="$(dirname "$0")/../cli/console/page"; mkdir "$page"; echo built >"$page/index.html"'
+pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+
+PAGE = "shoal/_lib/cli/console/page"
 
 
-def test_a_wheel_from_a_clean_checkout_has_the_console(tmp_path: Path) -> None:
-    source = tmp_path / "source"
-    for name in (
-        *("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "shoal_programs.py"),
-        *("common/__init__.py", "common/version.py", "cli/__init__.py", "cli/console/__init__.py"),
+def run(*command: str | Path, cwd: Path, **environment: str) -> str:
+    done = subprocess.run(
+        command, cwd=cwd, env=os.environ | environment, capture_output=True, text=True
+    )
+    assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+    return done.stdout + done.stderr
+
+
+def install(source: str | Path, venv: Path) -> Path:
+    """Install `source` in a new virtual environment, and return its site-packages.
+
+    The environment borrows the libraries of this one, but not its editable Shoal.
+    """
+    run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=venv.parent)
+    (packages,) = venv.glob("lib/*/site-packages")
+    (packages / "libraries.pth").write_text(sysconfig.get_path("purelib"))
+    pip = (sys.executable, "-m", "pip", "--python", venv / "bin/python", "install", "--no-index")
+    options = ("--no-deps", "--no-build-isolation", "--ignore-installed", "--no-compile")
+    run(*pip, *options, source, cwd=venv, npm_config_prefer_offline="true")
+    return packages
+
+
+def files(packages: Path) -> dict[str, bytes]:
+    found = (path for path in (packages / "shoal").rglob("*") if path.is_file())
+    return {str(path.relative_to(packages)): path.read_bytes() for path in found}
+
+
+@pytest.fixture(scope="module")
+def from_git(lab_allowed: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if shutil.which("npm") is None:
+        pytest.skip("npm is missing, which builds the console")
+    return install(f"git+file://{PROJECT}", tmp_path_factory.mktemp("git") / "venv")
+
+
+@pytest.fixture(scope="module")
+def wheel(from_git: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build without npm, which takes long: the clone gets the page that pip has just built."""
+    work = tmp_path_factory.mktemp("wheel")
+    run("git", "clone", "--quiet", PROJECT, "clone", cwd=work)
+    shutil.copytree(from_git / PAGE, work / "clone/cli/console/page")
+    build = (sys.executable, "-m", "hatchling", "build", "--directory", work, "--target")
+    assert "npm is missing" in run(*build, "sdist", cwd=work / "clone", PATH="")
+    run("tar", "-xf", *work.glob("shoal-*.tar.gz"), cwd=work)
+    (unpacked,) = work.glob("shoal-*/")
+    assert (unpacked / "package/shoald.service").is_file()
+    assert "npm is missing" not in run(*build, "wheel", cwd=unpacked, PATH="")
+    return next(work.glob("shoal-*.whl"))
+
+
+def test_the_wheel_has_one_package_with_the_console(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        names = archive.namelist()
+    assert {name.split("/")[0] for name in names if ".dist-info/" not in name} == {
+        "shoal",
+        "lab.py",
+    }
+    assert {f"{PAGE}/index.html", f"{PAGE}/console.js"} <= set(names)
+
+
+def test_both_installations_are_equal_and_run_the_main_job_beside_foreign_packages(
+    wheel: Path, from_git: Path, tmp_path: Path
+) -> None:
+    packages = install(wheel, tmp_path / "venv")
+    assert files(packages) == files(from_git)
+    for name in ("cli", "common", "manager", "node", "worker"):
+        (packages / name).mkdir()
+        (packages / name / "__init__.py").write_text("raise ImportError('not Shoal')")
+    programs = tmp_path / "venv/bin"
+    for program in (
+        programs / "shoald",
+        programs / "shoal-runtime",
+        from_git.parents[2] / "bin/shoal",
     ):
-        (source / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(PROJECT / name, source / name)
-    (source / "console").mkdir()
-    (source / "console/build.sh").write_text(BUILD)
-    pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", tmp_path]
-    subprocess.run([*pip, source], check=True)
-    with zipfile.ZipFile(next(tmp_path.glob("shoal-*.whl"))) as wheel:
-        assert wheel.read("cli/console/page/index.html") == b"built\n"
+        assert "usage" in run(program, "--help", cwd=tmp_path, PYTHONDONTWRITEBYTECODE="").lower()
+    assert "usage" in run(programs / "python", "-m", "lab.load", "--help", cwd=tmp_path).lower()
+
+    def lab(*words: str) -> str:
+        prefix = ("--prefix", f"t{os.getpid()}-wheel")
+        return run(programs / "python", "-m", "lab", *prefix, *words, cwd=tmp_path)
+
+    def shoal(line: str) -> str:
+        return lab("shell", "m1", "shoal", *line.split())
+
+    def answer() -> str:
+        return lab("shell", "m2", "sh", "-c", "busybox wget -T 5 -qO- 127.0.0.1:8080 || true")
+
+    try:
+        lab("up", "--machines", "2")
+        lab("images", "--load")
+        quick = (
+            "--no-resolve-image --update-monitor 1s --update-parallelism 0 --stop-grace-period 1s"
+        )
+        shoal(f"service create --name web --replicas 2 -p 8080:80 {quick} {web_name(1)}")
+        wait_until(lambda: "version 1" in answer(), "the service answers", 120)
+        shoal(f"service update --no-resolve-image --image {web_name(2)} web")
+        wait_until(lambda: "version 2" in answer(), "the new version answers", 120)
+    finally:
+        lab("down")

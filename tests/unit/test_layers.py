@@ -153,6 +153,6 @@ def test_modules_named_in_docstrings_and_comments_exist() -> None:
         f"{path.relative_to(ROOT)}: {name}"
         for path in paths
         for name in re.findall(r"[a-z_0-9]+\.py\b", path.read_text())
-        if name not in names | {"setup.py"}
+        if name not in names
     ]
     assert not gone

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-import shoal_programs
 from package.build_deb import PROGRAMS, PROJECT
 
 SCRIPTS = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]["scripts"]
@@ -18,12 +17,12 @@ def test_pip_installs_the_programs_of_the_debian_package() -> None:
     assert SCRIPTS.keys() == PROGRAMS.keys()
 
 
+@pytest.mark.parametrize("module", ["shoal", "shoal_programs"])
 @pytest.mark.parametrize("program", SCRIPTS)
 def test_programs_ignore_packages_of_the_same_name_on_pythonpath(
-    program: str, tmp_path: Path
+    program: str, module: str, tmp_path: Path
 ) -> None:
-    module, _, function = SCRIPTS[program].partition(":")
-    assert (module, hasattr(shoal_programs, function)) == ("shoal_programs", True)
+    function = SCRIPTS[program].removeprefix("shoal:")
     for name in ("common", "cli", "node", "worker"):
         (tmp_path / "others" / name).mkdir(parents=True)
         (tmp_path / "others" / name / "__init__.py").touch()
