@@ -25,7 +25,7 @@ from pathlib import Path
 from common.version import VERSION
 
 PROJECT = Path(__file__).resolve().parents[1]
-PYTHONS = ("3.11", "3.13")  # the Python versions of Debian 12 and 13, as in package/control
+PYTHONS = ("3.11", "3.12", "3.13", "3.14")  # as in package/control
 PROGRAMS = {"shoal": "cli.main", "shoald": "node.main", "shoal-runtime": "worker.runtime.oci.cli"}
 
 _PACKAGES = ("cli", "common", "lab", "manager", "node", "worker")
@@ -103,6 +103,7 @@ def build(output: Path, arch: str, compression: Iterable[str] = ("-Zxz",)) -> Pa
             shutil.copytree(_CONSOLE, source / _CONSOLE.relative_to(PROJECT))
         _add_program(root, source, arch)
         _add_completions(root, source)
+        _add_man_pages(root, source)
         for name, place in _FILES.items():
             _write(root / place, (source / "package" / name).read_bytes())
         _add_documents(root, source, committed)
@@ -189,6 +190,14 @@ def _add_completions(root: Path, source: Path) -> None:
         command = (sys.executable, "-P", "-m", "cli.main", "completion", shell)
         text = _output(*command, PYTHONPATH=str(source))
         _write(root / place, f"{text}\n".encode())
+
+
+def _add_man_pages(root: Path, source: Path) -> None:
+    made = source.with_name("man")
+    _output(sys.executable, "-P", "-m", "package.manual", "man", str(made), PYTHONPATH=str(source))
+    for path in made.glob("*/*"):
+        place = root / f"usr/share/man/{path.relative_to(made)}.gz"
+        _write(place, gzip.compress(path.read_bytes(), mtime=0))
 
 
 def _add_documents(root: Path, source: Path, committed: int) -> None:

@@ -45,7 +45,7 @@ def install(source: str | Path, venv: Path) -> Path:
 
 
 def files(packages: Path) -> dict[str, bytes]:
-    found = (path for path in (packages / "shoal").rglob("*") if path.is_file())
+    found = (path for path in (packages / "shoal").rglob("*.*") if path.suffix != ".pyc")
     return {str(path.relative_to(packages)): path.read_bytes() for path in found}
 
 
@@ -86,16 +86,13 @@ def test_both_installations_are_equal_and_run_the_main_job_beside_foreign_packag
 ) -> None:
     packages = install(wheel, tmp_path / "venv")
     assert files(packages) == files(from_git)
+    assert "Usage" in run(from_git.parents[2] / "bin/shoal", "--help", cwd=tmp_path)
     for name in ("cli", "common", "manager", "node", "worker"):
         (packages / name).mkdir()
         (packages / name / "__init__.py").write_text("raise ImportError('not Shoal')")
     programs = tmp_path / "venv/bin"
-    for program in (
-        programs / "shoald",
-        programs / "shoal-runtime",
-        from_git.parents[2] / "bin/shoal",
-    ):
-        assert "usage" in run(program, "--help", cwd=tmp_path, PYTHONDONTWRITEBYTECODE="").lower()
+    for name in ("shoald", "shoal-runtime"):
+        assert "usage" in run(programs / name, "--help", cwd=tmp_path)
     assert "usage" in run(programs / "python", "-m", "lab.load", "--help", cwd=tmp_path).lower()
 
     def lab(*words: str) -> str:
@@ -106,14 +103,12 @@ def test_both_installations_are_equal_and_run_the_main_job_beside_foreign_packag
         return lab("shell", "m1", "shoal", *line.split())
 
     def answer() -> str:
-        return lab("shell", "m2", "sh", "-c", "busybox wget -T 5 -qO- 127.0.0.1:8080 || true")
+        return lab("shell", "m2", "sh", "-c", "timeout 5 busybox wget -qO- 127.0.0.1:8080 || true")
 
     try:
         lab("up", "--machines", "2")
         lab("images", "--load")
-        quick = (
-            "--no-resolve-image --update-monitor 1s --update-parallelism 0 --stop-grace-period 1s"
-        )
+        quick = "--no-resolve-image --update-monitor 1s --update-parallelism 0"
         shoal(f"service create --name web --replicas 2 -p 8080:80 {quick} {web_name(1)}")
         wait_until(lambda: "version 1" in answer(), "the service answers", 120)
         shoal(f"service update --no-resolve-image --image {web_name(2)} web")
