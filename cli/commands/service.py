@@ -10,7 +10,6 @@ from cli.commands.rebalance import rebalance_services
 from cli.commands.secret import references
 from cli.commands.service_exec import exec_in_service
 from cli.daemon.client import Client
-from cli.daemon.credentials import credentials
 from cli.daemon.errors import CliError
 from cli.flags import types
 from cli.flags.meant import options_first
@@ -358,6 +357,8 @@ def _login(spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, str]:
     """
     if not flags.get("with_registry_auth"):
         return {}
+    from cli.daemon.credentials import credentials  # imported here, because the import is slow
+
     image = spec["TaskTemplate"]["ContainerSpec"]["Image"]
     found = credentials(image)
     if not found:  # only a warning, because public images need no login

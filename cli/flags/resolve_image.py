@@ -10,10 +10,8 @@ from typing import Any, TypeVar
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.credentials import credentials
 from cli.daemon.errors import ApiError, CliError
 from common.errors import Invalid
-from common.image_reference import DEFAULT_HOST, parse
 from common.model import extension_labels
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -93,6 +91,10 @@ def pin_all(
 
 def _ask(client: Client, image: str) -> Pinned | CliError:
     """Return the image with its digest and platforms, or the error if they are not available."""
+    # Imported here and below, because lists of services and tasks would start 20 ms later.
+    from cli.daemon.credentials import credentials
+    from common.image_reference import parse
+
     try:
         name = parse(image)
     except Invalid:
@@ -117,6 +119,8 @@ def _warn(text: str) -> None:
 
 
 def _warning(image: str, error: CliError) -> str:
+    from common.image_reference import DEFAULT_HOST, parse
+
     asked = parse(image)
     host = "Docker Hub" if asked.host == DEFAULT_HOST else asked.host
     name = asked.familiar.removeprefix(f"{asked.host}/")
@@ -132,6 +136,8 @@ def short_image(image: str) -> str:
 
 
 def _familiar(image: str) -> str:
+    from common.image_reference import parse
+
     try:
         return parse(image).familiar
     except Invalid:

@@ -111,7 +111,7 @@ def test_both_installations_are_equal_and_run_the_main_job_beside_foreign_packag
         quick = "--no-resolve-image --update-monitor 1s --update-parallelism 0"
         shoal(f"service create --name web --replicas 2 -p 8080:80 {quick} {web_name(1)}")
         wait_until(lambda: "version 1" in answer(), "the service answers", 120)
-        shoal(f"service update --no-resolve-image --image {web_name(2)} web")
+        shoal(f"service update --detach --no-resolve-image --image {web_name(2)} web")
         wait_until(lambda: "version 2" in answer(), "the new version answers", 120)
     finally:
         lab("down")

@@ -56,6 +56,11 @@ def test_the_help_imports_no_command_and_no_http_client() -> None:
     assert not loaded & {"cli.commands.service", "http.client", "asyncio", "msgspec"}
 
 
+def test_service_commands_start_without_slow_libraries() -> None:
+    loaded = modules_after("import cli.commands.service")
+    assert not loaded & {"aiohttp", "asyncio", "msgspec", "yaml"}
+
+
 def test_all_commands_can_be_imported_without_what_only_linux_has() -> None:
     loaded = modules_after(
         """
