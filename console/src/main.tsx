@@ -11,6 +11,7 @@ import { messageOf } from "./parts/load";
 import { Jump } from "./parts/jump";
 import { drawOnlyPlainText, plain } from "./parts/plain_text";
 import { hrefOf, usePlace } from "./route";
+import { ContainerLogs, Containers } from "./views/containers";
 import { Files } from "./views/files";
 import { LogChoice, Logs, StackLogs } from "./views/logs";
 import { Node, Nodes } from "./views/nodes";
@@ -39,6 +40,7 @@ const VIEWS: Record<string, View> = {
   services: { title: "Services", List: Services, One: Service },
   stacks: { title: "Stacks", List: Stacks, One: Stack },
   nodes: { title: "Nodes", List: Nodes, One: Node },
+  containers: { title: "Containers", List: Containers, One: ContainerLogs },
   volumes: { title: "Volumes", List: Volumes },
   logs: { title: "Logs", List: LogChoice, One: Logs },
   timeline: { title: "Timeline", List: Timeline },

@@ -313,9 +313,59 @@ def test_the_search_has_the_focus_before_the_next_key_can_arrive(page):
     assert focused == "search"
 
 
+def test_a_standalone_container_shows_its_log_and_can_be_stopped_and_removed(page, machine):
+    command = ["sh", "-c", "echo by myself; exec sleep 9999"]
+    spec = {"Image": "web:1", "Cmd": command, "StopSignal": "SIGKILL"}
+    machine.api.post("/containers/create", spec, name="alone")
+    go(page, "containers")
+    row = page.get_by_role("row", name="alone")
+
+    def press(action):
+        row.get_by_role("button", name=action).click()
+        page.get_by_role("dialog").get_by_role("button", name=action).click()
+
+    press("Start")
+    expect(row).to_contain_text("Up")
+    expect(page.get_by_role("row")).to_have_count(2)  # the heading, and no container of a task
+    row.get_by_role("link").click()
+    expect(page.get_by_text("by myself", exact=True)).to_be_in_viewport()
+    page.go_back()
+    press("Stop")
+    expect(row).to_contain_text("Exited (137)")
+    press("Remove")
+    expect(page.get_by_text("There are none.")).to_be_visible()
+
+
+def test_the_join_command_is_that_of_the_command_line(page, machine):
+    go(page, "nodes")
+    page.get_by_role("button", name="Add a node").click()
+    for role in ("Worker", "Manager"):
+        page.get_by_label("Role").select_option(role)
+        command = [sys.executable, "-m", "cli.main", "-H", machine.host, "swarm", "join-token"]
+        said = subprocess.check_output([*command, role.lower()], text=True)
+        expect(page.get_by_role("dialog")).to_contain_text(said.strip().splitlines()[-1].strip())
+
+
+def test_a_network_can_be_created_after_a_mistake(page, machine):
+    go(page, "resources")
+    page.get_by_role("button", name="New network").click()
+    page.get_by_label("Name", exact=True).fill("backend")
+    page.get_by_label("Subnet").fill("10.77.0/24")
+    page.get_by_label("Do not route").check()
+    page.get_by_label("Encrypt").check()
+    page.get_by_role("button", name="Create", exact=True).click()
+    expect(page.get_by_role("alert")).to_contain_text("10.77.0/24")
+    page.get_by_label("Subnet").fill("10.77.0.0/24")
+    page.get_by_role("button", name="Create", exact=True).click()
+    expect(page.get_by_role("row", name="backend")).to_contain_text("10.77.0.0/24")
+    made = machine.api.get("/networks/backend")
+    assert (made["Internal"], made["Attachable"]) == (True, False)
+    assert "encrypted" in made["Options"]
+
+
 @pytest.mark.parametrize("view", ["", "services", "services/web", "stacks", "nodes", "nodes/m1",
                                   "logs", "timeline", "files", "resources", "problems", "volumes",
-                                  "services/web/spec"])  # fmt: skip
+                                  "services/web/spec", "containers"])  # fmt: skip
 def test_every_view_fits_a_phone(page, view):
     page.set_viewport_size({"width": 390, "height": 800})
     go(page, view)

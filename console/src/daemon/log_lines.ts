@@ -13,7 +13,8 @@ export interface LogLine {
 const HEAD = 8; // bytes: stream, three zeros, length
 const STDERR = 2;
 const BROKEN = 3; // stream number of a frame with an error, which ends the log
-const LINE = /^(\S+) (\S*com\.docker\.swarm\.task\.id=(\w*)\S*) ?([\s\S]*)$/;
+const WITH_TASK = /^(?<time>\S+) \S*com\.docker\.swarm\.task\.id=(?<task>\w*)\S* ?(?<text>[\s\S]*)$/;
+const WITHOUT_TASK = /^(?<time>\d{4}-\S+Z) (?<text>[\s\S]*)$/;
 
 /** Joins the pieces of a stream into log lines. */
 export class LogReader {
@@ -21,7 +22,10 @@ export class LogReader {
   private readonly decoder = new TextDecoder();
 
   /** `isTerminal`: the service has a terminal (`--tty`), so its stream has no frames. */
-  constructor(private readonly isTerminal: boolean) {}
+  constructor(
+    private readonly isTerminal: boolean,
+    private readonly hasTasks: boolean,
+  ) {}
 
   take(piece: Uint8Array): LogLine[] {
     const data = new Uint8Array(this.rest.length + piece.length);
@@ -38,7 +42,7 @@ export class LogReader {
       const end = place + HEAD + view.getUint32(place + 4);
       if (end > data.length) break;
       const text = this.decoder.decode(data.subarray(place + HEAD, end));
-      lines.push(parseLine(text, data[place]!));
+      lines.push(parseLine(text, data[place]!, this.hasTasks));
       place = end;
     }
     this.rest = data.slice(place);
@@ -49,12 +53,12 @@ export class LogReader {
     const end = data.lastIndexOf(10) + 1;
     this.rest = data.slice(end);
     const text = this.decoder.decode(data.subarray(0, end));
-    return text.split("\n").slice(0, -1).map((line) => parseLine(line, 1));
+    return text.split("\n").slice(0, -1).map((line) => parseLine(line, 1, this.hasTasks));
   }
 }
 
-function parseLine(line: string, stream: number): LogLine {
-  const found = stream === BROKEN ? null : LINE.exec(line);
-  const text = plain((found?.[4] ?? line).replace(/\r?\n$/, ""));
-  return { time: found?.[1] ?? "", task: found?.[3] ?? "", isError: stream >= STDERR, text };
+function parseLine(line: string, stream: number, hasTask: boolean): LogLine {
+  const found = stream === BROKEN ? undefined : (hasTask ? WITH_TASK : WITHOUT_TASK).exec(line)?.groups;
+  const text = plain((found?.["text"] ?? line).replace(/\r?\n$/, ""));
+  return { time: found?.["time"] ?? "", task: found?.["task"] ?? "", isError: stream >= STDERR, text };
 }

@@ -1,4 +1,4 @@
-// Opens the logs of services and tasks, and keeps their lines in the order of time.
+// Opens the logs of services, tasks and containers, and keeps their lines in the order of time.
 
 import { get, url } from "./api";
 import { LogReader, type LogLine } from "./log_lines";
@@ -8,8 +8,14 @@ import type { Service, Task } from "./types";
 const LINES_MAX = 100_000; // maximum number of lines in memory; the oldest are removed
 
 export interface LogSource {
-  kind: "services" | "tasks";
+  kind: "services" | "tasks" | "containers";
   id: string;
+}
+
+async function hasTerminal(kind: LogSource["kind"], path: string): Promise<boolean> {
+  if (kind === "containers") return (await get<{ Config: { Tty: boolean } }>(`${path}/json`)).Config.Tty;
+  const { Spec: spec } = await get<Service | Task>(path);
+  return ("TaskTemplate" in spec ? spec.TaskTemplate : spec).ContainerSpec?.TTY === true;
 }
 
 /** Read a log. `onEnd` gets "" if nothing went wrong. Call the result to stop. */
@@ -23,11 +29,10 @@ export function readLog(
   let stream: Stream | undefined;
   async function begin(): Promise<void> {
     const path = `/${kind}/${encodeURIComponent(id)}`;
-    const { Spec: spec } = await get<Service | Task>(path);
+    const details = kind !== "containers";
+    const reader = new LogReader(await hasTerminal(kind, path), details);
     if (!isOpen) return;
-    const template = "TaskTemplate" in spec ? spec.TaskTemplate : spec;
-    const reader = new LogReader(template.ContainerSpec?.TTY === true);
-    const all = { stdout: true, stderr: true, timestamps: true, details: true, ...query };
+    const all = { stdout: true, stderr: true, timestamps: true, details, ...query };
     stream = openStream(
       { path: url(`${path}/logs`, all), terminal: false },
       { onData: (data) => onLines(reader.take(data)), onEnd },

@@ -198,6 +198,17 @@ export interface Network {
   IPAM?: { Config?: { Subnet: string }[] | null };
 }
 
+export interface ContainerSummary {
+  Id: string;
+  Names: string[];
+  Image: string;
+  Created: number;
+  State: string;
+  Status: string;
+  Labels: Record<string, string> | null;
+  Ports: { PrivatePort: number; PublicPort?: number; Type: string }[] | null;
+}
+
 export interface ImageSummary {
   Id: string;
   RepoTags: string[] | null;

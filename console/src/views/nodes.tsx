@@ -9,6 +9,7 @@ import { Empty, FilterField, State } from "../parts/basics";
 import { UsageChart } from "../parts/chart";
 import { bytes, counted, matches } from "../parts/format";
 import { Homes } from "../parts/homes";
+import { JoinDialog } from "../parts/join";
 import { useLoaded } from "../parts/load";
 import { NodeCards, useNodeUsage } from "../parts/node_cards";
 import { CHANGES, NodeChange, type NodeAction } from "../parts/node_change";
@@ -19,6 +20,7 @@ import { VolumeTable } from "./volumes";
 export function Nodes(): JSX.Element {
   const { nodes } = useCluster();
   const [wanted, setWanted] = useState("");
+  const [isJoining, setJoining] = useState(false);
   const shown = byName(nodes.values()).filter((node) =>
     matches(wanted, node.Name, node.Address, node.Role, node.State, node.Availability),
   );
@@ -26,8 +28,14 @@ export function Nodes(): JSX.Element {
     <>
       <header class="head">
         <h1>Nodes</h1>
-        <FilterField value={wanted} onChange={setWanted} label="Filter nodes" />
+        <div class="buttons">
+          <FilterField value={wanted} onChange={setWanted} label="Filter nodes" />
+          <button type="button" onClick={() => setJoining(true)}>
+            Add a node
+          </button>
+        </div>
       </header>
+      {isJoining && <JoinDialog onClose={() => setJoining(false)} />}
       {shown.length === 0 && <Empty>No nodes match.</Empty>}
       <NodeCards nodes={shown} showReserved />
     </>

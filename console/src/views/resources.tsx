@@ -9,6 +9,7 @@ import { Ago, ErrorText, State } from "../parts/basics";
 import { ChangeDialog } from "../parts/change";
 import { bytes, counted, shortImage } from "../parts/format";
 import { useLoaded } from "../parts/load";
+import { NewNetwork } from "../parts/new_network";
 import { Table } from "../parts/table";
 import { hrefOf } from "../route";
 
@@ -46,13 +47,27 @@ function Networks({ services }: { services: Service[] }): JSX.Element {
     [services],
   );
   const [removing, setRemoving] = useState<Network>();
+  const [isCreating, setCreating] = useState(false);
   const usersOf = (network: Network): Service[] =>
     services.filter(({ Spec }) =>
       Spec.TaskTemplate.Networks?.some(({ Target }) => Target === network.Id || Target === network.Name),
     );
   return (
     <section>
-      <h1>Networks</h1>
+      <header class="head">
+        <h1>Networks</h1>
+        <button type="button" onClick={() => setCreating(true)}>
+          New network
+        </button>
+      </header>
+      {isCreating && (
+        <NewNetwork
+          onClose={() => {
+            setCreating(false);
+            reload();
+          }}
+        />
+      )}
       <ErrorText error={error} />
       {data !== undefined && (
         <Table
