@@ -35,6 +35,15 @@ SERVICES, TASKS_EACH, NODES = 1000, 10, 100
 SCRAPE_S = 15
 LINES = 100_000
 RUNS = 5
+VIEWS = 15
+# The page measures itself: Playwright looks for an element only every 100 ms, and slows the page.
+_WATCH = """
+new MutationObserver((_, observer) => {
+  if (document.querySelector(".tiles") === null) return;
+  observer.disconnect();
+  requestAnimationFrame(() => setTimeout(() => console.log("painted", performance.now())));
+}).observe(document, { childList: true, subtree: true });
+"""
 _SCROLL = """
 async () => {
   const box = document.querySelector(".lines");
@@ -82,16 +91,18 @@ async def scrape_cost(daemon: Any) -> float:
     return statistics.median(took)
 
 
-async def first_view(page: Page, address: str) -> float:
-    """Return the seconds from opening the console to its first view."""
+async def first_view(page: Page, address: str) -> list[float]:
+    """Return the milliseconds from opening the console until its first view is painted."""
+    await page.add_init_script(_WATCH)
     took = []
-    for _ in range(RUNS):
-        began = time.monotonic()
-        await page.goto(address)
-        await page.get_by_role("heading", level=1).wait_for()
-        took.append(time.monotonic() - began)
+    for _ in range(VIEWS):
         await page.goto("about:blank")
-    return statistics.median(took)
+        async with page.expect_console_message(
+            lambda said: said.text.startswith("painted")
+        ) as seen:
+            await page.goto(address)
+        took.append(float((await seen.value).text.split()[1]))
+    return took
 
 
 async def measure_console(daemon: Any, folder: Path) -> None:
@@ -111,8 +122,11 @@ async def measure_console(daemon: Any, folder: Path) -> None:
         page = await browser.new_page()
         await page.goto(f"{address}#key={server.key}")
         await page.get_by_role("heading", level=1).wait_for()
-        seconds = await first_view(page, address)
-        print(f"first view of {SERVICES} services, {SERVICES * TASKS_EACH} tasks: {seconds:.3f} s")
+        took = await first_view(page, address)
+        print(
+            f"first view of {SERVICES} services, {SERVICES * TASKS_EACH} tasks: "
+            f"median {statistics.median(took):.0f} ms, least {min(took):.0f} ms"
+        )
         await page.goto(f"{address}#/logs/service-1")
         await page.get_by_text(f"{LINES} lines").wait_for(timeout=120_000)
         gap = await page.evaluate(_SCROLL)
