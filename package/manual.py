@@ -10,7 +10,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -102,9 +102,8 @@ def _pages(command: click.Command, context: click.Context) -> Iterator[Page]:
                 yield from _pages(child, click.Context(child, parent=context, info_name=name))
 
 
-def man_pages() -> dict[str, str]:
+def man_pages(found: Sequence[Page]) -> dict[str, str]:
     """Return the text of each man page by its path, such as man1/shoal-node-ls.1."""
-    found = list(pages())
     return {
         f"man{_section(page)}/{_name(page)}.{_section(page)}": _roff(page, found) for page in found
     }
@@ -155,9 +154,8 @@ def _for_roff(text: str) -> str:
     return ("\\&" if text[:1] in ("", ".") else "") + "".join(escaped)
 
 
-def markdown() -> str:
+def markdown(found: Sequence[Page]) -> str:
     """Return the reference of all commands."""
-    found = list(pages())
     commands = {page.command for page in found}
     parts = [
         "# Commands",
@@ -195,7 +193,8 @@ def main() -> None:
     parser.add_argument("format", choices=["man", "markdown"])
     parser.add_argument("output", type=Path, help="directory for man pages, or file for Markdown")
     given = parser.parse_args()
-    texts = man_pages() if given.format == "man" else {"": markdown()}
+    found = list(pages())
+    texts = man_pages(found) if given.format == "man" else {"": markdown(found)}
     for name, text in texts.items():
         path = given.output / name
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -43,8 +43,11 @@ def system(tmp_path: Path) -> Iterator[OtherSystem]:
 
 
 def test_the_package_can_be_installed_upgraded_and_purged(
-    system: OtherSystem, tmp_path_factory: pytest.TempPathFactory
+    system: OtherSystem, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The libraries of each Python take long to unpack, so take only this system's and the newest.
+    own = system.run("python3", "-c", "import sysconfig; print(sysconfig.get_python_version())")
+    monkeypatch.setattr("package.build_deb.PYTHONS", sorted({own.strip(), PYTHONS[-1]}))
     arch = subprocess.check_output(("dpkg", "--print-architecture"), text=True).strip()
     package = build(tmp_path_factory.mktemp("dist"), arch, ("-Zgzip", "-z1"))
     system.run("tee", "/tmp/shoal.deb", data=package.read_bytes())
@@ -52,6 +55,7 @@ def test_the_package_can_be_installed_upgraded_and_purged(
     assert f"shoald version {VERSION}\n" == system.run("shoald", "--version")
     assert "swarm" in system.run("shoal", "--help")
     owned = set(system.run("dpkg", "--listfiles", "shoal").splitlines())
+    assert "/usr/share/man/man1/shoal-service-create.1.gz" in owned
     others = {path for path in system.written() - owned if not re.match(_SYSTEMS, path)}
     assert {path for path in others if not path.startswith("/usr/lib/shoal/")} == set()
     assert all(path.endswith(".pyc") for path in others)

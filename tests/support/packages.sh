@@ -16,6 +16,7 @@
 #   systemd                    runs the package's unit; also systemd-networkd
 #   e2fsprogs                  makes a small disk that tests can fill
 #   binutils                   an assembler, to check machine code in Shoal
+#   groff-base                 formats the man pages
 #   libfaketime                gives one daemon a wrong clock
 #   musl-tools                 the C library of Alpine, to test its resolver
 #   containerd, podman         engines that run containers with shoal-runtime
@@ -47,6 +48,7 @@ if [ "${1:-}" != base ]; then
     need redis-server redis-server
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
     need as binutils
+    need groff groff-base
     need musl-gcc musl-tools
     need ctr containerd
     need podman podman

@@ -8,7 +8,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from common.config import load
-from package.build_deb import PROJECT, BuildError, merge
+from package.build_deb import PROJECT, PYTHONS, BuildError, merge
 
 
 def test_the_package_pins_all_dependencies_of_the_project() -> None:
@@ -18,6 +18,12 @@ def test_the_package_pins_all_dependencies_of_the_project() -> None:
     wanted = [Requirement(line) for line in project["dependencies"]]
     missing = [each for each in wanted if not each.specifier.contains(pinned.get(each.name, "0"))]
     assert missing == [], "run: make package-lock"
+
+
+def test_the_package_depends_on_the_pythons_whose_libraries_it_has() -> None:
+    control = (PROJECT / "package/control").read_text()
+    ((first, end),) = re.findall(r"python3 \(>= 3.(\d+)\), python3 \(<< 3.(\d+)\),", control)
+    assert tuple(f"3.{minor}" for minor in range(int(first), int(end))) == PYTHONS
 
 
 def test_examples_in_the_sample_settings_are_valid(tmp_path: Path) -> None:
