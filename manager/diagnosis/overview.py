@@ -150,7 +150,9 @@ class Overview:
             if id in changed[Service]:
                 services += rows
         machines = [
-            row for id in sorted(changed[Node]) for row in self._update_node(view, id, leader)
+            row
+            for id, tasks in _tasks_by_node(view, sorted(changed[Node]), len(nodes)).items()
+            for row in self._update_node(view, id, tasks, leader)
         ]
         present = {row.id for row in services} | {row.id for row in machines}
         removed = sorted((changed[Service] | changed[Node]) - present - {""})
@@ -181,14 +183,25 @@ class Overview:
         self._problems[id] = tuple(service_problems(survey, service, tasks, status, history))
         return [_service_row(service, status)]
 
-    def _update_node(self, view: View, id: str, leader_id: str) -> list[NodeRow]:
+    def _update_node(self, view: View, id: str, tasks: list[Task], leader_id: str) -> list[NodeRow]:
         """Find the problems of a node, and return its row, or [] if the node was removed."""
         node = view.get(Node, id)
         if node is None:
             self._problems.pop(id, None)
             return []
         self._problems[id] = tuple(node_problems(view, node))
-        return [_node_row(node, view.find(Task, node_id=id), id == leader_id)]
+        return [_node_row(node, tasks, id == leader_id)]
+
+
+def _tasks_by_node(view: View, ids: Sequence[str], node_count: int) -> dict[str, list[Task]]:
+    """Return the tasks of the nodes `ids`. For most nodes, one pass is faster than the index."""
+    if 2 * len(ids) <= node_count:
+        return {id: view.find(Task, node_id=id) for id in ids}
+    found: dict[str, list[Task]] = {id: [] for id in ids}
+    for task in view.all(Task):
+        if task.node_id in found:
+            found[task.node_id].append(task)
+    return found
 
 
 def _service_row(service: Service, status: ServiceStatus) -> ServiceRow:

@@ -325,13 +325,13 @@ def test_a_standalone_container_shows_its_log_and_can_be_stopped_and_removed(pag
         page.get_by_role("dialog").get_by_role("button", name=action).click()
 
     press("Start")
-    expect(row).to_contain_text("Up")
+    expect(row).to_contain_text("running")
     expect(page.get_by_role("row")).to_have_count(2)  # the heading, and no container of a task
     row.get_by_role("link").click()
     expect(page.get_by_text("by myself", exact=True)).to_be_in_viewport()
     page.go_back()
     press("Stop")
-    expect(row).to_contain_text("Exited (137)")
+    expect(row).to_contain_text("exited (137)")
     press("Remove")
     expect(page.get_by_text("There are none.")).to_be_visible()
 

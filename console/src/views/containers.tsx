@@ -31,8 +31,9 @@ function portsOf({ Ports: ports }: ContainerSummary): string {
 
 function Status({ container }: { container: ContainerSummary }): JSX.Element {
   const { State: state, Status: status } = container;
-  const ended = /^Exited \((?!0\))/.test(status) || state === "dead" ? "failed" : "shutdown";
-  return <State name={hasEnded(container) ? ended : status.includes("(unhealthy)") ? "unhealthy" : state}>{status}</State>;
+  const code = /^Exited \((\d+)\)/.exec(status)?.[1];
+  if (code !== undefined) return <State name={code === "0" ? "shutdown" : "failed"}>exited ({code})</State>;
+  return <State name={status.includes("(unhealthy)") ? "unhealthy" : state} />;
 }
 
 export function Containers(): JSX.Element {
