@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 # Files that dpkg, systemd's helper and groupadd write when any package is installed.
 _SYSTEMS = r"/(var/(lib/(dpkg|systemd)|log)|etc/(g?shadow|group|.pwd.lock)|etc/systemd/system)\b"
 _DATA = "/var/lib/shoal"
+_DPKG = ("dpkg", "--no-triggers")  # man-db would index all man pages
 
 
 def _missing_requirement() -> str:
@@ -46,12 +47,12 @@ def test_the_package_can_be_installed_upgraded_and_purged(
     system: OtherSystem, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The libraries of each Python take long to unpack, so take only this system's and the newest.
-    own = system.run("python3", "-c", "import sysconfig; print(sysconfig.get_python_version())")
+    own = system.run("python3", "-Bc", "import sysconfig; print(sysconfig.get_python_version())")
     monkeypatch.setattr("package.build_deb.PYTHONS", sorted({own.strip(), PYTHONS[-1]}))
     arch = subprocess.check_output(("dpkg", "--print-architecture"), text=True).strip()
     package = build(tmp_path_factory.mktemp("dist"), arch, ("-Zgzip", "-z1"))
     system.run("tee", "/tmp/shoal.deb", data=package.read_bytes())
-    system.run("dpkg", "--install", "/tmp/shoal.deb")
+    system.run(*_DPKG, "--install", "/tmp/shoal.deb")
     assert f"shoald version {VERSION}\n" == system.run("shoald", "--version")
     assert "swarm" in system.run("shoal", "--help")
     owned = set(system.run("dpkg", "--listfiles", "shoal").splitlines())
@@ -61,19 +62,19 @@ def test_the_package_can_be_installed_upgraded_and_purged(
     assert all(path.endswith(".pyc") for path in others)
 
     system.run("tee", "-a", "/etc/shoal/shoald.toml", data=b'log_level = "debug"\n')
-    system.run("dpkg", "--install", "/tmp/shoal.deb")
+    system.run(*_DPKG, "--install", "/tmp/shoal.deb")
     assert "debug" in system.run("tail", "-n1", "/etc/shoal/shoald.toml")
 
     system.run("mkdir", "-p", f"{_DATA}/volumes/mounted", "/tmp/users")
     system.run("tee", "/tmp/users/table", data=b"rows")
     system.run("mount", "--bind", "/tmp/users", f"{_DATA}/volumes/mounted")
-    system.run("dpkg", "--remove", "shoal")
+    system.run(*_DPKG, "--remove", "shoal")
     assert not any(path.startswith("/usr/lib/shoal/") for path in system.written())
     kept = system.run("sh", "/var/lib/dpkg/info/shoal.postrm", "purge")
     assert "is kept, since something is mounted in it" in kept
     assert system.run("cat", f"{_DATA}/volumes/mounted/table") == "rows"
     system.run("umount", f"{_DATA}/volumes/mounted")
-    system.run("dpkg", "--purge", "shoal")
+    system.run(*_DPKG, "--purge", "shoal")
     assert system.run("find", _DATA, "-mindepth", "1") == ""
     assert system.run("cat", "/tmp/users/table") == "rows"
     left = {path for path in system.written() if not re.match(_SYSTEMS, path)}
