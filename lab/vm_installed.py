@@ -34,41 +34,52 @@ umount --recursive "$2"
 """
 
 
+def built_package(arch: str) -> Path:
+    """Return Shoal's package in dist/. Raises LabError."""
+    package = PROJECT / f"dist/shoal_{VERSION}_{arch}.deb"
+    if not package.exists():
+        raise LabError(f"{package} is missing: run `make package ARCH={arch}`")
+    return package
+
+
+def stock(debian: str, arch: str) -> Image:
+    """Return a disk with a standard Debian. Raises LabError."""
+    return image(debian, arch, "stock")
+
+
 def installed(debian: str, arch: str) -> Image:
     """Return a disk on which Shoal's package from dist/ is installed. Raises LabError.
 
     If the disk does not exist, this creates it, and removes disks with older packages.
     """
-    package = PROJECT / f"dist/shoal_{VERSION}_{arch}.deb"
-    if not package.exists():
-        raise LabError(f"{package} is missing: run `make package ARCH={arch}`")
+    package = built_package(arch)
     digest = hashlib.sha256(package.read_bytes() + _PROVISION.read_bytes()).hexdigest()[:12]
-    return _with(image(debian, arch, "stock"), "shoal", digest, "/mnt/vagrant/provision.sh")
+    return _with(stock(debian, arch), "shoal", digest, "/mnt/vagrant/provision.sh")
 
 
 def with_docker(debian: str, arch: str) -> Image:
     """Return a disk on which Debian's Docker is installed. Raises LabError."""
     digest = hashlib.sha256(_DOCKER.encode()).hexdigest()[:12]
-    return _with(image(debian, arch, "stock"), "docker", digest, _DOCKER)
+    return _with(stock(debian, arch), "docker", digest, _DOCKER)
 
 
-def _with(stock: Image, name: str, digest: str, commands: str) -> Image:
-    """Return a copy of the disk `stock` on which `commands` have installed the package `name`.
+def _with(base: Image, name: str, digest: str, commands: str) -> Image:
+    """Return a copy of the disk `base` on which `commands` have installed the package `name`.
 
     `digest` is different for each version of the package and the commands. If there is no disk with
     this digest, this creates one, and removes those with other digests.
     """
-    beginning = f"{stock.folder.name}-{name}-"
-    folder = stock.folder.with_name(beginning + digest)
+    beginning = f"{base.folder.name}-{name}-"
+    folder = base.folder.with_name(beginning + digest)
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=folder.parent, prefix="new-") as work:
-            made = Image(Path(work, "image"), stock.arch)
-            copy(stock, made.folder)
+            made = Image(Path(work, "image"), base.arch)
+            copy(base, made.folder)
             _install(made, Path(work), commands)
             for old in folder.parent.glob(f"{beginning}*"):
                 shutil.rmtree(old)
             made.folder.rename(folder)
-    return Image(folder, stock.arch)
+    return Image(folder, base.arch)
 
 
 def copy(source: Image, folder: Path, *, link: bool = False) -> None:

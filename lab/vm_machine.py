@@ -77,7 +77,7 @@ class VirtualMachine(Machine):
         assert self._switch.init is not None
         number = int(inner.read_text())
         process.record(self._record, process.inside(self._switch.init)[number])
-        bring = [*self._ssh("-N", "-o", "StreamLocalBindUnlink=yes"), "-L"]
+        bring = [*self.ssh("-N", "-o", "StreamLocalBindUnlink=yes"), "-L"]
         bring += [f"{self.api.path}:{self.socket}", f"root@{self.ip}"]
         self._switch.popen(
             ["setsid", "sh", "-c", _BRING_SOCKET, "sh", str(number), *bring],
@@ -129,7 +129,7 @@ class VirtualMachine(Machine):
         if folder:
             command = f"cd {shlex.quote(str(folder))} && {command}"
         terminal = ("-t",) if os.isatty(0) and os.isatty(1) else ()
-        return self._switch.enter([*self._ssh(*terminal), f"root@{self.ip}", command])
+        return self._switch.enter([*self.ssh(*terminal), f"root@{self.ip}", command])
 
     def log_tail(self, lines: int = 20) -> str:
         return self.exec("journalctl", "--unit", "shoald", "--lines", str(lines), "--no-pager")
@@ -168,7 +168,8 @@ class VirtualMachine(Machine):
             *("-device", f"virtio-net-pci,netdev=lan,mac={hardware}"),
         ]
 
-    def _ssh(self, *options: str) -> list[str]:
+    def ssh(self, *options: str) -> list[str]:
+        """Return the beginning of an ssh command that the cluster's machines accept."""
         settings = {
             "BatchMode": "yes",
             "ConnectTimeout": f"{20 * patience():.0f}",

@@ -14,7 +14,7 @@ from lab import __main__ as lab
 from lab import vm_qemu, vms_story
 from lab.cluster import ROOT, Cluster
 from lab.vm_image import RELEASES
-from lab.vm_installed import copy, installed
+from lab.vm_installed import built_package, copy, installed, stock
 from lab.vm_machine import VirtualMachine
 
 _ARCH = "arm64" if platform.machine() == "aarch64" else "amd64"
@@ -39,6 +39,12 @@ class VirtualCluster(Cluster):
         super().prepare(machines, managers)
 
 
+class BareCluster(VirtualCluster):
+    """Virtual machines with a standard Debian, without Shoal."""
+
+    disk = staticmethod(stock)
+
+
 def be_patient() -> None:
     """Extend all deadlines of the lab if virtual machines have to be emulated here."""
     if not vm_qemu.has_kvm(_ARCH):
@@ -60,10 +66,11 @@ def vms(context: click.Context, prefix: str, debian: str) -> None:
 
 
 @vms.command()
-@click.pass_obj
-def play(cluster: Cluster) -> None:
-    """Count failed requests during an update, failures and reboots."""
-    sys.exit(vms_story.run(cluster))
+@click.pass_context
+def play(context: click.Context) -> None:
+    """Install with `shoal node add`; count failed requests during an update, failures, reboots."""
+    package = built_package(_ARCH)
+    sys.exit(vms_story.run(BareCluster(**context.find_root().params), package))
 
 
 for _command in (lab.up, lab.down, lab.status, lab.shell, lab.cut, lab.heal, lab.kill, lab.start):

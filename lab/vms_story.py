@@ -1,8 +1,14 @@
 """The demonstration of `make vms`: the main scenario on three virtual machines, then reboots."""
 
 import contextlib
+import os
+import shlex
+import shutil
+import subprocess
+import sys
 import time
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 import click
 
@@ -11,17 +17,20 @@ from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.load import TIMEOUT_S
 from lab.machine import Machine
+from lab.namespaces import LabError
 from lab.scenario import PORT, REPLICAS, SERVICE, Scenario, total
+from lab.vm_image import PROJECT
+from lab.vm_machine import VirtualMachine
 
 _PAUSE_S = 0.05  # time between two requests to the same machine
 
 
-def run(cluster: Cluster) -> int:
-    """Run the demonstration, print its measurements, and remove the machines.
+def run(cluster: Cluster, package: Path) -> int:
+    """Run the demonstration on machines without Shoal, print its measurements, and remove them.
 
     Returns 1 if a request failed, and otherwise 0. Failures during the power cut do not count.
     """
-    story = _Story(cluster)
+    story = _Story(cluster, package)
     try:
         story.play()
     finally:
@@ -38,7 +47,8 @@ def run(cluster: Cluster) -> int:
 
 
 class _Story:
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, package: Path) -> None:
+        self._package = package
         self.figures: list[str] = []
         self.failed = 0
         self._cluster = cluster
@@ -47,8 +57,9 @@ class _Story:
 
     def play(self) -> None:
         with self._step("three machines boot"):
-            self._cluster.boot(3)
-        with self._step("they become one cluster, all managers"):
+            self._cluster.prepare(3)
+            self._cluster.each(self._boot)
+        with self._step("they get Shoal, and become one cluster"):
             self._join()
         self._scenario.load_images()
         with self._step(f"a service of {REPLICAS} replicas starts"):
@@ -65,15 +76,29 @@ class _Story:
         with self._step("afterwards", machines):
             time.sleep(100 * _PAUSE_S)
 
+    def _boot(self, machine: Machine) -> None:
+        machine.boot()
+        wait_until(lambda: bool(machine.exec("id")), f"{machine.name} accepts a login", 120, 0.5)
+
     def _join(self) -> None:
-        first, *others = self._cluster.machines
-        shoal = self._scenario.shoal
-        shoal(first, "swarm", "init", "--advertise-addr", first.ip)
-        token = shoal(first, "swarm", "join-token", "--quiet", "manager", quiet=True).strip()
-        for machine in others:
-            own = ("--advertise-addr", machine.ip)
-            shoal(machine, "swarm", "join", *own, "--token", token, f"{first.ip}:2377")
-        self._cluster.wait_ready(len(self._cluster.machines))
+        """Run `shoal node add` outside the machines, with an `ssh` that has their key."""
+        machines = self._cluster.machines
+        assert isinstance(machines[0], VirtualMachine)
+        ssh = self._cluster.folder / "bin/ssh"
+        ssh.parent.mkdir(exist_ok=True)
+        real = shlex.join([shutil.which("ssh") or "ssh", *machines[0].ssh()[1:]])
+        ssh.write_text(f'#!/bin/sh\nexec {real} "$@"\n')
+        ssh.chmod(0o755)
+        words = ["node", "add", "--new-cluster", "--package", str(self._package)]
+        words += [f"root@{machine.ip}" for machine in machines]
+        click.echo(f"$ shoal {' '.join(words)}")
+        path = f"PATH={ssh.parent}:{os.environ['PATH']}"
+        command = ["env", path, sys.executable, "-m", "cli.main", *words]
+        entered = self._cluster.switch.enter(command, PROJECT)
+        if subprocess.run(entered, stdin=subprocess.DEVNULL, check=False).returncode:
+            raise LabError("shoal node add failed")
+        self._cluster.boot(len(machines))  # waits until their sockets are forwarded to here
+        self._cluster.wait_ready(len(machines))
 
     def _lose_power(self) -> None:
         """Switch off the leader's machine, and start it again when its tasks are replaced.

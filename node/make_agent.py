@@ -84,6 +84,7 @@ def make_agent(
         rng=rng,
         on_role=membership.on_role,
         address=lambda: membership.state.data_address,
+        behind_nat=lambda: membership.state.behind_nat,
         listener=lambda: membership.state.address,
         known_managers=lambda: membership.state.manager_addresses,
         on_twin=membership.on_twin,

@@ -16,13 +16,14 @@ import stat
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from email.parser import Parser
 from email.utils import formatdate
 from pathlib import Path
 
 from common.version import VERSION
+from package import deb_archive
 
 PROJECT = Path(__file__).resolve().parents[1]
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")  # as in package/control
@@ -75,32 +76,29 @@ def main() -> None:
         default=PROJECT / "dist",
         help="folder for the package (default: dist)",
     )
-    add("--fast", action="store_true", help="compress less, which is faster, for tests")
+    add("--fast", action="store_true", help="compress less, and without dpkg-deb")
     given = parser.parse_args()
     try:
         arch = given.arch or _output("dpkg", "--print-architecture")
         if arch not in _MACHINES:
             raise BuildError(f"there are no compiled dependencies for {arch}")
-        print(build(given.output, arch, ("-Zgzip", "-z1") if given.fast else ("-Zxz",)))
+        print(build(given.output, arch, fast=given.fast))
     except BuildError as error:
         sys.exit(f"package.build_deb: {error}")
 
 
-def build(output: Path, arch: str, compression: Iterable[str] = ("-Zxz",)) -> Path:
+def build(output: Path, arch: str, *, fast: bool = False) -> Path:
     """Write shoal_VERSION_ARCH.deb into the folder `output`, and return its path.
 
-    `compression` are options of dpkg-deb. Raises BuildError.
+    With `fast`, the package is larger, and dpkg-deb is not needed: `shoal node add` builds it so on
+    any laptop. Raises BuildError.
     """
-    committed = int(_output("git", "log", "-1", "--format=%ct"))
     output.mkdir(parents=True, exist_ok=True)
     made = output / f"shoal_{VERSION}_{arch}.deb"
     with tempfile.TemporaryDirectory(prefix="shoal-package-") as work:
         root, source = Path(work, "root"), Path(work, "source")
         source.mkdir()
-        _output("git", "archive", f"--output={work}/source.tar", "HEAD")
-        _output("tar", "-C", str(source), "-xf", f"{work}/source.tar")
-        if _CONSOLE.exists():  # the console's page exists only if npm has built it
-            shutil.copytree(_CONSOLE, source / _CONSOLE.relative_to(PROJECT))
+        committed = _copy_sources(source)
         _add_program(root, source, arch)
         _add_completions(root, source)
         _add_man_pages(root, source)
@@ -109,12 +107,29 @@ def build(output: Path, arch: str, compression: Iterable[str] = ("-Zxz",)) -> Pa
         _add_documents(root, source, committed)
         _add_control(root, source, arch)
         _normalise(root, committed)
-        _output(
-            *("dpkg-deb", "--root-owner-group", "--threads-max=2", *compression),
-            *("--build", str(root), str(made)),
-            SOURCE_DATE_EPOCH=str(committed),
-        )
+        if fast:
+            made.write_bytes(deb_archive.pack(root, committed))
+        else:
+            _output(
+                *("dpkg-deb", "--root-owner-group", "--threads-max=2", "-Zxz"),
+                *("--build", str(root), str(made)),
+                SOURCE_DATE_EPOCH=str(committed),
+            )
     return made
+
+
+def _copy_sources(source: Path) -> int:
+    """Copy the last commit, or else the installed code, to `source`. Return the time of it."""
+    if not (PROJECT / ".git").exists():
+        for name in (*_PACKAGES, "package", "docs"):
+            shutil.copytree(PROJECT / name, source / name, ignore=lambda *_: ["__pycache__"])
+        shutil.copy(PROJECT / "CHANGELOG.md", source)
+        return int((PROJECT / "CHANGELOG.md").stat().st_mtime)
+    _output("git", "archive", f"--output={source}.tar", "HEAD")
+    _output("tar", "-C", str(source), "-xf", f"{source}.tar")
+    if _CONSOLE.exists():  # the console's page exists only if npm has built it
+        shutil.copytree(_CONSOLE, source / _CONSOLE.relative_to(PROJECT))
+    return int(_output("git", "log", "-1", "--format=%ct"))
 
 
 # --- contents of the package

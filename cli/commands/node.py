@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from cli.commands.node_add import add
 from cli.commands.rebalance import rebalance_nodes
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
@@ -201,6 +202,7 @@ def ps(client: Client, /, wanted: tuple[str, ...], nodes: tuple[str, ...], **cho
     show_tasks(client, tasks, **choices)
 
 
+node.add_command(add)
 node.add_command(rebalance_nodes)
 
 

@@ -11,7 +11,7 @@ import socket
 import subprocess
 import threading
 import urllib.parse
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from cli.daemon.errors import CliError
 
@@ -64,10 +64,19 @@ def parse(address: str) -> Destination:
     return Destination(host, user, port, path)
 
 
+class Reachable(Protocol):
+    """A machine, and the command that connects to its daemon."""
+
+    @property
+    def host(self) -> str: ...
+
+    def command(self) -> list[str]: ...
+
+
 class SshConnection(http.client.HTTPConnection):
     """An HTTP connection through the standard input and output of `ssh`."""
 
-    def __init__(self, destination: Destination, timeout: float | None) -> None:
+    def __init__(self, destination: Reachable, timeout: float | None) -> None:
         super().__init__("localhost", timeout=timeout)
         self._destination = destination
         self._process: _Process | None = None

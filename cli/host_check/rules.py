@@ -142,23 +142,23 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
     if firewall.firewalld is not None:
         yield from _closed(firewall.firewalld, "firewalld", [
             (port, rf'port="{port.number}" protocol="{port.protocol}"',
-             _firewalld_allow(port))
+             firewalld_allow(port))
             for port in ports
         ], _RELOAD)  # fmt: skip
         exposed = [port for port in ports if _firewalld_exposes(firewall.firewalld, port)]
         yield from _exposed("firewalld", exposed, (
-            *map(_firewalld_allow, exposed),
+            *map(firewalld_allow, exposed),
             *(f"firewall-cmd --permanent --remove-port={_name(port)}" for port in exposed),
             _RELOAD,
         ))  # fmt: skip
     if firewall.ufw is not None:
         yield from _closed(firewall.ufw, "ufw", [
-            (port, rf"allow (any|{port.protocol}) ({port.number}|any) ", _ufw_allow(port))
+            (port, rf"allow (any|{port.protocol}) ({port.number}|any) ", ufw_allow(port))
             for port in ports
         ], "")  # fmt: skip
         found = {port: rule for port in ports if (rule := _ufw_rule_for_all(firewall.ufw, port))}
         yield from _exposed("ufw", list(found), (
-            *map(_ufw_allow, found), *(f"ufw delete allow {rule}" for rule in found.values())
+            *map(ufw_allow, found), *(f"ufw delete allow {rule}" for rule in found.values())
         ))  # fmt: skip
     yield from _dropping(firewall)
     if firewall.flushed_by:
@@ -174,11 +174,11 @@ def _name(port: Port) -> str:
     return f"{port.number}/{port.protocol}"
 
 
-def _ufw_allow(port: Port) -> str:
+def ufw_allow(port: Port) -> str:
     return f"ufw allow from NODE to any port {port.number} proto {port.protocol}"
 
 
-def _firewalld_allow(port: Port) -> str:
+def firewalld_allow(port: Port) -> str:
     rule = f"rule family=ipv4 source address=NODE port port={port.number} protocol={port.protocol}"
     return f"firewall-cmd --permanent --add-rich-rule='{rule} accept'"
 

@@ -24,5 +24,6 @@ class PathReport(msgspec.Struct, frozen=True, kw_only=True, tag="path-report"):
     probes: bool = False  # whether the node has sent the probes, and answers those of others
     # Node index -> largest size that got an answer, or 0. Nodes that answered in full are left out.
     lost: dict[int, int] = {}
+    heard: tuple[int, ...] = ()  # those of `lost` whose own probes have arrived lately
     refused: tuple[str, ...] = ()  # sources of overlay packets that the node has dropped lately
     conntrack_full: int = 0  # the size of the conntrack table if it is full or nearly so, else 0

@@ -3,12 +3,13 @@
 `manager/dispatcher/path_checks.py` stores the facts.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from common.model.cluster import Cluster
 from common.model.node import SHARED_MTU_MIN, LostPath, Node, NodeState
 from common.model.service import Service
+from common.protocol.path_checks import PathReport
 from common.releases import numbers
 from manager.store.view import View
 
@@ -32,9 +33,12 @@ class _Pair(NamedTuple):
     near: Node
     far: Node
     path: LostPath
+    one_way: bool = False  # whether packets from `far` to `near` are known to arrive
 
     def __str__(self) -> str:
-        ends = sorted(f"{_name(node)} ({node.status.addr})" for node in (self.near, self.far))
+        if self.one_way:
+            return f"from {_place(self.near)} to {_place(self.far)}"
+        ends = sorted(map(_place, (self.near, self.far)))
         return f"between {ends[0]} and {ends[1]}"
 
     @property
@@ -47,7 +51,37 @@ class _Pair(NamedTuple):
 def findings(view: View, nodes: Sequence[Node]) -> Iterator[Finding]:
     """Yield what is wrong between the nodes that are ready."""
     ready = sorted((node for node in nodes if node.status.state is NodeState.READY), key=_name)
-    pairs = _pairs(ready)
+    yield from _lost(view, _pairs(ready))
+    yield from _conntrack(ready)
+    yield from _clocks(ready)
+    yield from _releases(ready)
+
+
+def in_reports(
+    view: View, nodes: Sequence[Node], reports: Mapping[str, PathReport]
+) -> list[Finding]:
+    """Return what is wrong according to reports that `nodes` made at the same time, by node id."""
+    by_index = {node.index: node for node in nodes if node.id in reports}
+    found: dict[frozenset[str], _Pair] = {}
+    for near in by_index.values():
+        report = reports[near.id]
+        for index, largest in report.lost.items():
+            if far := by_index.get(index):
+                other = reports[far.id]
+                path = LostPath(
+                    node_id=far.id,
+                    largest=largest,
+                    refused_here=report.refused,
+                    refused_there=other.refused,
+                )
+                one_way = not largest and index in report.heard and near.index not in other.heard
+                ends = frozenset((near.id, far.id))
+                if one_way or ends not in found:
+                    found[ends] = _Pair(near, far, path, one_way)
+    return list(_lost(view, list(found.values())))
+
+
+def _lost(view: View, pairs: Sequence[_Pair]) -> Iterator[Finding]:
     port = next((cluster.data_path_port for cluster in view.find(Cluster)), 0)
     if closed := [pair for pair in pairs if not pair.path.largest and not pair.refusals]:
         yield _closed(closed, port)
@@ -55,9 +89,6 @@ def findings(view: View, nodes: Sequence[Node]) -> Iterator[Finding]:
         yield _refused(refused, port)
     if narrow := [pair for pair in pairs if pair.path.largest]:
         yield _narrow(narrow, port)
-    yield from _conntrack(ready)
-    yield from _clocks(ready)
-    yield from _releases(ready)
 
 
 def concerns(kind: str, name: str, service: Service) -> bool:
@@ -173,6 +204,10 @@ def _releases(nodes: Sequence[Node]) -> Iterator[Finding]:
 def _some(reasons: Sequence[str]) -> Sequence[str]:
     more = len(reasons) - _NAMED_MAX
     return [*reasons[:_NAMED_MAX], f"and {more} more"] if more > 0 else reasons
+
+
+def _place(node: Node) -> str:
+    return f"{_name(node)} ({node.status.addr})"
 
 
 def _name(node: Node) -> str:

@@ -5,9 +5,10 @@ nor those that are down or still joining. A node's work does not grow with the c
 """
 
 import asyncio
+import contextlib
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -27,6 +28,7 @@ CHECK_S = 10.0  # seconds between two checks of a node
 CHECKS_PER_S = 100  # in a large cluster, that time is so long that the leader gets no more reports
 SUSPECT_SHARE = 0.2  # while a loss is not confirmed yet, the next check follows this much sooner
 REPORT_S = 60.0  # longest wait for a report
+AT_ONCE_S = 10.0  # the same while a user waits
 NEW_PEERS = 2  # number of peers that are chosen at random for each check
 LOST_MAX = 3  # maximum number of lost paths that a node tries again, and that are stored for it
 MISSES = 3  # a path counts as lost after this many checks in a row
@@ -56,11 +58,13 @@ class _Miss:
 
 @dataclass
 class _Session:
+    send: Callable[[PathCheck], None]
     reports: int = 0
     last: PathReport | None = None
     misses: dict[str, _Miss] = field(default_factory=dict)
     answer: asyncio.Future[PathReport] | None = None
     number: int = 0
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # one request at a time
 
 
 class PathChecks:
@@ -80,11 +84,12 @@ class PathChecks:
 
     async def run(self, node_id: str, send: Callable[[PathCheck], None]) -> None:
         """Check a node regularly, until cancelled at the end of its session."""
-        session = self._sessions[node_id] = _Session()
+        session = self._sessions[node_id] = _Session(send)
         try:
             while True:
                 try:
-                    await self._check(node_id, session, send)
+                    async with session.turn:
+                        await self._check(node_id, session)
                 except (TimeoutError, ShoalError) as error:
                     log.info("no check of the paths of node %s: %r", node_id, error)
                 wait_s = max(CHECK_S, len(self._sessions) / CHECKS_PER_S)
@@ -106,9 +111,45 @@ class PathChecks:
         ):
             session.answer.set_result(report)
 
-    async def _check(
-        self, node_id: str, session: _Session, send: Callable[[PathCheck], None]
-    ) -> None:
+    async def try_now(self, peers: Mapping[str, Sequence[int]]) -> dict[str, PathReport]:
+        """Have nodes probe at once: node id -> indexes of its peers. Return their reports.
+
+        Nodes that send no probes in time are left out.
+        """
+        reports: dict[str, PathReport] = {}
+
+        async def prepare(node_id: str, session: _Session) -> None:
+            # A new node answers probes only after a check, and may lower the cluster's MTU.
+            if not (session.last and session.last.probes):
+                await self._check(node_id, session)
+
+        async def probe(node_id: str, session: _Session) -> None:
+            if (report := await self._ask(session, peers[node_id])).probes:
+                reports[node_id] = report
+
+        async def in_turn(step: Callable[[str, _Session], Awaitable[None]], node_id: str) -> None:
+            if session := self._sessions.get(node_id):
+                with contextlib.suppress(TimeoutError, ShoalError):
+                    async with asyncio.timeout(AT_ONCE_S), session.turn:
+                        await step(node_id, session)
+
+        for step in (prepare, probe):
+            async with asyncio.TaskGroup() as group:
+                for node_id in peers:
+                    group.create_task(in_turn(step, node_id))
+        return reports
+
+    async def _ask(self, session: _Session, peers: Iterable[int]) -> PathReport:
+        session.number += 1
+        session.answer = asyncio.get_running_loop().create_future()
+        mtu = 0 if self._has_older_nodes else self._mtu
+        session.send(PathCheck(number=session.number, mtu=mtu, peers=tuple(peers)))
+        async with asyncio.timeout(REPORT_S):
+            report = await session.answer
+        validate.path_report(report)
+        return report
+
+    async def _check(self, node_id: str, session: _Session) -> None:
         self._refresh()
         node = self._store.view().get(Node, node_id)
         if node is None:
@@ -116,15 +157,9 @@ class PathChecks:
         known = node.checks or NodeChecks()
         was_lost = [path.node_id for path in known.lost]
         peers = self._peers(node_id, [*was_lost, *session.misses])
-        session.number += 1
-        session.answer = asyncio.get_running_loop().create_future()
         asked = self._clock.now().timestamp()
-        mtu = 0 if self._has_older_nodes else self._mtu
-        send(PathCheck(number=session.number, mtu=mtu, peers=tuple(peers)))
-        async with asyncio.timeout(REPORT_S):
-            report = await session.answer
+        report = await self._ask(session, peers)
         answered = self._clock.now().timestamp()
-        validate.path_report(report)
         session.last, session.reports = report, session.reports + 1
         before, session.misses = session.misses, {}
         if not report.probes:

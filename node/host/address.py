@@ -91,17 +91,19 @@ def advertised(
 def data_address(given: str, host: str, interfaces: Sequence[Interface]) -> str:
     """Return this machine's address for overlay traffic: `given`, or else the advertised `host`.
 
-    Unlike the advertised address, it must belong to this machine, because the tunnels end here.
+    It must belong to this machine, because the tunnels end here. The exception is 1:1 NAT, for
+    which the user gives the advertised address again: a typing error must not pass for that.
     Raises Invalid.
     """
     address = advertised(given, 1, interfaces, "data path address")[0] if given else host
     # All of 127.0.0.0/8 belongs to this machine, even if no interface lists the address.
     loopback = ipaddress.ip_address(address).is_loopback
-    if loopback or any(address in one.addresses for one in interfaces):
+    if loopback or given == host or any(address in one.addresses for one in interfaces):
         return address
     raise Invalid(
         f"{address} is not an address of this machine ({_choices(interfaces)}), so overlay "
-        "networks cannot run over it; advertise one that is, or name one with --data-path-addr"
+        "networks cannot run over it; advertise one that is, or name one with --data-path-addr. "
+        f"Behind 1:1 NAT, give both --advertise-addr {address} and --data-path-addr {address}"
     )
 
 

@@ -7,7 +7,7 @@ The new address depends on what the user gave as the address to advertise:
   its place (`_successor`). If there is none, the address is only late, and the node waits for it.
 - nothing: the same, but instead of waiting the node uses the address from which it reaches the
   managers.
-- an address of a NAT router: the node keeps it.
+- an address of a NAT router: the node keeps it. Behind 1:1 NAT, overlays use it, too.
 
 Once the machine has the node's first address again, the node returns to it. The node listens only
 where the user asked it to.
@@ -55,10 +55,12 @@ def moved(
     address = join_address(new_host, new_port)
     home = next((one for one in interfaces if new_host in one.addresses), None)
     first = state.first_address or ("" if is_here(host, interfaces) else state.address)
+    overlay = _data_address(state, config, interfaces, new_host, towards_managers)
     found = replace(
         state,
         address=address,
-        data_address=_data_address(state, config, interfaces, new_host, towards_managers),
+        data_address=overlay,
+        behind_nat=state.behind_nat and not is_here(overlay, interfaces),
         listen=listen,
         has_own_address=is_here(new_host, interfaces) or (new_host == host and was_here(state)),
         managers=with_own_address(state.managers, state.node_id, address),
@@ -103,7 +105,7 @@ def missing(state: NodeIdentity, interfaces: Sequence[Interface]) -> list[str]:
     for setting, address in (
         ("advertise_addr", host_of(state.address) if was_here(state) else ""),
         ("listen_addr", host_of(state.listen)),
-        ("data_path_addr", state.data_address),
+        ("data_path_addr", "" if state.behind_nat else state.data_address),
     ):
         if address not in ("", "0.0.0.0") and not is_here(address, interfaces):
             settings.setdefault(address, []).append(setting)
@@ -124,8 +126,9 @@ def host_of(address: str) -> str:
 
 
 def was_here(state: NodeIdentity) -> bool:
-    """Whether the node's address belonged to this machine, as `data_address` always did."""
-    return state.has_own_address or state.data_address == host_of(state.address)
+    """Whether the node's address belonged to this machine, as `data_address` does without NAT."""
+    is_same = state.data_address == host_of(state.address)
+    return state.has_own_address or (is_same and not state.behind_nat)
 
 
 def _advertised(
@@ -175,6 +178,8 @@ def _data_address(
     new_host: str,
     towards_managers: Callable[[], str],
 ) -> str:
+    if state.behind_nat and not config.data_path_addr:
+        return new_host
     if given := config.data_path_addr or state.data_path:
         with contextlib.suppress(Invalid):  # the interface has no address yet
             found = advertised(given, 1, interfaces, "data path address")[0]

@@ -38,6 +38,7 @@ class Addresses(NamedTuple):
     advertise: str
     data_path: str
     has_own_address: bool
+    behind_nat: bool
     listen_interface: str
 
 
@@ -103,13 +104,15 @@ def addresses(
     data_path = config.data_path_addr or asked.data_path_addr
     host, port = advertised(given or source, listen[1], interfaces)
     check_port(host, port, listen[1], interfaces)
+    overlay = data_address(data_path, host, interfaces)
     return Addresses(
         address=join_address(host, port),
         listen=join_address(*listen),
-        data_address=data_address(data_path, host, interfaces),
+        data_address=overlay,
         advertise=given,
         data_path=data_path,
         has_own_address=is_here(host, interfaces),
+        behind_nat=not is_here(overlay, interfaces),
         listen_interface=interface_in(config.listen_addr or asked.listen_addr, interfaces),
     )
 

@@ -68,9 +68,13 @@ def readdressed(
         given = asked.data_path_addr or config.data_path_addr or state.data_path
         if state.data_address == before and not given:
             state = replace(state, data_address=data_address("", host, interfaces))
+        elif state.behind_nat and not config.data_path_addr:
+            state = replace(state, data_address=host, data_path=host)
+            state = replace(state, behind_nat=not is_here(host, interfaces))
     if asked.data_path_addr and not config.data_path_addr:
         overlay = data_address(asked.data_path_addr, host, interfaces)
         state = replace(state, data_address=overlay, data_path=asked.data_path_addr)
+        state = replace(state, behind_nat=not is_here(overlay, interfaces))
     return replace(state, managers=(Manager(node_id=state.node_id, address=state.address),))
 
 

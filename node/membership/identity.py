@@ -65,6 +65,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
     # Whether `address` belongs to this machine, and not to a router in front of it. False in files
     # of release 0.1.0, until the daemon has checked it.
     has_own_address: bool = False
+    behind_nat: bool = False  # whether `data_address` belongs to a router, too (1:1 NAT)
     revoked: Revoked = Revoked()  # from the last session with the leader
     # The interface that the user gave to listen on; "": an address. None: from before 0.3.0.
     listen_interface: str | None = None

@@ -694,6 +694,7 @@ def _with_addresses(state: NodeIdentity, found: NodeIdentity) -> NodeIdentity:
         data_address=found.data_address,
         listen=found.listen,
         has_own_address=found.has_own_address,
+        behind_nat=found.behind_nat,
         managers=with_own_address(state.managers, state.node_id, found.address),
         first_address=found.first_address,
         interface=found.interface,

@@ -50,7 +50,7 @@ def test_the_package_can_be_installed_upgraded_and_purged(
     own = system.run("python3", "-Bc", "import sysconfig; print(sysconfig.get_python_version())")
     monkeypatch.setattr("package.build_deb.PYTHONS", sorted({own.strip(), PYTHONS[-1]}))
     arch = subprocess.check_output(("dpkg", "--print-architecture"), text=True).strip()
-    package = build(tmp_path_factory.mktemp("dist"), arch, ("-Zgzip", "-z1"))
+    package = build(tmp_path_factory.mktemp("dist"), arch, fast=True)
     system.run("tee", "/tmp/shoal.deb", data=package.read_bytes())
     system.run(*_DPKG, "--install", "/tmp/shoal.deb")
     assert f"shoald version {VERSION}\n" == system.run("shoald", "--version")

@@ -267,7 +267,14 @@ class FakeNetworks:
         pass
 
     async def join(
-        self, node_id: str, node_index: int, node_pool: str, address: str, data_path_port: int
+        self,
+        node_id: str,
+        node_index: int,
+        node_pool: str,
+        address: str,
+        data_path_port: int,
+        *,
+        behind_nat: bool = False,
     ) -> None:
         self.joined = node_id, node_index
 

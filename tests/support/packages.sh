@@ -58,6 +58,8 @@ if [ "${1:-}" != base ]; then
     need pebble pebble
     need prometheus prometheus
     need chromium chromium
+    need sshd openssh-server
+    need sudo sudo
     [ -x /usr/bin/docker ] || missing+=(docker.io) # Debian's old one, even if the PATH has another
     need dbus-daemon dbus-daemon
     need systemctl systemd

@@ -79,7 +79,14 @@ class Networks(Protocol):
     async def open_tunnel(self) -> None: ...
 
     async def join(
-        self, node_id: str, node_index: int, node_pool: str, address: str, data_path_port: int
+        self,
+        node_id: str,
+        node_index: int,
+        node_pool: str,
+        address: str,
+        data_path_port: int,
+        *,
+        behind_nat: bool = False,
     ) -> None: ...
 
     async def apply(self, change: NetworkChange) -> None: ...
@@ -117,6 +124,7 @@ class Agent:
         on_role: Callable[[SessionUpdate | Welcome], object],
         *,
         address: Callable[[], str],
+        behind_nat: Callable[[], bool] = bool,
         listener: Callable[[], str] = lambda: "",
         known_managers: Callable[[], Iterable[str]] = tuple,
         on_twin: Callable[[str], object] = lambda _: None,
@@ -134,6 +142,7 @@ class Agent:
 
         - `connect` opens a stream to the manager at HOST:PORT.
         - `address` returns the node's address for overlay traffic.
+        - `behind_nat` returns whether that address belongs to a router in front of the machine.
         - `listener` returns the address at which other nodes get image layers from this one.
         - `known_managers` returns the managers' addresses if they can change between sessions.
         - `on_twin` gets the leader's reason if another machine has this node's session.
@@ -155,6 +164,7 @@ class Agent:
         self._rng = rng
         self._on_role = on_role
         self._address = address
+        self._behind_nat = behind_nat
         self._listener = listener
         self._known_managers = known_managers
         self._on_twin = on_twin
@@ -319,6 +329,7 @@ class Agent:
                 welcome.node_pool,
                 self._address(),
                 welcome.data_path_port,
+                behind_nat=self._behind_nat(),
             )
         finally:
             # Report the welcome only now, because the code that waits for it uses the cluster's

@@ -2,17 +2,20 @@
 
 from typing import Any
 
+import msgspec
 from aiohttp import web
 
 from common.errors import Invalid
 from common.model.base import Annotations, to_builtins
-from common.model.node import Availability, Node, NodeSpec, Role
+from common.model.node import Availability, Node, NodeSpec, NodeState, Role
 from common.releases import engine_version
 from node.api.cluster.listing import filtered
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_list, json_response
+
+_PROBED_MAX = 50
 
 
 class NodeUpdate(Annotations, frozen=True, kw_only=True):
@@ -39,6 +42,10 @@ class NodeUpdate(Annotations, frozen=True, kw_only=True):
         )
 
 
+class Probe(msgspec.Struct, frozen=True, rename="pascal"):
+    nodes: tuple[str, ...] = ()
+
+
 class NodeRoutes:
     def __init__(self, daemon: Backend) -> None:
         self._daemon = daemon
@@ -51,6 +58,7 @@ class NodeRoutes:
             Route("POST", "/nodes/{id}/update", self.update, on_leader=True),
             Route("POST", "/nodes/{id}/rebalance", self.rebalance, on_leader=True),
             Route("GET", "/shoal/nodes/{id}/volumes", self.volumes, on_leader=True),
+            Route("POST", "/shoal/network/probe", self.probe, on_leader=True),
         ]
 
     async def index(self, request: web.Request) -> web.StreamResponse:
@@ -87,6 +95,39 @@ class NodeRoutes:
         node = manager.api.nodes.get(request.match_info["id"])
         found = await volumes_on(manager.store.view(), manager.dispatcher.local_volumes, node)
         return json_response(found)
+
+    async def probe(self, request: web.Request) -> web.StreamResponse:
+        """Send full-size packets over the overlay, between each of `Nodes` and all ready nodes.
+
+        The paths work if the response has no `Problems`, and no nodes that were `Silent`.
+        """
+        from manager.diagnosis.path_problems import in_reports
+
+        refs, manager = (await params.read(request, Probe)).nodes, leading_manager(self._daemon)
+        if not 0 < len(refs) <= _PROBED_MAX:
+            raise Invalid(f"Nodes has {len(refs)} names or ids: give 1 to {_PROBED_MAX}")
+        chosen = {manager.api.nodes.get(ref).id for ref in refs}
+        view = manager.store.view()
+        nodes = [n for n in view.find(Node) if n.id in chosen or n.status.state is NodeState.READY]
+        new = [node for node in nodes if node.id in chosen]
+        reports = await manager.dispatcher.paths.try_now(
+            {
+                node.id: [
+                    peer.index for peer in (nodes if node.id in chosen else new) if peer is not node
+                ]
+                for node in nodes
+            }
+        )
+        return json_response(
+            {
+                "Tried": list(reports),
+                "Silent": [node.id for node in nodes if node.id not in reports],
+                "Problems": [
+                    {"Text": one.text, "Reasons": one.reasons, "Remedy": one.remedy}
+                    for one in in_reports(manager.store.view(), nodes, reports)
+                ],
+            }
+        )
 
     async def update(self, request: web.Request) -> web.StreamResponse:
         spec = (await params.read(request, NodeUpdate)).spec()

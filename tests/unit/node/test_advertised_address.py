@@ -72,7 +72,8 @@ def test_unclear_or_invalid_advertised_addresses_are_refused(
 
 
 def test_overlay_traffic_uses_an_address_of_this_machine() -> None:
-    """This is necessary even if other nodes reach this machine through NAT."""
+    """Only an address that is given for both purposes may belong to a router."""
+    assert data_address("203.0.113.9", "203.0.113.9", [LO, ETH]) == "203.0.113.9"
     assert data_address("", "192.0.2.5", [LO, ETH]) == "192.0.2.5"
     assert data_address("", "127.0.0.2", [LO, ETH]) == "127.0.0.2"
     assert data_address("", "172.17.0.1", [LO, DOCKER]) == "172.17.0.1"

@@ -179,3 +179,16 @@ def test_an_interface_in_the_settings_moves_a_listener_at_the_advertised_address
     interfaces = [*on("192.0.2.3"), *on("10.0.0.1", name="eth1")]
     found = follow(before, interfaces, advertise_addr="eth1")
     assert (found.address, found.listen) == ("10.0.0.1:2377", "10.0.0.1:2377")
+
+
+def test_a_node_behind_nat_keeps_its_public_address_and_waits_for_nothing() -> None:
+    public = "192.0.2.3"
+    before = stored_identity(advertise=public, data_path=public, has_own_address=False)
+    before = replace(before, behind_nat=True)
+    for interfaces in (on("10.0.0.5"), on("192.0.2.77")):
+        assert after_start(before, interfaces) == before
+        assert missing(before, interfaces) == []
+    found = follow(before, on("10.0.0.5"), advertise_addr="203.0.113.9")
+    assert (found.data_address, found.behind_nat) == ("203.0.113.9", True)
+    found = follow(before, on("10.0.0.5"), data_path_addr="eth0")
+    assert (found.data_address, found.behind_nat) == ("10.0.0.5", False)

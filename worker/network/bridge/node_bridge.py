@@ -250,6 +250,15 @@ def _digest(owner: str) -> bytes:
 _MTU_MAX = 65535
 
 
+def default_route_mtu(home: Channel) -> int:
+    """Return the smallest MTU of the interfaces with a default route, or else that of Ethernet."""
+    routes = map(rtnl.parse_route, home.dump(rtnl.get_routes()))
+    # Other tables than the main one have the default routes through Shoal's own VXLAN device.
+    used = {one.index for one in routes if one.table == 254 and not one.destination.prefixlen}
+    links = map(rtnl.parse_link, home.dump(rtnl.get_links()))
+    return min((min(link.mtu, _MTU_MAX) for link in links if link.index in used), default=1500)
+
+
 def underlay_mtu(home: Channel, address: str) -> int:
     """Return the MTU of the interface that has `address`, but at most 65535.
 

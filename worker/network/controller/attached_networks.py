@@ -43,6 +43,12 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     port: int
     mtu: int = 0  # the smallest MTU of the cluster's nodes; 0: not known
+    behind_nat: bool = False  # whether `address` belongs to a router in front of this machine
+
+    @property
+    def source(self) -> str:
+        """The address at which tunnels start. Behind NAT, the kernel takes that of the route."""
+        return "0.0.0.0" if self.behind_nat else self.address
 
 
 class AttachedNetworks:
@@ -322,4 +328,4 @@ class AttachedNetworks:
 
 def _vxlan_address(member: Membership, encrypted: bool) -> str:
     """Return the address from which this node sends the packets of an overlay."""
-    return str(tunnel_address(member.index)) if encrypted else member.address
+    return str(tunnel_address(member.index)) if encrypted else member.source

@@ -291,7 +291,14 @@ class NetworkController:
         return self._machine.tunnel.key
 
     async def join(
-        self, node_id: str, node_index: int, node_pool: str, address: str, data_path_port: int
+        self,
+        node_id: str,
+        node_index: int,
+        node_pool: str,
+        address: str,
+        data_path_port: int,
+        *,
+        behind_nat: bool = False,
     ) -> None:
         """Configure the networks for node `node_id` of a cluster.
 
@@ -305,6 +312,7 @@ class NetworkController:
             pool=node_pool,
             address=address,
             port=data_path_port or self._config.data_path_port,
+            behind_nat=behind_nat,
         )
         await self._run_in_turn(self._join(member))
 
@@ -397,7 +405,8 @@ class NetworkController:
             log.info("cannot check the paths to other nodes: %s", error)
             return PathReport(number=check.number, began=began, ended=began)
         lost = await self._paths.lost(check)
-        return replace(report, lost=lost, ended=self._clock.now().timestamp())
+        ended = self._clock.now().timestamp()
+        return replace(report, lost=lost, heard=self._paths.heard(lost), ended=ended)
 
     async def _prepare_check(self, check: PathCheck, began: float) -> PathReport:
         if self._member is None or not self._joined:

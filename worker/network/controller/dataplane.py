@@ -258,6 +258,8 @@ class DataPlane:
         self.vips.sockets.load()
 
     def _underlay_mtu(self, member: Membership) -> int:
+        if member.behind_nat:
+            return self._configured_mtu or node_bridge.default_route_mtu(self._home)
         return self._configured_mtu or node_bridge.underlay_mtu(self._home, member.address)
 
     @property
@@ -295,7 +297,7 @@ class DataPlane:
         self._mesh = Mesh(
             self._home, self._filter, self._names, self._settings, member.pool, member.index
         )
-        self._mesh.open(member.address, member.port, mtu - VXLAN_OVERHEAD, adopt)
+        self._mesh.open(member.source, member.port, mtu - VXLAN_OVERHEAD, adopt)
         self.tunnel.join(member.index, member.port + 1, mtu)
 
     def leave(self, subnets: Sequence[IPv4Network]) -> None:

@@ -2,6 +2,7 @@
 
 import logging
 import random
+from collections.abc import Iterable
 
 from common.protocol.path_checks import SENDERS_MAX, PathCheck, PathReport
 from worker.network.conntrack_room import ConntrackRoom
@@ -34,7 +35,10 @@ class PathChecker:
             if not self._has_warned:
                 log.warning("this node cannot try the paths to other nodes: %s", error)
             self._has_warned = True
-        return await self._helper.run(self._look, check.number, began)
+        report = await self._helper.run(self._look, check.number, began)
+        if self._probes is not None:
+            self._probes.listen()
+        return report
 
     def _look(self, number: int, began: float) -> PathReport:
         if self._probes is not None:
@@ -53,6 +57,10 @@ class PathChecker:
     async def lost(self, check: PathCheck) -> dict[int, int]:
         """Send the probes, and return `PathReport.lost`."""
         return await self._probes.lost(check.peers) if self._probes is not None else {}
+
+    def heard(self, indexes: Iterable[int]) -> tuple[int, ...]:
+        """Return `PathReport.heard`."""
+        return tuple(filter(self._probes.has_heard, indexes)) if self._probes is not None else ()
 
     async def close(self) -> None:
         if self._probes is not None:

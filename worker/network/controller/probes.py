@@ -7,6 +7,7 @@ in firewalls that real traffic never meets, or in a full conntrack table.
 
 import asyncio
 import contextlib
+import math
 import random
 import socket
 import struct
@@ -20,6 +21,7 @@ _HEAD = struct.Struct("!BQH")  # kind, number of the attempt, size of the packet
 _PROBE, _ANSWER = 1, 2
 _ATTEMPTS = 3
 _WAIT_S = 0.5  # for the answers of one attempt
+_HEARD_S = 10.0  # a node counts as heard for this many seconds after its probe
 # Sizes that are tried after a full-size probe was lost: the MTUs of usual links and tunnels.
 _SIZES = (9000, 8000, 1500, 1492, 1480, 1460, 1450, 1420, 1400, 1390, 1350, 1280, 1200, 1000, 576)
 _AT_ONCE = 32  # maximum number of frames that are read before the event loop does other work
@@ -45,7 +47,16 @@ class Probes:
         self._rng = rng
         # number of a running attempt -> the largest size that got an answer, and its event
         self._waiting: dict[int, tuple[int, asyncio.Event]] = {}
-        asyncio.get_running_loop().add_reader(sock, self._read)
+        self._heard: dict[bytes, float] = {}  # MAC of a node that was probed -> its last own probe
+
+    def listen(self) -> None:
+        """Read frames. Call it after each `bind`.
+
+        The socket gets an error when its device goes down, and then uvloop stops watching it.
+        """
+        self.stop()
+        self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # clears the error
+        asyncio.get_running_loop().add_reader(self.sock, self._read)
 
     def stop(self) -> None:
         """Stop reading. The caller closes the socket."""
@@ -58,7 +69,13 @@ class Probes:
             tasks = {index: group.create_task(self._largest(index, full)) for index in indexes}
         return {index: task.result() for index, task in tasks.items() if task.result() < full}
 
+    def has_heard(self, index: int) -> bool:
+        """Whether a probe of this node has arrived lately. If so, its packets get here."""
+        last = self._heard.get(mac_key(index), -math.inf)
+        return asyncio.get_running_loop().time() - last < _HEARD_S
+
     async def _largest(self, index: int, full: int) -> int:
+        self._heard.setdefault(mac_key(index), -math.inf)
         number, answered = self._rng.getrandbits(64), asyncio.Event()
         self._waiting[number] = 0, answered
         sizes = [full]
@@ -93,6 +110,8 @@ class Probes:
             kind, number, size = _HEAD.unpack(head)
             if kind == _PROBE:
                 self._send(sender[4], _ANSWER, number, size)
+                if sender[4] in self._heard:
+                    self._heard[sender[4]] = asyncio.get_running_loop().time()
             elif kind == _ANSWER and number in self._waiting:
                 largest, answered = self._waiting[number]
                 self._waiting[number] = max(largest, size), answered

@@ -1,0 +1,143 @@
+"""Implements `shoal node add`, which installs and joins machines through SSH."""
+
+import contextlib
+import sys
+import tempfile
+from pathlib import Path
+
+import click
+
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError
+from cli.output.command import pass_client
+
+_MACHINES_MAX = 50
+
+
+@click.command()
+@click.option(
+    "--new-cluster",
+    is_flag=True,
+    help="Create a cluster. Its managers are the first three machines, or the first one of two.",
+)
+@click.option("--manager", is_flag=True, help="Make all these machines managers.")
+@click.option(
+    "--dry-run", is_flag=True, help="Change nothing; examine the machines, and show the plan."
+)
+@click.option(
+    "--package",
+    "packages",
+    multiple=True,
+    metavar="FILE",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Shoal's .deb; one for each architecture (default: built from this command's code).",
+)
+@click.option(
+    "--advertise-addr",
+    "advertise",
+    multiple=True,
+    metavar="ADDR",
+    help=(
+        "Address or interface at which other nodes reach a machine; one for each machine, or one "
+        "interface for all (default: detected)."
+    ),
+)
+@click.argument("machines", metavar="[USER@]HOST[:PORT]...", nargs=-1, required=True)
+@pass_client
+def add(
+    client: Client,
+    /,
+    new_cluster: bool,
+    manager: bool,
+    dry_run: bool,
+    packages: tuple[Path, ...],
+    advertise: tuple[str, ...],
+    machines: tuple[str, ...],
+) -> None:
+    """Install Shoal on machines through SSH, and add them to the cluster.
+
+    USER is root, or may use sudo. All machines are examined before one is changed. The command
+    succeeds only if full-size packets pass the overlay between each machine and all other nodes.
+    After an error or Ctrl-C, run it again to go on.
+    """
+    # Imported here, because the other commands of `shoal node` should start quickly.
+    from cli.daemon.ssh import parse
+    from cli.machines.adding import Adding, Wishes
+    from cli.machines.login import Login
+
+    names = [name.removeprefix("ssh://") for name in machines]
+    _check(names, advertise)
+    advertise *= len(names) if len(advertise) == 1 else 1
+    destinations = [parse(f"ssh://{name}") for name in names]
+    if not new_cluster:
+        _check_manager(client)
+    with tempfile.TemporaryDirectory(prefix="shoal-") as sockets, contextlib.ExitStack() as stack:
+        logins = [
+            Login(name=name, destination=destination, control=Path(sockets, str(number)))
+            for number, (name, destination) in enumerate(zip(names, destinations, strict=True))
+        ]
+        wishes = Wishes(new_cluster, manager, packages, advertise)
+        adding = Adding(
+            logins=logins, wishes=wishes, client=client, say=click.echo, confirm=_confirm
+        )
+        try:
+            for login in logins:  # one after the other, because ssh and sudo may ask questions
+                stack.callback(login.close)
+                login.open(_password)
+            adding.plan()
+        except CliError as error:
+            raise CliError(f"{error}\nNothing was changed.") from error
+        if dry_run:
+            click.echo("Nothing was changed.")
+            return
+        try:
+            adding.carry_out()
+        except CliError as error:
+            raise CliError(
+                f"{error}\nThen run this command again; it goes on from here."
+            ) from error
+        except KeyboardInterrupt:
+            click.echo("\nInterrupted. Run this command again to go on.", err=True)
+            raise
+    if new_cluster:
+        click.echo(f"\nTo use the cluster: export SHOAL_HOST=ssh://{names[0]}")
+
+
+def _check(names: list[str], advertise: tuple[str, ...]) -> None:
+    if len(names) > _MACHINES_MAX:
+        raise click.UsageError(f"give at most {_MACHINES_MAX} machines at a time")
+    for name in names:
+        if "/" in name or not name.isprintable() or " " in name:
+            raise click.UsageError(f"{name!r} is not a machine: write [USER@]HOST[:PORT]")
+        if names.count(name) > 1:
+            raise click.UsageError(f"{name} is given twice")
+    if len(advertise) not in (0, 1, len(names)):
+        raise click.UsageError(
+            f"--advertise-addr is given {len(advertise)} times for {len(names)} machines: give it "
+            "once for each, or once with an interface"
+        )
+
+
+def _check_manager(client: Client) -> None:
+    remedy = "To create a cluster, add --new-cluster; to use one, set SHOAL_HOST=ssh://USER@MANAGER"
+    try:
+        client.check_shoal()
+        is_manager = client.get("/info")["Swarm"]["ControlAvailable"]
+    except CliError as error:
+        raise CliError(f"{error}\n{remedy}") from error
+    if not is_manager:
+        raise CliError(f"the daemon at {client.host} is not a manager.\n{remedy}")
+
+
+def _password(question: str) -> str:
+    if sys.stdin.isatty():
+        return str(click.prompt(question, hide_input=True, err=True))
+    if line := sys.stdin.readline():
+        return line.rstrip("\r\n")
+    raise CliError(f"{question} is needed: use a terminal, or send it on standard input")
+
+
+def _confirm(question: str) -> bool:
+    """Ask the user. Without any input, as in a script, the answer is no."""
+    click.echo(f"{question} [y/N]: ", nl=not sys.stdin.isatty(), err=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -1,0 +1,239 @@
+"""The steps of `shoal node add`.
+
+Nothing is remembered between runs: each step looks at what is there, so a second run goes on.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError
+from cli.machines import addresses, cluster, package_file, prepare
+from cli.machines.login import Login
+from cli.machines.network import SshNetwork
+from cli.machines.refusals import cluster_refusals, refusals
+from cli.machines.survey import Survey, examine
+from common.releases import release_of
+from common.version import VERSION
+
+S = TypeVar("S")
+T = TypeVar("T")
+
+_AT_ONCE = 8
+_MANAGERS = 3
+_DATA_PORT = 4789
+
+
+class Wishes(NamedTuple):
+    """The options of the command."""
+
+    new_cluster: bool
+    manager: bool
+    packages: Sequence[Path]
+    advertise: Sequence[str]  # empty, or one value for each machine
+
+
+class Machine(NamedTuple):
+    """A machine, and what is planned for it."""
+
+    login: Login
+    survey: Survey
+    address: str
+    advertise: str  # `address`, or the interface that the user gave
+    is_manager: bool
+
+    def request(self) -> dict[str, object]:
+        """Return the addresses for `swarm init` or `swarm join`."""
+        is_own = self.address in self.survey.addresses
+        return {"AdvertiseAddr": self.advertise, "DataPathAddr": "" if is_own else self.address}
+
+    def __str__(self) -> str:
+        role, found = "a manager" if self.is_manager else "a worker", self.survey
+        steps = "is" if found.node_id else "joins as" if found.release else "gets Shoal, joins as"
+        if found.node_id and found.is_manager != self.is_manager:
+            steps = "is a node, becomes"
+        place = f"{self.address} ({addresses.kind(found, self.address)})"
+        return f"{found.name}: {found.system}; {steps} {role} at {place}"
+
+
+class Adding:
+    """Adds the machines of `logins`. Call `plan`, and then `carry_out`. Both raise CliError."""
+
+    def __init__(
+        self,
+        *,
+        logins: Sequence[Login],
+        wishes: Wishes,
+        client: Client,
+        say: Callable[[str], object],
+        confirm: Callable[[str], bool],
+    ) -> None:
+        self._logins = logins
+        self._wishes = wishes
+        self._manager = logins[0].daemon if wishes.new_cluster else client
+        self._say = say
+        self._confirm = confirm
+        self._network = SshNetwork(logins={login.name: login for login in logins})
+        self._packages = package_file.read(wishes.packages)
+        self._nodes: dict[str, Any] = {}  # the cluster's nodes when the plan was made
+        self._machines: list[Machine] = []
+
+    def plan(self) -> None:
+        """Examine all machines, and say what will be done. Changes nothing."""
+        surveys = _each(examine, self._logins)
+        if not self._wishes.new_cluster or surveys[0].is_manager:
+            self._nodes = cluster.nodes(self._manager)
+        leaders = [n for n in self._nodes.values() if (n.get("ManagerStatus") or {}).get("Leader")]
+        releases = [release_of(node["Description"]["Engine"]["EngineVersion"]) for node in leaders]
+        releases += (one.release for one in self._packages.values())
+        release = releases[0] if releases else VERSION
+        reasons = cluster_refusals(surveys, self._nodes, is_new=self._wishes.new_cluster)
+        if reasons := reasons or refusals(surveys, self._nodes, release):
+            raise CliError("\n".join(reasons))
+        package_file.check(self._packages, {s.arch for s in surveys if not s.release}, release)
+        chosen = self._addresses(surveys)
+        if len(set(chosen)) < len(chosen):
+            raise CliError(
+                f"each machine needs an address of its own, but they would get {', '.join(chosen)}"
+                "; give --advertise-addr"
+            )
+        # Two managers would stop when either of them fails.
+        voters = (_MANAGERS if len(surveys) >= _MANAGERS else 1) if self._wishes.new_cluster else 0
+        for number, (login, survey) in enumerate(zip(self._logins, surveys, strict=True)):
+            is_manager = self._wishes.manager or number < voters or survey.is_manager
+            advertise = (self._wishes.advertise or chosen)[number]
+            self._machines.append(Machine(login, survey, chosen[number], advertise, is_manager))
+            self._say(str(self._machines[-1]))
+        _each(self._check_way, [one for one in self._machines if not one.survey.node_id])
+
+    def _addresses(self, surveys: Sequence[Survey]) -> list[str]:
+        managers = [listener.rpartition(":")[0] for listener in cluster.listeners(self._nodes)]
+        new: list[str] = []
+        is_complete = all(one.node_id for one in surveys)
+        if self._wishes.new_cluster and not self._wishes.advertise and not is_complete:
+            new = addresses.for_new_cluster(surveys, self._network)
+
+        def choose(number: int) -> str:
+            one = surveys[number]
+            if one.node_id and (known := self._nodes[one.node_id]["Status"].get("Addr")):
+                return str(known)
+            if self._wishes.advertise:
+                return addresses.given(one, self._wishes.advertise[number])
+            if new and (not managers or new[0] in managers):
+                return new[number]
+            if not managers:
+                raise CliError("no manager of the cluster works; see: shoal why")
+            return addresses.towards(one, managers[0], self._network)
+
+        return _each(choose, range(len(surveys)))
+
+    def _check_way(self, machine: Machine) -> None:
+        # The firewalls of the given machines are looked at later.
+        given = {one.address for one in self._machines}
+        for listener in cluster.listeners(self._nodes):
+            host, _, port = listener.rpartition(":")
+            if host not in given and not self._network.connects(machine.survey, listener):
+                raise CliError(
+                    f"{machine.login.name}: it cannot connect to the manager at {listener}; open "
+                    f"{port}/tcp there for {machine.address}"
+                )
+
+    def carry_out(self) -> None:
+        """Do what `plan` has said."""
+        bare = [one for one in self._machines if not one.survey.release]
+        for arch in sorted({one.survey.arch for one in bare} - self._packages.keys()):
+            self._say(f"building the package for {arch}")
+            self._packages[arch] = package_file.build(arch)
+        _each(self._install, bare)
+        self._check([one for one in self._machines if not one.survey.node_id])
+        ids = self._join()
+        names = {id: cluster.hostname(node) for id, node in cluster.nodes(self._manager).items()}
+        if strangers := [m for m, id in zip(self._machines, ids, strict=True) if id not in names]:
+            raise CliError(f"{strangers[0].login.name}: it has joined another cluster meanwhile")
+        self._say("sending full-size packets between the nodes")
+        tried = cluster.probe(self._manager, names, ids)
+        if absent := [name for id, name in names.items() if id not in tried]:
+            self._say(f"not tried, because they are not ready: {', '.join(absent)}")
+        others = len(tried) - 1
+        reach = {0: "", 1: "; reaches the other node"}.get(
+            others, f"; reaches {others} other nodes"
+        )
+        for machine, id in zip(self._machines, ids, strict=True):
+            # Only now, so that a machine with a broken network never counts for the majority.
+            if machine.is_manager:
+                if not machine.survey.is_manager:
+                    cluster.promote(self._manager, id)
+                self._admit_user(machine.login)
+            role = "manager" if machine.is_manager else "worker"
+            self._say(f"{machine.login.name}: is the {role} {names[id]}{reach}")
+
+    def _install(self, machine: Machine) -> None:
+        package = self._packages[machine.survey.arch]
+        self._say(f"{machine.login.name}: installing Shoal {package.release}")
+        prepare.install(machine.login, package.data)
+
+    def _check(self, machines: Sequence[Machine]) -> None:
+        """Run `shoal check`. If the user agrees, open the machines' firewalls for the nodes."""
+        everybody = {one.address for one in self._machines}
+        everybody |= {node["Status"].get("Addr") for node in self._nodes.values()} - {None, ""}
+        port = self._manager.get("/swarm")["DataPathPort"] if self._nodes else _DATA_PORT
+        errors = []
+        results = _each(prepare.check, [one.login for one in machines])
+        for machine, found in zip(machines, results, strict=True):
+            name = machine.login.name
+            rules = prepare.firewall_rules(found, sorted(everybody - {machine.address}), port)
+            question = "\n    # ".join([f"{name}: its firewall keeps other nodes out", *rules])
+            if rules and self._confirm(f"{question}\nRun these commands there?"):
+                machine.login.run(" && ".join(rules), deadline_s=600)
+                found = prepare.check(machine.login)
+            for finding in found:
+                if finding.level == "error" and (len(everybody) > 1 or not prepare.closes(finding)):
+                    errors.append(prepare.shown(name, finding))
+                else:
+                    self._say(f"warning: {prepare.shown(name, finding)}")
+        if errors:
+            raise CliError("\n".join(errors))
+
+    def _join(self) -> list[str]:
+        """Make the first machine of a new cluster a manager, and the others workers. Return ids."""
+        machines, ids = list(self._machines), []
+        if self._wishes.new_cluster:
+            ids.append(self._enter(machines.pop(0), "/swarm/init", {}))
+        token = cluster.patiently(lambda: self._manager.get("/swarm"))["JoinTokens"]["Worker"]
+        body = {"JoinToken": token, "RemoteAddrs": cluster.listeners(cluster.nodes(self._manager))}
+        return ids + _each(lambda one: self._enter(one, "/swarm/join", body), machines)
+
+    def _enter(self, machine: Machine, path: str, body: dict[str, object]) -> str:
+        if machine.survey.node_id:
+            return machine.survey.node_id
+        name = machine.login.name
+        self._say(f"{name}: {'joining' if body else 'creating the cluster'}")
+        try:
+            return cluster.enter(machine.login.daemon, path, body | machine.request())
+        except CliError as error:
+            raise CliError(f"{name} ({machine.address}): {error}") from error
+
+    def _admit_user(self, login: Login) -> None:
+        """Let the user reach a manager with ssh://, unless that would go round sudo's password."""
+        if login.user != "root" and "shoal" not in login.run('id -Gn "$1"', login.user).split():
+            command = f"usermod --append --groups shoal {login.user}"
+            if login.has_free_sudo:
+                login.run('groupadd -f -r shoal && usermod -a -G shoal "$1"', login.user)
+                self._say(f"{login.name}: {login.user} is now in the group shoal, for ssh://")
+            else:
+                self._say(f"{login.name}: to use ssh:// as {login.user}, run there: sudo {command}")
+
+
+def _each(do: Callable[[S], T], items: Iterable[S]) -> list[T]:
+    """Return the results of `do` for all items. Raises one CliError with the errors of all."""
+    pool = ThreadPoolExecutor(_AT_ONCE)
+    try:
+        futures = [pool.submit(do, item) for item in items]
+        errors = [future.exception() for future in futures]
+    finally:  # after Ctrl-C, the threads end when the logins are closed
+        pool.shutdown(wait=False, cancel_futures=True)
+    if texts := [str(error) for error in errors if isinstance(error, CliError)]:
+        raise CliError("\n".join(dict.fromkeys(texts)))
+    return [future.result() for future in futures]

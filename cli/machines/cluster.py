@@ -1,0 +1,118 @@
+"""The requests to daemons with which `node add` joins machines. Each is safe to repeat."""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, TypeVar
+
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, CliError
+
+T = TypeVar("T")
+
+WAIT_S = 120.0  # for an election, a command of an interrupted run, or a new manager's vote
+PROBE_S = 20.0  # a new node's neighbours need a moment to learn its address
+_PAUSE_S = 0.3
+
+
+class NotYet(CliError):
+    """Something has failed that may work in a moment."""
+
+
+def patiently(attempt: Callable[[], T], deadline_s: float | None = None) -> T:
+    """Repeat `attempt` while it raises NotYet, or while managers are busy or absent.
+
+    It is tried at least three times, however slow the machines are.
+    """
+    end, left = time.monotonic() + (WAIT_S if deadline_s is None else deadline_s), 3
+    while True:
+        try:
+            return attempt()
+        except (NotYet, ApiError) as error:
+            busy = (HTTPStatus.CONFLICT, HTTPStatus.SERVICE_UNAVAILABLE)
+            left -= 1
+            is_final = isinstance(error, ApiError) and error.status not in busy
+            if is_final or (left <= 0 and time.monotonic() > end):
+                raise
+        time.sleep(_PAUSE_S)
+
+
+def nodes(manager: Client) -> dict[str, Any]:
+    """Return the cluster's nodes by id."""
+    return {node["ID"]: node for node in patiently(lambda: manager.get("/nodes"))}
+
+
+def hostname(node: Mapping[str, Any]) -> str:
+    return str(node.get("Description", {}).get("Hostname") or node["ID"])
+
+
+def has_vote(node: Mapping[str, Any]) -> bool:
+    return bool((node.get("ManagerStatus") or {}).get("Reachability") == "reachable")
+
+
+def listeners(found: Mapping[str, Any]) -> list[str]:
+    """Return HOST:PORT of the managers that work, the leader first."""
+    managers = [node["ManagerStatus"] for node in found.values() if has_vote(node)]
+    return [one["Addr"] for one in sorted(managers, key=lambda one: not one.get("Leader"))]
+
+
+def enter(daemon: Client, path: str, body: Mapping[str, object]) -> str:
+    """Create or join a cluster, unless the daemon is in one. Return the id of its node."""
+
+    def attempt() -> str:
+        swarm = daemon.get("/info")["Swarm"]
+        if swarm["LocalNodeState"] == "inactive":
+            try:
+                daemon.call("POST", path, body=body, patient=True)
+            except ApiError as error:
+                if error.status == HTTPStatus.CONFLICT or "already part of" in str(error):
+                    raise NotYet(str(error)) from error  # an interrupted run has got there first
+                raise CliError(str(error)) from error
+            swarm = daemon.get("/info")["Swarm"]
+        if not swarm["NodeID"]:
+            raise NotYet(swarm["Error"] or f"its daemon is {swarm['LocalNodeState']}")
+        return str(swarm["NodeID"])
+
+    return patiently(attempt)
+
+
+def probe(manager: Client, names: Mapping[str, str], node_ids: Sequence[str]) -> list[str]:
+    """Have full-size packets sent between `node_ids` and all nodes. Return who took part.
+
+    Raises CliError unless all packets have arrived. `names` has the nodes' names by id.
+    """
+
+    def attempt() -> list[str]:
+        found = manager.post("/shoal/network/probe", {"Nodes": list(node_ids)})
+        lines = [
+            "\n  ".join([one["Text"], *one["Reasons"], f"do: {one['Remedy']}"])
+            for one in found["Problems"]
+        ]
+        if silent := [names.get(id, id) for id in found["Silent"]]:
+            lines.append(f"no test packets were sent by {', '.join(silent)}; run there: shoal info")
+        if lines:
+            raise NotYet("\n".join(lines))
+        return list(found["Tried"])
+
+    return patiently(attempt, PROBE_S)
+
+
+def promote(manager: Client, node_id: str) -> None:
+    """Make a node a manager, and wait until it has a vote."""
+
+    def attempt() -> None:
+        node = manager.get(f"/nodes/{node_id}")
+        if node["Spec"]["Role"] != "manager":
+            spec = node["Spec"] | {"Role": "manager"}
+            try:
+                manager.post(f"/nodes/{node_id}/update", spec, version=node["Version"]["Index"])
+            except ApiError as error:
+                if "out of sequence" not in str(error):  # the node has changed since it was read
+                    raise
+        if not has_vote(node):
+            raise NotYet(
+                f"{hostname(node)} gets no vote as a manager: open 2377/tcp from the other "
+                f"managers to {node['Status'].get('Addr')}, or see: shoal why"
+            )
+
+    patiently(attempt)

@@ -1,0 +1,78 @@
+"""Decides from surveys which machines cannot be added, and says why. Does no I/O."""
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+from cli.machines.survey import Survey
+from common.releases import is_older, release_of
+
+ARCHITECTURES = ("amd64", "arm64")
+_BY_HAND = "install Shoal there with pip, start shoald, and repeat this command"
+
+
+def refusals(surveys: Sequence[Survey], node_ids: Collection[str], release: str) -> list[str]:
+    """Return a line for each reason. `node_ids` and `release` are those of the cluster."""
+    found = [f"{one.name}: {why}" for one in surveys for why in _reasons(one, node_ids, release)]
+    for number, one in enumerate(surveys):
+        for other in surveys[:number]:
+            if one.boot_id and one.boot_id == other.boot_id:
+                found.append(f"{one.name}: this is the same machine as {other.name}; give it once")
+            elif one.node_id and one.node_id == other.node_id:
+                found.append(f"{one.name}: this is a copy of {other.name}; {_leave('the copy')}")
+    return found
+
+
+def cluster_refusals(
+    surveys: Sequence[Survey], nodes: Mapping[str, Any], *, is_new: bool
+) -> list[str]:
+    """Return the reasons why no machine can be added to the cluster that has `nodes` (by id)."""
+    # A node that has never reported is what an interrupted join has left.
+    real = {id: node for id, node in nodes.items() if node["Status"].get("Addr")}
+    given = {one.node_id for one in surveys}
+    if is_new and not (real.keys() <= given or given <= nodes.keys()):
+        return [
+            f"{surveys[0].name}: it is a manager of a cluster that has other nodes; to add to "
+            f"that cluster, leave out --new-cluster, and set SHOAL_HOST=ssh://{surveys[0].name}"
+        ]
+    ready = (node["Description"] for node in real.values() if node["Status"]["State"] == "ready")
+    releases = ((one["Hostname"], release_of(one["Engine"]["EngineVersion"])) for one in ready)
+    return [
+        f"the node {name} has Shoal {release}, which cannot test the network; upgrade it, or join "
+        "machines with `shoal swarm join`"
+        for name, release in releases
+        if is_older(release, "0.3.0")
+    ]
+
+
+def _reasons(one: Survey, node_ids: Collection[str], release: str) -> Iterator[str]:
+    if one.release:
+        if one.state != "inactive" and one.node_id not in node_ids:
+            yield f"it is a node of another cluster (state: {one.state}); {_leave('it')}"
+        elif one.release != release and not one.node_id:
+            yield f"it has Shoal {one.release}, but needs {release}; install that release there"
+        return
+    if one.cluster_data:
+        yield (
+            "it has the data of a cluster in /var/lib/shoal, but no daemon answers; run there: "
+            "systemctl start shoald; or delete all of Shoal's data: apt purge shoal"
+        )
+    elif one.command and one.package != release:
+        yield f"it has {one.command}, but no daemon answers; start shoald there"
+    if one.port_user:
+        swarm = " (`docker swarm leave` frees it)" if one.port_user == "dockerd" else ""
+        yield f"{one.port_user} uses port 2377/tcp{swarm}"
+    if not one.arch or not one.systemd:
+        yield f"{one.system or 'it'} lacks {'systemd' if one.arch else 'apt'}; {_BY_HAND}"
+    elif one.arch not in ARCHITECTURES:
+        yield f"there is no package for {one.arch}, only for {' and '.join(ARCHITECTURES)}"
+    for name, has, needed in (("Linux", one.kernel, (5, 11)), ("Python", one.python, (3, 11))):
+        if has and tuple(map(int, re.findall(r"\d+", has)[:2])) < needed:
+            yield (
+                f"{one.system} has {name} {has}, but Shoal needs {needed[0]}.{needed[1]}; use a "
+                "newer system, such as Debian 12"
+            )
+
+
+def _leave(what: str) -> str:
+    return f"if {what} should leave that cluster, run there: shoal swarm leave"

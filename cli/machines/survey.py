@@ -1,0 +1,105 @@
+"""Examines a machine, and changes nothing on it."""
+
+import contextlib
+import re
+from typing import Any, NamedTuple
+
+from cli.daemon.errors import CliError
+from cli.machines.cluster import NotYet, patiently
+from cli.machines.login import Login
+from common.releases import release_of
+
+_JOIN_S = 30.0
+# Prints lines of the form NAME=VALUE. A value is empty if the machine lacks the thing.
+_SCRIPT = """
+exec 2>/dev/null
+echo "system=$(. /etc/os-release && echo "$NAME $VERSION_ID")"
+echo "boot_id=$(cat /proc/sys/kernel/random/boot_id)"
+echo "kernel=$(uname -r)"
+echo "arch=$(command -v apt-get >/dev/null && dpkg --print-architecture)"
+echo "systemd=$(systemctl show --property=Version)"
+echo "python=$(/usr/bin/python3 -V | cut -d' ' -f2)"
+echo "command=$(command -v shoal)"
+echo "package=$(dpkg-query --show shoal | cut -f2)"
+echo "cluster_data=$(ls /var/lib/shoal/swarm/state.json)"
+echo "port_user=$(ss -Hltnp sport = :2377 | head -n 1)"
+ip -o -4 address show up scope global | sed 's/^/address=/'
+"""
+
+
+class Survey(NamedTuple):
+    """What a machine has. Texts are "" for what it lacks."""
+
+    name: str  # as the user wrote it
+    system: str = ""
+    boot_id: str = ""
+    kernel: str = ""
+    arch: str = ""  # in Debian's words; "" without apt
+    systemd: str = ""
+    python: str = ""
+    command: str = ""  # path of `shoal`
+    package: str = ""  # release of the Debian package
+    cluster_data: str = ""
+    port_user: str = ""  # the program that listens at 2377/tcp
+    interfaces: tuple[tuple[str, str], ...] = ()  # name and IPv4 address
+    ssh_address: str = ""  # at which the user's computer reaches it
+    release: str = ""  # of the daemon, if that answers
+    state: str = "inactive"  # Docker's LocalNodeState
+    node_id: str = ""
+    is_manager: bool = False
+
+    @property
+    def addresses(self) -> list[str]:
+        return [address for _, address in self.interfaces]
+
+
+def parse(name: str, output: str) -> Survey:
+    """Return the survey in the script's `output`. A login shell may have added other lines."""
+    said = dict(re.findall(r"^(\w+)=(.*)$", output, re.MULTILINE))
+    links = re.findall(r"^address=\d+: (\S+)\s+inet (\d+\.\d+\.\d+\.\d+)", output, re.MULTILINE)
+    program = re.search(r'\(\("([^"]+)"', said.get("port_user", ""))
+    return Survey(
+        name=name,
+        system=said.get("system", "").strip(),
+        boot_id=said.get("boot_id", ""),
+        kernel=said.get("kernel", ""),
+        arch=said.get("arch", ""),
+        systemd=said.get("systemd", ""),
+        python=said.get("python", ""),
+        command=said.get("command", ""),
+        package=said.get("package", ""),
+        cluster_data=said.get("cluster_data", ""),
+        port_user=program[1] if program else said.get("port_user", "") and "a program",
+        interfaces=tuple(link for link in links if not link[0].startswith("shoal")),
+    )
+
+
+def _settled(login: Login) -> Any:
+    """Return the daemon's details, after a join of an interrupted run has ended."""
+
+    def attempt() -> Any:
+        info = login.daemon.get("/info")
+        if info["Swarm"]["LocalNodeState"] == "pending":
+            raise NotYet
+        return info
+
+    try:
+        return patiently(attempt, _JOIN_S)
+    except NotYet:
+        return login.daemon.get("/info")
+
+
+def examine(login: Login) -> Survey:
+    """Return the survey of a machine. Raises CliError."""
+    found = parse(login.name, login.run(_SCRIPT))._replace(ssh_address=login.address())
+    if found.command:
+        with contextlib.suppress(CliError):  # the daemon does not run
+            info = _settled(login)
+            swarm = info["Swarm"]
+            found = found._replace(
+                release=release_of(info["ServerVersion"]),
+                state=swarm["LocalNodeState"],
+                node_id=swarm["NodeID"],
+                is_manager=swarm["ControlAvailable"],
+            )
+    return found

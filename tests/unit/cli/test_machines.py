@@ -1,0 +1,141 @@
+"""Tests the decisions of `shoal node add`. tests/integration/test_node_add.py has real machines."""
+
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from cli.daemon.errors import CliError
+from cli.machines import addresses, package_file
+from cli.machines.refusals import cluster_refusals, refusals
+from cli.machines.survey import Survey
+from cli.main import shoal
+from common.version import VERSION
+from package import deb_archive
+
+
+def machine(*own: str, ssh: str = "", name: str = "a", **more: Any) -> Survey:
+    fit = {"system": "Debian 12", "kernel": "6.1.0-9", "arch": "amd64", "systemd": "252"}
+    links = tuple((f"eth{number}", address) for number, address in enumerate(own))
+    return Survey(name=name, interfaces=links, ssh_address=ssh, **(fit | more))
+
+
+class Network:
+    """Each machine sends from its last address, and finds the others at the addresses `found`."""
+
+    def __init__(self, *found: str) -> None:
+        self._found = found
+
+    def source(self, machine: Survey, address: str) -> str:
+        return machine.addresses[-1]
+
+    def finds(self, machine: Survey, other: Survey, address: str) -> bool:
+        return address in self._found
+
+
+@pytest.mark.parametrize(
+    ("facts", "words"),
+    [
+        ({"python": "3.10.12"}, "has Python 3.10.12, but Shoal needs 3.11"),
+        ({"kernel": "5.4.0-200"}, "has Linux 5.4.0-200"),
+        ({"arch": ""}, "lacks apt"),
+        ({"systemd": ""}, "lacks systemd"),
+        ({"arch": "riscv64"}, "no package for riscv64"),
+        ({"port_user": "dockerd"}, "docker swarm leave"),
+        ({"cluster_data": "state.json"}, "has the data of a cluster"),
+        ({"command": "/usr/bin/shoal", "package": "0.2.0"}, "no daemon answers"),
+        ({"release": "0.2.0"}, "it has Shoal 0.2.0"),
+        ({"release": VERSION, "state": "locked"}, "another cluster"),
+        ({"release": VERSION, "state": "active", "node_id": "foreign"}, "another cluster"),
+    ],
+)
+def test_an_unfit_machine_is_refused_with_the_reason(facts: dict[str, str], words: str) -> None:
+    ours = machine(name="b", release=VERSION, state="active", node_id="ours", arch="")
+    half_installed = machine(name="c", command="/usr/bin/shoal", package=VERSION, python="3.13.5")
+    [reason] = refusals([machine(**facts), ours, half_installed], {"ours"}, VERSION)
+    assert reason.startswith("a: ")
+    assert words in reason
+
+
+def node(release: str = VERSION, address: str = "192.0.2.1") -> dict[str, Any]:
+    description = {"Hostname": "m", "Engine": {"EngineVersion": release}}
+    return {"Status": {"Addr": address, "State": "ready"}, "Description": description}
+
+
+def test_new_cluster_adds_nothing_to_a_cluster_that_has_other_nodes() -> None:
+    first, bare = machine(node_id="1"), machine(name="b")
+    interrupted = {"1": node(), "never came": node(address="")}
+    assert cluster_refusals([first, bare], interrupted, is_new=True) == []
+    grown = {"1": node(), "2": node()}
+    assert cluster_refusals([first], grown, is_new=True) == []
+    assert "leave out --new-cluster" in cluster_refusals([first, bare], grown, is_new=True)[0]
+    assert "has Shoal 0.2.0" in cluster_refusals([bare], {"1": node("0.2.0")}, is_new=False)[0]
+
+
+def test_private_addresses_must_lead_to_the_right_machine_in_both_directions() -> None:
+    pair = [machine("10.0.0.1", ssh="192.0.2.1"), machine("10.0.0.2", ssh="192.0.2.2")]
+    both, public = Network("10.0.0.1", "10.0.0.2"), ["192.0.2.1", "192.0.2.2"]
+    assert addresses.for_new_cluster(pair, both) == ["10.0.0.1", "10.0.0.2"]
+    assert addresses.for_new_cluster(pair, Network("10.0.0.1")) == public
+    assert addresses.for_new_cluster(pair[:1], both) == public[:1]
+    assert addresses.for_new_cluster([pair[0], machine("10.0.0.1", ssh=public[1])], both) == public
+    with pytest.raises(CliError, match="give --advertise-addr"):
+        addresses.for_new_cluster([machine("10.0.2.15", "10.1.0.1", ssh="127.0.0.1")], both)
+
+
+@pytest.mark.parametrize(
+    ("own", "ssh", "manager", "chosen"),
+    [
+        ("10.0.0.2", "192.0.2.2", "10.0.0.1", "10.0.0.2"),
+        ("10.0.0.2", "192.0.2.2", "192.0.2.1", "192.0.2.2"),
+        ("192.0.2.3", "192.0.2.2", "192.0.2.1", "192.0.2.3"),  # ssh uses a floating address
+        ("10.0.0.2", "172.16.0.2", "172.16.0.1", "172.16.0.2"),
+    ],
+)
+def test_a_later_machine_follows_the_managers(
+    own: str, ssh: str, manager: str, chosen: str
+) -> None:
+    assert addresses.towards(machine(own, ssh=ssh), manager, Network()) == chosen
+
+
+def packed(directory: Path, name: str = "shoal") -> bytes:
+    (directory / "DEBIAN").mkdir(parents=True)
+    control = f"Package: {name}\nVersion: {VERSION}\nArchitecture: arm64\n"
+    (directory / "DEBIAN/control").write_text(control)
+    return deb_archive.pack(directory, 1)
+
+
+def test_only_a_whole_package_of_the_right_kind_is_accepted(tmp_path: Path) -> None:
+    data = packed(tmp_path / "ours")
+    for size in range(len(data) - 1):  # the last byte may be padding
+        with pytest.raises(ValueError, match=r"not a Debian package|damaged"):
+            package_file.parse(data[:size])
+    with pytest.raises(ValueError, match="the package docker, not shoal"):
+        package_file.parse(packed(tmp_path / "other", "docker"))
+    given = {"arm64": package_file.parse(data)}
+    package_file.check(given, {"arm64"}, VERSION)
+    package_file.check({}, {"amd64"}, VERSION)
+    for packages, arch, release in ((given, "amd64", VERSION), ({}, "arm64", "9.0.0")):
+        with pytest.raises(CliError, match=f"give --package shoal_{release}_{arch}.deb"):
+            package_file.check(packages, {arch}, release)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["a", "a"],
+        ["--", "-oProxyCommand=x"],
+        ["a/b"],
+        ["a\nb"],
+        ["a:port"],
+        ["me:secret@a"],
+        ["--advertise-addr=x", "--advertise-addr=y", "a"],
+        ["--package", __file__, "a"],
+    ],
+)
+def test_bad_arguments_start_no_ssh(words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: pytest.fail("ssh was started"))
+    result = CliRunner().invoke(shoal, ["node", "add", "--new-cluster", *words])
+    assert result.exit_code == 2 or isinstance(result.exception, CliError)
