@@ -1,4 +1,7 @@
-"""Builds the web console's page before hatchling packs a wheel or a source archive."""
+"""Builds the web console's page before hatchling packs a wheel or a source archive.
+
+A wheel also gets what `shoal node add` needs to build the Debian package from the installed code.
+"""
 
 import shutil
 import subprocess
@@ -10,6 +13,9 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 class ConsoleHook(BuildHookInterface):  # type: ignore[type-arg]
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if self.target_name == "wheel" and version != "editable":
+            for name in ("package", "docs", "CHANGELOG.md"):
+                build_data["force_include"][str(Path(self.root, name))] = f"shoal/_lib/{name}"
         script = Path(self.root, "console/build.sh")
         # A checkout has `make console`. A source archive has the built page instead of its sources.
         if version == "editable" or not script.exists():

@@ -79,6 +79,9 @@ def test_the_wheel_has_one_package_with_the_console(wheel: Path) -> None:
         "lab.py",
     }
     assert {f"{PAGE}/index.html", f"{PAGE}/console.js"} <= set(names)
+    # `shoal node add` builds the Debian package from these.
+    needed = ("package/build_deb.py", "package/control", "docs/settings.md", "CHANGELOG.md")
+    assert {f"shoal/_lib/{name}" for name in needed} <= set(names)
 
 
 def test_both_installations_are_equal_and_run_the_main_job_beside_foreign_packages(
