@@ -199,7 +199,7 @@ chaos: packages setup ## cause random faults on real daemons while users work: m
 	@$(BIN)/python -m tests.support.lab_chaos $(if $(SEED),--seed $(SEED)) $(ARGS)
 
 .PHONY: compare
-compare: packages setup ## give generated Dockerfiles to Shoal and to dockerd 28 or newer, until Ctrl-C; or one: make compare SEED=7 (root)
+compare: packages setup ## give generated builds, commands and services to Shoal and to dockerd 28 or newer, until Ctrl-C; or one: make compare SEED=7 (root)
 	@./tests/support/newest_docker.sh
 	@$(BIN)/python -m tests.support.compare $(if $(SEED),--seed $(SEED)) $(ARGS)
 

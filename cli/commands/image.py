@@ -320,7 +320,7 @@ def remove(client: Client, force: bool, images: tuple[str, ...]) -> None:
             for what, name in gone.items():
                 click.echo(f"{what}: {name}")
 
-    for_each(images, delete, say=None)
+    for_each(images, delete, say=None, may_lack=force)
 
 
 def _split(reference: str, default: str = "latest") -> tuple[str, str]:

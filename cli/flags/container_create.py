@@ -59,6 +59,8 @@ def request(
         bindings = published(ports)
         exposed += bindings
         asked["HostConfig"]["PortBindings"] = bindings
+    if unnamed := [text for text in flags.get("volume", ()) if ":" not in text]:
+        asked["Volumes"] = {target: {} for target in unnamed}
     if exposed:
         asked["ExposedPorts"] = {key: {} for key in exposed}
     return asked
@@ -139,7 +141,7 @@ def _host(flags: dict[str, Any]) -> dict[str, Any]:
     if "ulimit" in flags:
         host["Ulimits"] = [types.ulimit(text) for text in flags["ulimit"]]
     if "volume" in flags:
-        host["Binds"] = [types.from_here(text) for text in flags["volume"]]
+        host["Binds"] = [types.from_here(text) for text in flags["volume"] if ":" in text]
     if "add_host" in flags:
         host["ExtraHosts"] = [re.sub("^([^:=]*)=", r"\1:", text) for text in flags["add_host"]]
     if "mount" in flags:
@@ -156,7 +158,10 @@ def _host(flags: dict[str, Any]) -> dict[str, Any]:
     if "gpus" in flags:
         host["DeviceRequests"] = [types.gpus(flags["gpus"])]
     if "security_opt" in flags:
-        host["SecurityOpt"] = [types.security(text) for text in flags["security_opt"]]
+        given, open_paths = flags["security_opt"], "systempaths=unconfined"
+        host["SecurityOpt"] = [types.security(text) for text in given if text != open_paths]
+        if open_paths in given:  # the API has two lists for this
+            host |= {"MaskedPaths": [], "ReadonlyPaths": []}
     return host
 
 

@@ -8,6 +8,7 @@ Secrets and configs that are templates may also contain {{env "NAME"}}, {{secret
 {{config "target"}}.
 """
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -93,6 +94,17 @@ def check(text: str, *, calls: bool = False, is_secret: bool = False) -> None:
             )
         given = dict.fromkeys(_CALLS if calls else (), _Any())
         _render(text, Context(dict.fromkeys(_FIELDS, "1"), {}, given), is_secret)
+
+
+def check_labels(text: str, labels: Mapping[str, str]) -> None:
+    """Raise Invalid if a template would print "<no value>" for a label that the service lacks."""
+    missing = [name for name in re.findall(r"\.Service\.Labels\.(\w+)", text) if name not in labels]
+    known = Context(dict.fromkeys(_FIELDS, "1"), {"Service": labels})
+    if missing and "<no value>" in expand(text, known):
+        raise Invalid(
+            f"template {text[:80]!r} cannot be expanded: map has no entry for key "
+            f'"{missing[0][:80]}"; give the service this label, or read it with `index`'
+        )
 
 
 def expand(text: str, context: Context, *, is_secret: bool = False) -> str:

@@ -6,7 +6,7 @@ does not have.
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address
 
 import msgspec
@@ -72,6 +72,8 @@ def service(spec: ServiceSpec) -> None:
     extensions.check(spec)
     mode(spec.mode)
     task(spec.task_template)
+    for text in _templates(spec.task_template.container_spec or ContainerSpec()):
+        task_template.check_labels(text, spec.labels)
     if spec.mode.is_job and (spec.update_config or spec.rollback_config):
         raise Invalid(
             "a job has no update or rollback config, because each change starts a new run"
@@ -130,7 +132,7 @@ def container(spec: ContainerSpec) -> None:
     for line in spec.env:
         if line.startswith("="):
             raise Invalid(f"environment variable {line[:80]!r} has no name; write NAME=VALUE")
-    for text in (spec.hostname, *spec.env):
+    for text in _templates(spec):
         task_template.check(text)
     files(spec)
     security_options(spec.privileges or {})
@@ -144,6 +146,15 @@ def container(spec: ContainerSpec) -> None:
     health(spec.healthcheck or HealthConfig())
 
 
+def _templates(spec: ContainerSpec) -> Iterator[str]:
+    """Yield the texts that may contain templates."""
+    yield from (spec.hostname, *spec.env)
+    for mount in spec.mounts:
+        yield from (mount.source, mount.target)
+        if mount.volume_options is not None and mount.volume_options.driver_config is not None:
+            yield from mount.volume_options.driver_config.options.values()
+
+
 def _mounts(spec: ContainerSpec) -> None:
     targets = set()
     for mount in spec.mounts:
@@ -154,11 +165,6 @@ def _mounts(spec: ContainerSpec) -> None:
         if mount.type == CLUSTER:
             _cluster_mount(mount)
         mount.check_options()
-        task_template.check(mount.source)
-        task_template.check(mount.target)
-        driver = mount.volume_options.driver_config if mount.volume_options is not None else None
-        for text in driver.options.values() if driver is not None else ():
-            task_template.check(text)
         if not mount.target.startswith("/"):
             raise Invalid(f"mount target {mount.target!r} is not an absolute path")
         if mount.type == "bind" and not mount.source.startswith("/"):

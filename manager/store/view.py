@@ -178,7 +178,9 @@ class Tx(View):
                 continue
             for other in self._tables.table(kind.type).find("name", name):
                 if other.id != object.id:
+                    # Scripts look for Docker's words, which differ for networks.
+                    what = "network with name" if kind.name == "network" else kind.name
                     raise Conflict(
-                        f"name conflicts with an existing object: {kind.name} {name!r} already"
+                        f"name conflicts with an existing object: {what} {name} already"
                         " exists; choose another name or remove that one first"
                     )

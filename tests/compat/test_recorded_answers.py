@@ -23,7 +23,7 @@ ENTRIES = [
 
 @pytest.fixture(scope="module")
 def machine(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Machine:
-    cluster.boot(1)
+    cluster.up(1)
     archive = images.busybox(tmp_path_factory.mktemp("images") / "box.tar", name="box:1")
     cluster.machines[0].api.load(archive)
     return cluster.machines[0]

@@ -95,11 +95,16 @@ def state(container: Container) -> dict[str, Any]:
     }
     if container.health:
         shown["Health"] = {
-            "Status": container.health,
+            "Status": health(container),
             "FailingStreak": container.failing_streak,
             "Log": [probe(entry) for entry in container.probes],
         }
     return shown
+
+
+def health(container: Container) -> str:
+    """Return the status of the health check, or "". A container that has ended is unhealthy."""
+    return container.health and (container.health if container.live else "unhealthy")
 
 
 def probe(entry: Probe) -> dict[str, Any]:
@@ -222,8 +227,10 @@ def _link(text: str) -> str:
 def ports(container: Container) -> dict[str, list[dict[str, str]] | None]:
     """Return the container's ports, each with the addresses and ports of the node that lead to it.
 
-    A port that is exposed, but not published, has None instead.
+    A port that is exposed, but not published, has None instead. A stopped container has no ports.
     """
+    if not container.live:
+        return {}
     shown: dict[str, list[dict[str, str]] | None] = dict.fromkeys(
         single_ports(container.config.exposed_ports)
     )
@@ -263,7 +270,7 @@ def summary(container: Container, now: dt.datetime) -> dict[str, Any]:
         "NetworkSettings": {"Networks": settings["Networks"]},
         "Mounts": mounts(record),
         "Health": {
-            "Status": container.health or "none",
+            "Status": health(container) or "none",
             "FailingStreak": container.failing_streak,
         },
     }

@@ -141,6 +141,9 @@ class Connections:
         If its interface cannot be removed, nothing changes. Raises ShoalError, OSError.
         """
         async with container.lock:
+            mode = container.host_config.network_mode
+            if network != mode and (mode in ("host", "none") or namespaces.donor(mode)):
+                raise Forbidden(f"container {container.id} is not connected to network {network}")
             _check_changeable(container)
             now = self._attached(container)
             names = {network}

@@ -62,7 +62,7 @@ def _checks(daemon: Backend) -> dict[str, Callable[[Container, str], bool]]:
         "volume": _has_volume,
         "publish": lambda c, value: _has_port(c, value, published=True),
         "expose": lambda c, value: _has_port(c, value, published=False),
-        "health": lambda c, value: (c.health or "none") == value,
+        "health": lambda c, value: (inspect.health(c) or "none") == value,
         "is-task": lambda c, value: (
             parse_bool("is-task", value) == ("com.docker.swarm.task.id" in (c.config.labels or {}))
         ),

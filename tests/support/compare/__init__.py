@@ -1,9 +1,15 @@
 """Finds faults by comparing Shoal with Docker Engine."""
 
 from pathlib import Path
+from typing import Any
 
-from tests.support.compare import builds
+from tests.support.compare import builds, command_lines, commands
 
-KINDS = {"builds": builds}
+KINDS: dict[str, Any] = {
+    "builds": builds,
+    "run": commands.Kind(command_lines.run),
+    "sequences": commands.Kind(command_lines.sequence),
+    "services": commands.Kind(command_lines.service),
+}
 # KIND.jsonl has a case and Docker's answer on each line. `make test` needs no dockerd for these.
 RECORDED = Path(__file__).parents[2] / "data/compare"

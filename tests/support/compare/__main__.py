@@ -1,25 +1,28 @@
 """Gives generated cases to Docker Engine and to Shoal, and prints the differences: `make compare`.
 
-A kind of cases is a module with the functions `generate`, `observe`, `smaller` and `text`.
+A kind of cases has the functions `generate`, `observe`, `smaller` and `text`.
 """
 
 import argparse
 import contextlib
 import itertools
 import json
+import math
 import os
 import random
+import subprocess
 import sys
 import tempfile
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from bench.docker_swarm import DockerCluster
 from lab import images
 from lab.cluster import Cluster
 from lab.machine import Machine
+from lab.namespaces import LabError
 from tests.support.compare import KINDS, RECORDED
 from tests.support.compare.differences import differences
 
@@ -27,17 +30,20 @@ from tests.support.compare.differences import differences
 class Pair:
     """A machine with Docker and one with Shoal."""
 
-    def __init__(self, kind: ModuleType, docker: Machine, shoal: Machine) -> None:
+    def __init__(self, kind: Any, docker: Machine, shoal: Machine) -> None:
         self._kind, self._docker, self._shoal = kind, docker, shoal
 
     def answer(self, case: dict[str, Any]) -> dict[str, Any]:
         return self._kind.observe(case, self._docker, is_oracle=True)
 
     def differences(self, case: dict[str, Any]) -> list[str]:
-        with ThreadPoolExecutor(1) as thread:
-            answer = thread.submit(self.answer, case)
-            seen = self._kind.observe(case, self._shoal, is_oracle=False)
-        return differences(self._kind.text(case), answer.result(), seen)
+        try:
+            with ThreadPoolExecutor(1) as thread:
+                answer = thread.submit(self.answer, case)
+                seen = self._kind.observe(case, self._shoal, is_oracle=False)
+            return differences(self._kind.text(case), answer.result(), seen)
+        except (LabError, subprocess.TimeoutExpired) as error:
+            return [f"a daemon hangs or fails: {error}"]
 
     def shrunk(self, case: dict[str, Any]) -> dict[str, Any]:
         """Return a smaller case that still differs. What could not be left out once, stays."""
@@ -52,7 +58,7 @@ class Pair:
 
 def _start(stack: contextlib.ExitStack, cluster: Cluster) -> Machine:
     stack.callback(cluster.down)
-    cluster.boot(1)
+    cluster.up(1)
     with tempfile.TemporaryDirectory() as directory:
         cluster.machines[0].api.load(images.busybox(Path(directory, "box.tar"), name="box:1"))
     return cluster.machines[0]
@@ -68,15 +74,31 @@ def _record(pair: Pair, file: Path) -> None:
     file.write_text("".join(f"{json.dumps(entry)}\n" for entry in answered))
 
 
+def _is_same(pair: Pair, name: str, seed: int, *, shrink: bool) -> bool:
+    """Try one case, and print the result."""
+    case = KINDS[name].generate(seed)
+    if not (found := pair.differences(case)):
+        _say(f"{name} {seed}: the same")
+        return True
+    if shrink:
+        case = pair.shrunk(case)
+        found = pair.differences(case)
+        _say(f"As a test: {json.dumps({'name': f'shrunk {seed}', 'case': case})}")
+    again = f"make compare SEED={seed} ARGS='--kind {name} --shrink'"
+    _say(f"{name} {seed} differs. Repeat it: {again}", KINDS[name].text(case), *found[:8], "")
+    return False
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--kind", choices=KINDS, default="builds")
+    parser.add_argument("--kind", choices=KINDS, action="append", help="default: all, in turn")
     parser.add_argument("--seed", type=int, help="the first seed; default: a random one")
     parser.add_argument("--count", type=int, help="default: 1 with --seed, or else without end")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="end after this time")
     parser.add_argument("--shrink", action="store_true", help="make cases that differ smaller")
     parser.add_argument("--record", action="store_true", help=f"renew the answers in {RECORDED}")
     given = parser.parse_args()
-    kind, failed = KINDS[given.kind], False
+    failed = False
     first = random.randrange(10**9) if given.seed is None else given.seed
     count = given.count or (sys.maxsize - first if given.seed is None else 1)
     with contextlib.ExitStack() as stack, contextlib.suppress(KeyboardInterrupt):
@@ -84,22 +106,18 @@ def main() -> int:
         version = docker.api.get("/version")["Version"]
         if int(version.partition(".")[0]) < 28:
             sys.exit(f"dockerd is {version}: put one of release 28 or newer first on the PATH")
-        pair = Pair(kind, docker, _start(stack, Cluster(f"compare{os.getpid()}-s")))
+        shoal = _start(stack, Cluster(f"compare{os.getpid()}-s"))
+        pairs = {name: Pair(KINDS[name], docker, shoal) for name in given.kind or KINDS}
         if given.record:
-            _record(pair, RECORDED / f"{given.kind}.jsonl")
+            for name, pair in pairs.items():
+                _record(pair, RECORDED / f"{name}.jsonl")
             return 0
+        end = time.monotonic() + given.minutes * 60
         for seed in range(first, first + count):
-            case = kind.generate(seed)
-            if not (found := pair.differences(case)):
-                _say(f"seed {seed}: the same")
-                continue
-            failed = True
-            if given.shrink:
-                case = pair.shrunk(case)
-                found = pair.differences(case)
-                _say(f"As a test: {json.dumps({'name': f'shrunk {seed}', 'case': case})}")
-            again = f"make compare SEED={seed} ARGS='--kind {given.kind} --shrink'"
-            _say(f"seed {seed} differs. Repeat it: {again}", kind.text(case), *found[:8], "")
+            for name, pair in pairs.items():
+                failed |= not _is_same(pair, name, seed, shrink=given.shrink)
+            if time.monotonic() > end:
+                break
     return int(failed)
 
 

@@ -5,49 +5,121 @@ from typing import Any, NamedTuple
 
 
 class Intended(NamedTuple):
-    """A difference that is no fault: patterns for the case's text, and for the difference."""
+    """A difference that is no fault.
 
-    why: str
+    `subject` is its row in docs/compatibility.md. `difference` is the pattern for a line of
+    `differences`. It applies only if `case` is found in the case's text, followed by all the lines
+    and Docker's errors.
+    """
+
+    subject: str
     case: str
     difference: str
 
 
-# docs/compatibility.md lists these for users.
+_ADD = r"ADD .*\.(tar|\*)|ADD .*\* "
+_IMPLIED = r"/(i|j|a|n): Docker: "  # the directories that the generated archives only imply
+_REFUSED = r": error: Docker: None; Shoal: .*"
 INTENDED = (
-    Intended("new directories can be entered by all who may read them",
-             "--chmod=644", r"Docker: 644 \S+ directory; Shoal: 755 "),
-    Intended("`ADD --chown` also owns the directories that an archive only implies",
-             r"ADD .*--chown", r"/(i|j|a|n): Docker: (\d+) 0:\d+ directory; Shoal: \2 "),
-    Intended("directories that an archive only implies inherit the setgid bit, as others do",
-             "ADD ", r"Docker: 755 \S+ directory; Shoal: 2755 "),
-    Intended("a pattern of `--exclude` may begin with a slash", "--exclude=/", ""),
-    Intended("`--exclude` also applies to a file that is itself a source",
-             r"--exclude=\S+ (?!\S*\b[adeos][/.]* \S+\n|\. \S+\n)", "Shoal: None"),
-    Intended("the image's `WorkingDir` is a clean path",
-             "WORKDIR", r"WorkingDir: Docker: [^;]*(//|/\.\.|\w/;)"),
-    Intended("several files need a directory as target; Docker keeps only the last",
-             "", "Docker: None; Shoal: .*more than one source file"),
-    Intended("a file of an archive does not replace a directory",
-             "ADD ", "Docker: None; Shoal: .*cannot overwrite directory"),
-    Intended("a copied directory follows a link of the image; Docker fails",
-             "ln -s", "Docker: .*cannot copy to non-directory.*; Shoal: None"),
-    Intended("a directory of an archive follows a link of the image; Docker replaces the link",
-             r"(?s)ln -s .*\nADD [^\n]*\.tar", r"^build \d: /"),
+    Intended("`COPY --chmod=644`", "--chmod=644", r"Docker: 644 (\S+) directory; Shoal: 755 \1 "),
+    Intended("`ADD` of an archive", "ADD .*--chown",
+             _IMPLIED + r"(\d+) 0:\d+ directory; Shoal: \2 "),
+    Intended("`ADD` of an archive", _ADD, _IMPLIED + r"755 \S+ directory; Shoal: 2755 "),
+    Intended("`ADD` of an archive", _ADD, _REFUSED + "cannot overwrite directory"),
+    Intended("`COPY --exclude`", "--exclude=/f ", r"/f: Docker: \d+ \S+ b'\w*'; Shoal: None"),
+    Intended("`COPY --exclude`", r"--exclude=\*.txt g.txt", r" /x/g.txt: Docker: .*; Shoal: None"),
+    Intended("`WORKDIR /a/../b/`", r"WORKDIR \S*(//|\.\.|/\n)",
+             r"WorkingDir: Docker: [^;]*(//|/\.\.|\w/;)"),
+    Intended("`COPY a b /file`", r"(COPY|ADD) .*[*?].*[^/]\n",
+             _REFUSED + "more than one source file"),
+    Intended("`COPY` or `ADD` of a directory onto a link in the image",
+             "ln -s", "error: Docker: .*cannot copy to non-directory.*; Shoal: None"),
+    Intended("`COPY` or `ADD` of a directory onto a link in the image",
+             rf"({_ADD})(?s:.*)/[ask]: Docker: \d+ \S+ directory; Shoal: 777 \S+ -> ",
+             r"/[askntluvh]: Docker: "),
+    Intended("`inspect` of a container", "", r"CgroupnsMode: Docker: host; Shoal: private"),
+    Intended("`inspect` of a container", "--privileged|--pid host",
+             r"SecurityOpt: Docker: \[.*'label=disable'"),
+    Intended("`inspect` of a container", "--mac-address",
+             r"MacAddress: Docker: (None|02:00:00:00:00:07); Shoal: (None|02:00:00:00:00:07)"),
+    Intended("`inspect` of a container", " rename ", r"bridge.DNSNames: Docker: .*; Shoal: None"),
+    Intended("`--uts host`", "--uts host",
+             r"(Hostname|env|hosts|DNSNames): Docker: .*ID.*; Shoal: .*m1"),
+    Intended("`diff` and `commit`", r" -v | --tmpfs | --volumes-from ",
+             r"diff c\d: output: Docker: \[(.*?)(?:, )?'A /m'(?:, )?(.*)\]; Shoal: \[\1(, )?\2\]"),
+    Intended("secrets and configs of a task", "--secret|--config",
+             r"TASK: mount \S+: Docker: \['ro'\]; Shoal: \['nodev', 'nosuid', 'ro', 'size=\w+'\]"),
+    Intended("published ports", r" -p | --publish-add ", r"TASK: links: Docker: \['eth0', 'eth1'"),
+    Intended("`inspect` of a service", r"--network\S* (bridge|host)",
+             r"Networks: Docker: .*Target=ID.*; Shoal: .*Target=(bridge|host)"),
+    Intended("`service rollback`", "service update",
+             "rollback.*" + _REFUSED + "does not have a previous spec"),
+    Intended("what could never start", "container:c", r": container c\d: Docker: 1; Shoal: None"),
+    Intended("what could never start", "container:c",
+             r"error: Docker: (None|.*already in use.*); Shoal: .*Mode: No such container"),
+    Intended("what could never start", r"--network\S* host", _REFUSED + "host cannot be combined"),
+    Intended("a `run` that fails", "OCI runtime create failed(?!.*exec: )",
+             r"(exit|ExitCode): Docker: 12[67]; Shoal: 12[58]"),
+    Intended("a `run` that fails", "Cannot mkdir|cannot attach both|specified multiple times",
+             r": container c\d: Docker: None; Shoal: 1"),
+    Intended("a `run` that fails", "",
+             r"error: Docker: .*is specified multiple times.*; Shoal: None"),
+    Intended("`inspect` of a container", "",
+             r"Networks\.\w+\.(NetworkID|DNSNames): Docker: None; Shoal: (ID|\['ID', 'c\d'\])"),
+    Intended("`inspect` of a container", "--network none",
+             r"none\.\w+ID: Docker: (ID|gone); Shoal: None"),
+    Intended("`inspect` of a network", "--subnet",
+             r"IPAM.Config: .* Shoal: \['Gateway=ADDRESS Subnet="),
+    Intended("`--ipc none`", "--ipc none",
+             r"(file /dev/shm: Docker: None|writable: .*Shoal: .*/dev/shm)"),
+    Intended("`--network none`", "--network none", "disconnect .*none" + _REFUSED + "private"),
+    Intended("`{{.Service.Labels.k}}`", r"label(-add)? k\b",
+             "error: Docker: .*map has no entry for key.*; Shoal: None"),
+    Intended("files that serve as mount points", "HOST",
+             r": HOST/\S+: Docker: 100755 0:0; Shoal: 100644 0:0"),
+    Intended("`inspect` of a container", "", r"bridge.NetworkID: Docker: ID; Shoal: None"),
+    Intended("published ports", r" -p | --publish-add ",
+             r"TASK: (resolv: Docker: .*ndots:0|hosts: Docker: (?!.*ADDRESS.*; ).*ADDRESS)"),
+    Intended("what could never start", ":wrong", r": container c1: Docker: 1; Shoal: None"),
+    Intended("names of users and groups", r"[:= ]/etc(/passwd)?[:, ]",
+             _REFUSED + "no matching entries"),
+    Intended("errors", "^shoal ", r": exit: Docker: 1; Shoal: 2$"),
+    Intended("errors", "network (dis)?connect",
+             r"Docker: .*network n\d not found; Shoal: .*(not|cannot be) connected"),
 )  # fmt: skip
+
+# Scripts and SDKs look for these words in errors. Where Docker has them, Shoal must have them.
+_MATCHED = re.compile(
+    r"(network with name|secret|config|service) [a-z0-9]+ already exists|already exists"
+    r"|is already in use|does not have a previous spec|no suitable node"
+    r"|(network|service) \w+ not found"
+    r"|No such (image|container|network)|no such volume|is not running|is not paused"
+    r"|is already paused|is paused|volume is in use|has active endpoints|is not connected"
+    r"|port is already allocated|is in use by|must be forced|must force|cannot be forced"
+    r"|name conflicts with an existing object|executable file not found|map has no entry for key"
+)
+_OBJECT = re.compile(r"(container|image|network|volume|service) \S+")
 
 
 def differences(text: str, docker: dict[str, Any], shoal: dict[str, Any]) -> list[str]:
-    """Return the differences that are not intended. The words of errors do not count."""
+    """Return the differences that are not intended. Of an error, only the matched words count."""
     found = []
     for step, right in docker.items():
-        seen = shoal[step]
-        if "error" in right and "error" in seen:
-            continue
-        names = {"error"} if "error" in right | seen else right.keys() | seen.keys()
+        seen, is_build = shoal[step], step.startswith("build")
+        names = [one for one in sorted(right | seen) if right.get(one) != seen.get(one)]
+        if ("error" in right) != ("error" in seen):
+            parted = ["error"]
+        else:
+            parted = [one for one in names if _OBJECT.fullmatch(one)]
+            words = () if is_build else _MATCHED.finditer(right.get("error", ""))
+            if all(match[0] in seen["error"] for match in words):
+                names = [one for one in names if one != "error"]
         found += [
             f"{step}: {name}: Docker: {right.get(name)}; Shoal: {seen.get(name)}"
-            for name in sorted(names)
-            if right.get(name) != seen.get(name)
+            for name in parted or names
         ]
-    allowed = [one.difference for one in INTENDED if re.search(one.case, text)]
+        if parted and not is_build:
+            break  # the next commands meet other objects
+    whole = "\n".join([text, *found, *(one.get("error", "") for one in docker.values())])
+    allowed = [one.difference for one in INTENDED if re.search(one.case, whole)]
     return [line for line in found if not any(re.search(one, line) for one in allowed)]

@@ -40,7 +40,7 @@ _WORDS = {
     "owner": ["7", "7:8", "0:50", "root", "nobody", "nobody:8", "${N:-9}", "7:root", "08"],
     "mode": ["644", "700", "777", "0750", "2775", "4755", "1777", "u+x", "go-rwx", "a=rX,u+w"],
     "flag": [""] * 5 + ["--chown=<owner> "] * 2 + ["--chmod=<mode> "] * 2 + [
-        "--chown=<owner> --chmod=<mode> ", "--link ", "--link --chown=7:8 ", "--exclude=<ignored> ",
+        "--chown=<owner> --chmod=<mode> ", "--link ", "--link --chown=7:8 ",
     ],
     "ignored": ["*.txt", "**/*.txt", "s", "d/s", "*/s", "**/f", "d/*", "**/.*", "o", "l?", "/f"],
     "rule": ["<ignored>", "<ignored>", "!d/s/b.txt", "!**/f", "!d", " e/ ", "# f"],
@@ -69,9 +69,11 @@ _WORDS = {
         'COPY <flag>["a b", "<target>"]', "COPY <flag><<E <target>\n<text> <text>\nE",
         'COPY <<-"E" /h\n\t<text>\nE', *["WORKDIR <directory>"] * 2,
         *["RUN <shell>; true"] * 4, "RUN <<E\n<shell>\ntrue\nE", "USER <owner>",
+        "COPY --exclude=<ignored> <tree> <target>", "COPY --exclude=*.txt g.txt f /x/",
         *["COPY --from=first <flag><built> <target>"] * 3,
         "RUN --mount=<mount>,target=/m stat -c '%n %a %u:%g' /m /m/* >/tmp/m$(id -u); true",
     ],
+    "tree": ["d", "d/", "o", ".", "d/."],
     "archive": ["t.tar", "u.tar"],
     "built": ["/a", "/a/", "a/s", "/a/*", "/a/l", "/a/f", "/a/*.txt", "/a/z", "/tmp", "/a/no*"],
     "setting": [

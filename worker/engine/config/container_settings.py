@@ -76,6 +76,7 @@ def merged(body: ContainerCreate, image: ImageConfig) -> tuple[ContainerConfig, 
         raise Invalid("no command specified: the image names none, so give one")
     # A user cannot mend the relative path of an image's volume, so it counts from the root.
     declared = {posixpath.join("/", path): v for path, v in (image.volumes or {}).items() if path}
+    clean_dir = posixpath.normpath(body.working_dir) if body.working_dir else image.working_dir
     config = ContainerConfig(
         **{
             **{field: getattr(body, field) for field in ContainerConfig.__struct_fields__},
@@ -86,7 +87,7 @@ def merged(body: ContainerCreate, image: ImageConfig) -> tuple[ContainerConfig, 
             "entrypoint": entrypoint or None,
             "healthcheck": health(body.healthcheck, image.healthcheck),
             "volumes": {**declared, **(body.volumes or {})} or None,
-            "working_dir": body.working_dir or image.working_dir,
+            "working_dir": clean_dir,
             "labels": {**(image.labels or {}), **(body.labels or {})},
             "stop_signal": body.stop_signal or image.stop_signal or None,
             "shell": body.shell or image.shell,
@@ -153,7 +154,7 @@ def health(own: HealthConfig | None, image: HealthConfig | None) -> HealthConfig
         raise Invalid(f"Healthcheck.Retries = {joined.retries} cannot be negative")
     if joined.test and joined.test[0] not in ("CMD", "CMD-SHELL", "NONE"):
         raise Invalid(f"Healthcheck.Test: {joined.test[0]!r} is not CMD, CMD-SHELL or NONE")
-    return joined if joined.test else None
+    return None if joined == HealthConfig() else joined
 
 
 def _check_config(config: ContainerConfig) -> None:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from common.model.container import ContainerConfig, HostConfig
+from common.model.container import ContainerConfig, HostConfig, RestartPolicy
 from worker.engine.config import (
     container_settings,
     devices,
@@ -270,12 +270,15 @@ def effective(host: HostConfig) -> HostConfig:
     swappiness = host.memory_swappiness
     return msgspec.structs.replace(
         host,
+        restart_policy=host.restart_policy
+        if host.restart_policy.name
+        else RestartPolicy(name="no"),
         ipc_mode=host.ipc_mode or "private",
         cgroupns_mode=host.cgroupns_mode or "private",
         shm_size=host.shm_size or _SHM_SIZE,
         memory_swap=_swap(host),
         memory_swappiness=None if swappiness == -1 else swappiness,
-        pids_limit=host.pids_limit or None,
+        pids_limit=max(host.pids_limit or 0, 0) or None,
         masked_paths=_paths(host.masked_paths, MASKED, host.privileged),
         readonly_paths=_paths(host.readonly_paths, READ_ONLY, host.privileged),
     )

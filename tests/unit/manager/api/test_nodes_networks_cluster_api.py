@@ -237,7 +237,7 @@ BAD = [
     (net(ipam=subnets("10.20.3.0/24")), Conflict, "10.20.0.0/16, a network of node m1"),
     (net(ipam=subnets("10.30.0.0/15")), Conflict, "10.30.4.0/24, a route of node m1"),
     (net(ipam=IPAM(driver="dhcp")), NotSupported, "IPAM"),
-    (net("back"), Conflict, "network 'back' already exists"),
+    (net("back"), Conflict, "network with name back already exists"),
 ]
 
 

@@ -270,7 +270,9 @@ async def test_a_port_that_the_cluster_chose_for_a_service_is_in_use(world: Worl
 
 async def test_two_services_cannot_have_the_same_name_or_port(world: World) -> None:
     await world.api.services.create(published(build.port(80, 8080)))
-    with pytest.raises(Conflict, match="name conflicts with an existing object: service 'web'"):
+    with pytest.raises(
+        Conflict, match="name conflicts with an existing object: service web already"
+    ):
         await world.api.services.create(spec())
     other = spec("other", ports=[build.port(80, 8080)])
     with pytest.raises(Conflict, match="8080/tcp is already in use by service web"):

@@ -154,17 +154,17 @@ async def test_a_view_never_changes() -> None:
 async def test_names_are_unique_among_objects_of_the_same_kind() -> None:
     store = memory_store()
     await store.update(lambda tx: tx.put(build.service("web")))
-    with pytest.raises(Conflict, match="service 'web' already exists"):
+    with pytest.raises(Conflict, match="service web already exists"):
         await store.update(lambda tx: tx.put(build.service("Web", id="other")))
     await store.update(lambda tx: tx.put(build.network("web")))
     leaving = replace(store.view().find(Service)[0], pending_delete=True)
     await store.update(lambda tx: tx.put(leaving))
     await store.update(lambda tx: tx.put(build.service("web", id="other")))
     assert [found.id for found in store.view().find(Service, name="web")] == ["other"]
-    with pytest.raises(Conflict, match="service 'web' already exists"):
+    with pytest.raises(Conflict, match="service web already exists"):
         await store.update(lambda tx: tx.put(replace(leaving, pending_delete=False)))
     await store.update(lambda tx: tx.put(build.service("db")))
-    with pytest.raises(Conflict, match="service 'web' already exists"):
+    with pytest.raises(Conflict, match="service web already exists"):
         await store.update(lambda tx: tx.put(build.service("web", id=_only(tx, "db").id)))
     again = _only(store.view(), "db")
     renamed = replace(again, spec=replace(again.spec, name="DB", labels={"kept": "yes"}))
