@@ -229,7 +229,7 @@ def ports(container: Container) -> dict[str, list[dict[str, str]] | None]:
 
     A port that is exposed, but not published, has None instead. A stopped container has no ports.
     """
-    if not container.live:
+    if not container.live and container.sandbox is None:
         return {}
     shown: dict[str, list[dict[str, str]] | None] = dict.fromkeys(
         single_ports(container.config.exposed_ports)

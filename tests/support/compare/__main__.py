@@ -99,6 +99,7 @@ def main() -> int:
     parser.add_argument("--record", action="store_true", help=f"renew the answers in {RECORDED}")
     given = parser.parse_args()
     failed = False
+    os.environ["DOCKER_SERVICE_PREFER_OFFLINE_IMAGE"] = "1"  # or dockerd asks a registry for tasks
     first = random.randrange(10**9) if given.seed is None else given.seed
     count = given.count or (sys.maxsize - first if given.seed is None else 1)
     with contextlib.ExitStack() as stack, contextlib.suppress(KeyboardInterrupt):

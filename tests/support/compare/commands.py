@@ -24,7 +24,8 @@ say domain cat /proc/sys/kernel/domainname; say oom cat /proc/self/oom_score_adj
 grep -E '^(Cap|NoNewPrivs|Seccomp:|Cpus_allowed_list)' /proc/self/status
 say limits grep -E 'core|stack|files +[0-9]{3} |processes +500 ' /proc/self/limits
 say hosts grep . /etc/hosts; say resolv grep -E '^(search|options)' /etc/resolv.conf
-say links ls /sys/class/net; say route grep -c '^eth..00000000' /proc/net/route
+ls /sys/class/net | say links grep -E '^(eth|lo)'
+say route grep -c '^eth..00000000' /proc/net/route
 for f in core/somaxconn ipv4/ip_unprivileged_port_start ipv4/ping_group_range; do
   say $f cat /proc/sys/net/$f; done
 for f in memory/memory.limit_in_bytes memory/memory.memsw.limit_in_bytes pids/pids.max \
