@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_network
 from typing import Any
 
+from common import docker_values
 from common.errors import Invalid
 from common.model import extension_labels
 from common.model.service import ServiceSpec
@@ -17,8 +18,8 @@ from manager.specs import cron, route_label
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
 from manager.specs.cron import Cron
 
-_DURATION = re.compile(r"(?<!\d)(\d++(?:\.\d++)?)(ms|s|m|h)")
-_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
+# What release 0.2.0 does not read in a duration: the units ns, us, d and w, and .5s or 5.s
+_NEWER_DURATION = re.compile(r"[nuµμdw]|(?<!\d)\.|\.(?!\d)")
 _TARGET = re.compile(r"(\d{1,12}(?:\.\d{1,6})?)([kmg%]?)b?")
 _SIZES = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 REPLICAS_MAX = 100_000
@@ -316,14 +317,23 @@ def text(name: str, text: str) -> str:
     return text
 
 
+def has_newer_times(labels: Mapping[str, str]) -> bool:
+    """Whether a schedule or a duration in `labels` has a form that release 0.2.0 cannot read."""
+    schedules = (extension_labels.SCHEDULE, extension_labels.BACKUP)
+    durations = (extension_labels.LOSS_GRACE, extension_labels.AUTOSCALE_COOLDOWN)
+    return any(cron.names_zone(labels.get(name, "")) for name in schedules) or any(
+        _NEWER_DURATION.search(labels.get(name, "")) for name in durations
+    )
+
+
 def duration(name: str, text: str) -> dt.timedelta:
     """Parse a duration such as 1m30s. Raises Invalid."""
-    parts = _DURATION.findall(text)
-    if text == "0":
-        return dt.timedelta()
-    if not parts or "".join(number + unit for number, unit in parts) != text:
-        raise Invalid(f"label {name} = {text[:80]!r} is not a duration; write 30s, 1m30s or 2h")
-    seconds = sum(float(number) * _SECONDS[unit] for number, unit in parts)
+    try:
+        seconds = docker_values.duration(text) / 1e9
+    except Invalid:
+        raise Invalid(
+            f"label {name} = {text[:80]!r} is not a duration; write 30s, 1m30s or 2h"
+        ) from None
     if seconds > _LONGEST.total_seconds():
         raise Invalid(f"label {name} = {text[:80]!r} is too long; use a year at most")
     return dt.timedelta(seconds=seconds)

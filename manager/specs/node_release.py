@@ -9,6 +9,7 @@ from manager.store.view import View
 
 LOCAL_VOLUMES = "0.2.0"  # first release whose nodes answer requests about local volumes
 BACKUPS = "0.2.0"  # first release that knows the labels shoal.backup…
+TIMES = "0.3.0"  # first release that reads time zones in schedules, and durations such as 2d
 ROUTES = "0.3.0"  # first release that knows the labels shoal.route…, and runs proxies
 VOLUME_HOMES = "0.3.0"  # first release that stores homes of volumes, and knows shoal.volumes
 

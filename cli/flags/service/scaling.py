@@ -28,7 +28,8 @@ SCALING = Group(
         label("--autoscale-cooldown", extension_labels.AUTOSCALE_COOLDOWN, metavar="DURATION",
               help="Remove tasks only after fewer tasks were enough for this long (default: 3m)."),
         label("--schedule", extension_labels.SCHEDULE, has_details=True, metavar="CRON",
-              help="Run a job at these times, in UTC, such as '*/5 * * * *' or @daily."),
+              help="Run a job at these times, such as '*/5 * * * *' or @daily. They are in UTC, "
+                   "unless they begin with a time zone: 'CRON_TZ=Europe/Berlin 30 3 * * *'."),
         label("--schedule-overlap", extension_labels.SCHEDULE_OVERLAP,
               type=OptionalChoice(["forbid", "allow", "replace"]),
               help="If the last run has not ended: skip the new run (forbid), run both (allow), "

@@ -6,7 +6,8 @@ import random
 import pytest
 
 from common.errors import Invalid
-from manager.specs import cron
+from common.model.extension_labels import LOSS_GRACE
+from manager.specs import cron, extensions
 
 
 def after(text: str, moment: str, count: int = 1) -> list[str]:
@@ -58,6 +59,13 @@ def test_a_schedule_gives_the_next_time(text: str, moment: str, expected: str) -
         "a * * * *",
         "0 0 30 2 *",
         "@never",
+        "0 0 L * *",
+        "0 0 * * mon#2",
+        "CRON_TZ=Mars/Base @daily",
+        "CRON_TZ=../../etc/passwd @daily",
+        "CRON_TZ=Europe @daily",
+        "CRON_TZ=localtime @daily",
+        "CRON_TZ=UTC",
         "-1 * * * *",
         "1,, * * * *",
         "٣ * * * *",
@@ -75,15 +83,37 @@ def test_a_schedule_gives_the_same_times_as_a_check_of_each_minute() -> None:
     for _ in range(40):
         minute, hour = rng.randrange(60), rng.randrange(24)
         text = rng.choice([f"{minute} */{rng.randint(1, 9)} * * *", f"{minute} {hour} */9 * 1-3"])
-        parsed = cron.parse(text)
+        step = int(text.split()[1][2:]) if "*/9 * 1-3" not in text else 0
         now = dt.datetime(2024, rng.randint(1, 12), 27, hour, minute, tzinfo=dt.UTC)
-        found = parsed.after(now)
+        found = cron.parse(text).after(now)
         now += dt.timedelta(minutes=1)
         while not (
-            now.minute in parsed.minutes
-            and now.hour in parsed.hours
-            and now.day in parsed.days
-            and now.isoweekday() % 7 in parsed.weekdays
+            now.minute == minute
+            and (now.hour % step == 0 if step else now.hour == hour)
+            and (step or (now.day % 9 == 1 and now.isoweekday() <= 3))
         ):
             now += dt.timedelta(minutes=1)
         assert found == now
+
+
+def test_a_fixed_time_comes_once_on_the_days_when_the_clocks_change() -> None:
+    nightly = "CRON_TZ=Europe/Berlin 30 2 * * *"
+    spring = ["2024-03-30 01:30", "2024-03-31 01:00", "2024-04-01 00:30"]
+    assert after(nightly, "2024-03-30 00:00", 3) == spring
+    autumn = ["2024-10-26 00:30", "2024-10-27 00:30", "2024-10-28 01:30"]
+    assert after(nightly, "2024-10-26 00:00", 3) == autumn
+    assert after(nightly, "2024-10-27 01:10") == autumn[2:]  # from the repeated hour
+
+
+@pytest.mark.parametrize(
+    ("labels", "is_newer"),
+    [
+        ({"shoal.schedule": "CRON_TZ=UTC @daily"}, True),
+        ({"shoal.backup": "cron_tz=UTC @daily"}, True),
+        ({"shoal.backup": "@daily", "other": "2d"}, False),
+        *(({LOSS_GRACE: text}, True) for text in ("2d", "1w", ".5s", "5.s", "9us")),
+        *(({LOSS_GRACE: text}, False) for text in ("0", "1.5h", "1m30s", "20ms")),
+    ],
+)
+def test_times_that_older_managers_cannot_read_are_told_apart(labels, is_newer) -> None:
+    assert extensions.has_newer_times(labels) == is_newer
