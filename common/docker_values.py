@@ -26,7 +26,13 @@ _UNITS = {
     "w": 604_800_000_000_000,
 }
 _SIZE = re.compile(r"(\d+(?:\.\d*)?|\.\d+)\s*([bkmgtp]?)(?:i?b)?", re.IGNORECASE | re.ASCII)
+_BOOLEANS = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
 _SPACES = " \t\r\n"
+
+
+def boolean(text: str) -> bool | None:
+    """Return the value of true, t, 1, false, f or 0, in any letter case; None for other text."""
+    return _BOOLEANS.get(text.lower())
 
 
 def duration(text: str) -> int:

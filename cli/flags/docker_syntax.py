@@ -7,9 +7,10 @@ from collections.abc import Sequence
 
 import click
 
+from common import docker_values
+
 # Docker's other names for the commands of a group. The real names of commands have priority.
 _OTHER_NAMES = {"list": "ls", "ps": "ls", "remove": "rm", "up": "deploy", "down": "rm"}
-_TRUE, _FALSE = ("1", "t", "true"), ("0", "f", "false")
 
 
 def spelled_out(command: click.Command, words: Sequence[str]) -> list[str]:
@@ -30,8 +31,8 @@ def spelled_out(command: click.Command, words: Sequence[str]) -> list[str]:
             return [*result, word, *left]
         name, equals, value = word.partition("=")
         option = options.get(name)
-        if option is not None and option.is_flag and value.lower() in (*_TRUE, *_FALSE):
-            wanted = value.lower() in _TRUE
+        wanted = docker_values.boolean(value)
+        if option is not None and option.is_flag and wanted is not None:
             result += [name] if wanted else option.secondary_opts[:1]
             continue
         result.append(word)

@@ -8,12 +8,12 @@ from collections.abc import Mapping
 
 import msgspec
 
+from common import docker_values
 from common.errors import Invalid
 from worker.dockerfile.parser import check_syntax
 
 _FOR_BUILDKIT = "BUILDKIT_"
 _EPOCH = "SOURCE_DATE_EPOCH"
-_TRUE = ("1", "t", "T", "TRUE", "true", "True")
 
 
 class BuiltIn(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,7 +46,7 @@ def read_built_in(arguments: Mapping[str, str | None]) -> BuiltIn:
             raise Invalid(f"BUILDKIT_SYNTAX: {error}") from error
     return BuiltIn(
         created=_time(given.get(_EPOCH, "")),
-        keep_git=given.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR", "") in _TRUE,
+        keep_git=bool(docker_values.boolean(given.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR", ""))),
         cache_namespace=given.get("BUILDKIT_CACHE_MOUNT_NS", ""),
         hostname=given.get("BUILDKIT_SANDBOX_HOSTNAME", ""),
     )

@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from common import docker_values
 from common.config import Proxies
 from common.errors import Invalid, NotSupported, Unavailable
 from common.proxies import variables
@@ -25,7 +26,6 @@ _SILENT_S = 60
 _COMMIT = re.compile(r"[0-9a-fA-F]{7,64}")
 _YES_OR_NO = ("keep-git-dir", "submodules")
 _QUERIES = ("ref", "tag", "branch", "subdir", "checksum", "commit", *_YES_OR_NO)
-_TRUE, _FALSE = ("1", "t", "true"), ("0", "f", "false")
 # These words in git's error message can mean that the server cannot send a single commit, or that
 # it needs the commit's full id. So all branches are fetched.
 _ONLY_ALL = re.compile(r"shallow|remote ref|not our ref|unadvertised")
@@ -97,7 +97,7 @@ def _queried(plain: Repository, query: str) -> Repository:
             raise Invalid(f"query {name!r} in {plain.url[:200]} has multiple values")
         if name not in _YES_OR_NO and not value:
             raise Invalid(f"query {name!r} in {plain.url[:200]} has no value")
-        if name in _YES_OR_NO and value.lower() not in ("", *_TRUE, *_FALSE):
+        if name in _YES_OR_NO and value and docker_values.boolean(value) is None:
             raise Invalid(f"invalid {name} value: {value[:80]!r}: use true or false")
         given[name] = value
     refs = [plain.ref, given.get("ref", "")]
@@ -111,8 +111,8 @@ def _queried(plain: Repository, query: str) -> Repository:
         _only(refs, "ref"),
         _only([plain.folder, given.get("subdir", "")], "subdir"),
         given.get("checksum", ""),
-        given.get("keep-git-dir", "false").lower() not in _FALSE,
-        given.get("submodules", "true").lower() not in _FALSE,
+        docker_values.boolean(given.get("keep-git-dir", "false")) is not False,
+        docker_values.boolean(given.get("submodules", "true")) is not False,
     ).with_flags("", keep_git=False)
 
 

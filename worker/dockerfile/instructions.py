@@ -10,17 +10,14 @@ from typing import TypeVar
 
 import msgspec
 
-from common.errors import NotSupported
+from common import docker_values
+from common.errors import Invalid, NotSupported
 from worker.dockerfile import shell_lexer
 from worker.dockerfile.parser import Heredoc, Line, failure
 from worker.dockerfile.run_mount import Mount, read_mount
 
 Pairs = tuple[tuple[str, str], ...]
 _STAGE_NAME = re.compile(r"[a-z][a-z0-9-_.]*\Z")
-_DURATION = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")
-_UNITS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9,
-          "h": 3600 * 10**9}  # fmt: skip
-_LONGEST_DURATION = 100  # characters; the search begins again at each digit
 _LEAST_NS = 1_000_000
 
 
@@ -372,10 +369,12 @@ def _health(line: Line, flags: _Flags, escape: str) -> Health:
 def _duration(flag: str, text: str) -> int:
     if text in ("", "0"):
         return 0
-    parts = _DURATION.findall(text[:_LONGEST_DURATION])
-    if "".join(number + unit for number, unit in parts) != text:
-        raise ValueError(f'time: invalid duration "{text[:80]}" for --{flag}: write 30s or 1m30s')
-    total = round(sum(float(number) * _UNITS[unit] for number, unit in parts))
+    try:
+        total = docker_values.duration(text)
+    except Invalid:
+        raise ValueError(
+            f'time: invalid duration "{text[:80]}" for --{flag}: write 30s or 1m30s'
+        ) from None
     if 0 < total < _LEAST_NS:
         raise ValueError(f'Interval "{flag}" cannot be less than 1ms')
     if total >= 1 << 63:

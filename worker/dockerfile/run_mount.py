@@ -27,10 +27,6 @@ _OPTIONS = {
 }  # fmt: skip
 _ALONE = {"readonly", "readwrite", "required"}  # options that can be given without a value
 _SHARING = ("shared", "private", "locked")
-# The texts that Go's strconv.ParseBool accepts.
-_TRUTHS = dict.fromkeys(("1", "t", "T", "TRUE", "true", "True"), "true") | dict.fromkeys(
-    ("0", "f", "F", "FALSE", "false", "False"), "false"
-)
 
 
 class Mount(msgspec.Struct, frozen=True, tag=True):
@@ -102,9 +98,9 @@ def complete(
     given = {name: fill(text) for name, text in mount.options.items()}
     found = dict(given)
     for name in _ALONE & set(given):
-        if given[name] and given[name] not in _TRUTHS:
+        if (value := docker_values.boolean(given[name] or "false")) is None:
             raise ValueError(f"invalid value for {name}: {given[name]!r}: use true or false")
-        found[name] = _TRUTHS.get(given[name], "false")
+        found[name] = str(value).lower()
     for name, base in (("mode", 8), ("uid", 10), ("gid", 10)):
         _check_number(given, name, base)
     if "size" in given:

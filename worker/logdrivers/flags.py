@@ -5,9 +5,8 @@ This is a separate, small module, because every daemon loads it.
 
 from collections.abc import Mapping
 
+from common import docker_values
 from common.errors import Invalid
-
-_FLAGS = dict.fromkeys(("1", "t", "true"), True) | dict.fromkeys(("0", "f", "false"), False)
 
 
 def flag(options: Mapping[str, str], option: str) -> bool:
@@ -16,7 +15,7 @@ def flag(options: Mapping[str, str], option: str) -> bool:
     Raises Invalid.
     """
     text = options.get(option, "")
-    found = _FLAGS.get(text.lower() or "false")
+    found = docker_values.boolean(text or "false")
     if found is None:
         raise Invalid(f"log option {option} = {text!r} is not true or false")
     return found

@@ -18,6 +18,7 @@ from typing import Any, TypeVar, Union, get_origin
 import msgspec
 from aiohttp import web
 
+from common import docker_values
 from common.errors import Invalid, NotSupported
 from common.model.container import EndpointConfig
 from common.model.image import RegistryAuth
@@ -272,18 +273,15 @@ def flag(request: web.Request, name: str, default: bool = False) -> bool:
     return value.strip().lower() not in ("", "0", "no", "false", "none")
 
 
-_YES, _NO = frozenset({"1", "t", "true"}), frozenset({"", "0", "f", "false"})
-
-
 def strict_flag(request: web.Request, name: str) -> bool:
     """Return a boolean parameter (default: false). Accepts true, t, 1, false, f and 0.
 
     Capital letters are accepted, too, and an empty text is false. Raises Invalid for other values.
     """
     value = request.query.get(name, "")
-    if value.lower() not in _YES | _NO:
+    if (found := docker_values.boolean(value or "false")) is None:
         raise Invalid(f"invalid value for {name}: {value[:80]!r}; write true or false")
-    return value.lower() in _YES
+    return found
 
 
 def refuse(request: web.Request, *names: str) -> None:
@@ -320,23 +318,18 @@ def time_ns(request: web.Request, name: str) -> int:
     return int(seconds) * 1_000_000_000 + int(fraction.ljust(9, "0"))
 
 
-_DURATION = re.compile(r"(?<!\d)(\d++(?:\.\d++)?)(ns|us|µs|ms|s|m|h)")
-_SECONDS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
-
-
 def moment(text: str, now: dt.datetime) -> dt.datetime:
     """Return the time in a filter: RFC 3339, a date, seconds since 1970, or an age such as 1h30m.
 
     Raises Invalid.
     """
-    parts = _DURATION.findall(text)
     try:
-        if parts and "".join(number + unit for number, unit in parts) == text:
-            return now - dt.timedelta(seconds=sum(float(n) * _SECONDS[unit] for n, unit in parts))
         if re.fullmatch(r"\d+(\.\d+)?", text):
             return dt.datetime.fromtimestamp(float(text), dt.UTC)
+        if text[-1:] in "smhdw":
+            return now - dt.timedelta(microseconds=docker_values.duration(text) / 1000)
         found = dt.datetime.fromisoformat(text)
-    except (ValueError, OverflowError, OSError):
+    except (Invalid, ValueError, OverflowError, OSError):
         raise Invalid(
             f"until = {text[:80]!r} is not a time: write 24h, or 2024-01-31T00:00:00Z"
         ) from None

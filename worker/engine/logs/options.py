@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import quote_plus
 
+from common import docker_values
 from common.config import DaemonConfig
 from common.errors import Invalid, NotSupported, ShoalError
 from common.go_template import BadTemplate, Fields, Template
@@ -26,9 +27,7 @@ _BUFFERS = {"mode", "max-buffer-size"}
 _CACHE = "cache-"
 _NO_READING = "cache-disabled"
 _BUFFER = "1m"
-_SIZES = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _ELSEWHERE = ("awslogs", "splunk", "etwlogs", "gcplogs")
-_SIZE = re.compile(r"^(\d{1,30})\s*([kmg]?)b?\Z", re.IGNORECASE)
 # Limits for a tag: actions in its template, and characters of the result.
 _TAG_STEPS, _TAG_SIZE = 1000, 4096
 _SHORT = 12  # number of characters of a short id
@@ -143,10 +142,10 @@ def _buffer(options: dict[str, str]) -> int:
 
 
 def _bytes(what: str, text: str) -> int:
-    match = _SIZE.match(text)
-    if match is None:
-        raise Invalid(f"{what} = {text!r} is not a size such as 10m")
-    return int(match[1]) * _SIZES[match[2].lower()]
+    try:
+        return docker_values.size(text)
+    except Invalid:
+        raise Invalid(f"{what} = {text[:80]!r} is not a size such as 10m") from None
 
 
 def _check(driver: str, options: dict[str, str]) -> None:

@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address, ip_netw
 
 import msgspec
 
-from common import reserved_subnets
+from common import docker_values, reserved_subnets
 from common.errors import Forbidden, Invalid, NotSupported
 from common.model.network import IPAM, IPAMConfig, NetworkSpec
 from common.numbers import is_number
@@ -40,7 +40,6 @@ _NAME = re.compile(r"^[a-zA-Z0-9](?:[a-zA-Z0-9_. -]{0,126}[a-zA-Z0-9_.-])?\Z")
 _BRIDGE = re.compile(r"^(?!shoal)[a-zA-Z0-9_][a-zA-Z0-9_.-]{0,14}\Z")
 _LINK = re.compile(r"^[^\s/:]{1,15}\Z")
 _BRIDGE_OPTIONS = {LINK_NAME, ICC, MASQUERADE, HOST_ADDRESS, MTU, GATEWAY_MODE, GATEWAY_MODE6}
-_TRUE, _FALSE = ("1", "t", "true"), ("0", "f", "false")
 _ROOM = 2  # minimum number of address bits of a subnet: enough for the gateway and one container
 
 
@@ -222,9 +221,10 @@ def _check_gateway_mode(name: str, mode: str, internal: bool) -> None:
 def truth(options: Mapping[str, str], name: str, *, default: bool) -> bool:
     """Return a driver option as a boolean. Raises Invalid."""
     text = options.get(name, "").lower()
-    if text not in ("", *_TRUE, *_FALSE):
+    found = docker_values.boolean(text) if text else default
+    if found is None:
         raise Invalid(f"{name} = {text!r}: write true or false")
-    return text in _TRUE if text else default
+    return found
 
 
 def unique_local(network_id: str) -> IPv6Network:
