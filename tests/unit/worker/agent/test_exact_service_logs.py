@@ -98,7 +98,7 @@ class Node:
             find=self.containers.get,
             logs=lambda task, query: logs.each(self.logs.batches(self.containers[task], query)),
         )
-        executor = EngineExecutor(engine, None, None, None, None, peers=None)
+        executor = EngineExecutor(engine, None, None, None, None, peers=None, proxy=None)
         executor._must_find = str  # the containers have the ids of their tasks
         senders = {}
         async with asyncio.TaskGroup() as group:
