@@ -15,6 +15,12 @@ def endpoints(flags: dict[str, Any], networks: dict[str, dict[str, Any]]) -> dic
     named = {"ip", "ip6", "mac_address"} & flags.keys()
     if len(networks) == 1 and not (aliases or links or named or any(networks.values())):
         return {}
+    fixed = [name for name in networks if name in ("host", "none") or name.startswith("container:")]
+    if fixed and (aliases or named - {"mac_address"}):
+        raise click.UsageError(
+            "network-scoped aliases and addresses are only supported for user-defined networks, "
+            f"not for --network {fixed[0]}"
+        )
     first = endpoint((flags.get("ip"), flags.get("ip6")), aliases, links)
     if "mac_address" in flags:
         first["MacAddress"] = flags["mac_address"]

@@ -651,3 +651,11 @@ def test_inspect_on_a_worker_says_that_only_managers_know_services(
     assert "only managers know services" in str(invoke("inspect", "web").exception)
     found = invoke("inspect", "--type", "service", "web")
     assert str(found.exception) == "this node is no manager"
+
+
+@pytest.mark.parametrize("flag", ["--network-alias=al", "--ip=10.0.0.9"])
+@pytest.mark.parametrize("mode", ["none", "host", "container:other"])
+def test_an_alias_or_address_without_a_network_is_refused(mode: str, flag: str) -> None:
+    assert (
+        "only supported for user-defined" in invoke("create", "--network", mode, flag, "box").output
+    )
