@@ -13,6 +13,9 @@ import msgspec
 from common.errors import Invalid
 
 DEFAULT_HOST = "docker.io"
+# The host in the names of shared images, which the cluster keeps. RFC 6761 reserves .invalid.
+SHARED_HOST = "shoal.invalid"
+SHARED_LOST = "no node can send the shared image"  # the beginning of an error of tasks
 _LIBRARY = "library"
 _COMPONENT = r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*"
 _PATH = re.compile(rf"^{_COMPONENT}(?:/{_COMPONENT})*\Z")
@@ -88,6 +91,11 @@ def parse(text: str) -> Reference:
     if colon and not _TAG.match(tag):
         raise Invalid(f"invalid reference format: image {text!r}: {tag!r} is not a tag")
     return Reference(host=host, path=path, tag=tag or ("" if digest else "latest"), digest=digest)
+
+
+def is_shared(text: str) -> bool:
+    """Whether `text` is the name of a shared image, for which no registry is asked."""
+    return text.startswith(f"{SHARED_HOST}/")
 
 
 def has_tag_or_digest(text: str) -> bool:

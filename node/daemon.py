@@ -131,6 +131,7 @@ class Daemon:
             from node.api.cluster.events import relay
             from node.make_agent import make_agent
             from node.membership.identity import IdentityFiles
+            from node.membership.image_keeper import ImageKeeper
             from node.membership.member import MembershipDeps
             from node.membership.swarm import Swarm
             from worker.agent.usage_history import UsageHistory
@@ -149,6 +150,14 @@ class Daemon:
                 make_parts=self._make_parts,
                 machine=self._worker.machine,
                 read_layer=self._worker.images.offer,
+                make_image_keeper=lambda client, node_id: ImageKeeper(
+                    images=self.images,
+                    users=self.engine.image_users,
+                    client=client,
+                    node_id=node_id,
+                    clock=self.clock,
+                    rng=self._rng,
+                ),
                 read_volume=self._worker.volume_offers.read,
                 usage=UsageHistory(
                     self.engine.usages, self.clock, self.config.state_dir / "usage-history"

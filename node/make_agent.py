@@ -10,6 +10,7 @@ from common.config import DaemonConfig
 from common.csi.client import CSIPlugins
 from common.model.node import NodeDescription
 from common.model.task import Task
+from common.protocol.layer_peers import ImagePeer
 from node.host.node_description import describe
 from node.membership.member import AgentMembership
 from node.worker import Worker
@@ -61,6 +62,15 @@ def make_agent(
         return Peers(membership.state.node_id, await holders.of(task.id), membership.ask_layer)
 
     proxy = NodeProxy(config.run_dir / "proxy")
+
+    def managers() -> list[ImagePeer]:
+        others = [
+            one for one in membership.state.managers if one.node_id != membership.state.node_id
+        ]
+        rng.shuffle(others)
+        return [ImagePeer(node_id=one.node_id, address=one.address, has=True) for one in others]
+
+    worker.images.managers = managers, membership.ask_layer
     agent = Agent(
         connect=membership.connect,
         managers=membership.state.manager_addresses,

@@ -123,6 +123,8 @@ class Worker:
                 failed.append(f"{container.name}: {error}")
         await self._forget_volumes()
         await self.networks.leave()
+        self.images.managers = None
+        await self.images.shared.clear()
         await asyncio.to_thread(shutil.rmtree, self.agent_folder, ignore_errors=True)
         if failed:
             raise Unavailable(

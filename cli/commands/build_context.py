@@ -3,10 +3,11 @@
 The archive is created while it is sent, so it needs no space on the disk.
 """
 
+import hashlib
 import os
 import stat
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -18,13 +19,18 @@ CHUNK = 1024 * 1024
 # Name in the archive for a Dockerfile that `-f` takes from standard input or from another folder
 _ELSEWHERE = ".dockerfile-from-elsewhere"
 _PACKED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ")
+_Piece = tarfile.TarInfo | bytes  # the header of a file, or some of its data
 
 
 class Context(NamedTuple):
-    """The build context as a tar archive, and the name of the Dockerfile in it."""
+    """The build context as a tar archive, and the name of the Dockerfile in it.
+
+    After the last chunk of a folder, `digest` returns a digest of its files without their times.
+    """
 
     chunks: Iterator[bytes]
     dockerfile: str
+    digest: Callable[[], str] = str
 
 
 def from_folder(folder: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
@@ -58,7 +64,19 @@ def from_folder(folder: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
     if extra:
         own = f"{name}{FILE}"
         more = {name: extra, own: f"{text}\n{name}\n{own}\n".encode()}
-    return Context(_packed(folder, DockerIgnore(text), name, more), name)
+    total = hashlib.sha256()
+
+    def chunks() -> Iterator[bytes]:
+        for piece in _packed(folder, DockerIgnore(text), name, more):
+            if isinstance(piece, bytes):
+                total.update(piece)
+                yield piece
+            else:
+                yield _head(piece)
+                fields = piece.name, piece.type, piece.mode, piece.size, piece.linkname
+                total.update(ascii(fields).encode())
+
+    return Context(chunks(), name, total.hexdigest)
 
 
 def from_stream(source: IO[bytes], dockerfile: str) -> Context:
@@ -114,7 +132,7 @@ def _ignored(listings: list[Path]) -> str:
 
 def _packed(
     folder: Path, ignored: DockerIgnore, dockerfile: str, more: dict[str, bytes]
-) -> Iterator[bytes]:
+) -> Iterator[_Piece]:
     # Always send these files. The daemon needs them, and removes them itself if they are ignored.
     always = {dockerfile, FILE, *names(dockerfile)}
     linked: dict[tuple[int, int], str] = {}
@@ -147,7 +165,7 @@ def _walk(folder: Path, below: str, ignored: DockerIgnore, always: set[str]) -> 
                     yield inner
 
 
-def _member(path: Path, name: str, linked: dict[tuple[int, int], str]) -> Iterator[bytes]:
+def _member(path: Path, name: str, linked: dict[tuple[int, int], str]) -> Iterator[_Piece]:
     """`linked` collects the first name of each file with hard links, by its device and inode."""
     info = path.lstat()
     member = tarfile.TarInfo(name)
@@ -164,13 +182,13 @@ def _member(path: Path, name: str, linked: dict[tuple[int, int], str]) -> Iterat
         member.type, member.linkname = tarfile.LNKTYPE, first
     else:
         return  # do not send sockets and similar files, which are useless on another machine
-    yield _head(member)
+    yield member
 
 
-def _file(path: Path, member: tarfile.TarInfo) -> Iterator[bytes]:
+def _file(path: Path, member: tarfile.TarInfo) -> Iterator[_Piece]:
     with path.open("rb") as source:
         member.size = left = os.fstat(source.fileno()).st_size
-        yield _head(member)
+        yield member
         while left:
             piece = source.read(min(CHUNK, left))
             if not piece:

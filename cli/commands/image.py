@@ -367,5 +367,25 @@ def _follow(objects: Iterator[dict[str, Any]], *, quiet: bool = False, err: bool
             click.echo(line, err=err)
 
 
+@image.command()
+@click.argument("reference", metavar="NAME[:TAG]")
+@pass_client
+def share(client: Client, reference: str) -> None:
+    """Give an image of this manager to the cluster, without a registry.
+
+    Prints the name under which services can use the image on every node.
+    """
+    from cli.commands import stack_builds
+    from common.image_reference import parse
+
+    tags = client.get(f"/images/{reference}/json")["RepoTags"] or ()
+    if not tags:
+        raise CliError(f"{reference} has no tag; give it one: shoal tag {reference} NAME:TAG")
+    named = [tag for tag in tags if tag == parse(reference).familiar] or tags
+    name = parse(named[0])
+    path = f"{name.path.removeprefix('library/')}:{name.tag}"
+    click.echo(stack_builds.share(client, [named[0]], path)["Image"])
+
+
 image.add_command(prune)
 image.add_command(build)

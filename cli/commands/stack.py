@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import click
 
@@ -28,6 +28,9 @@ from cli.output.stack_progress import check, wait_deployed
 from cli.output.tasks import show_tasks, task_list_options
 from common.errors import Invalid
 from common.model import extension_labels
+
+if TYPE_CHECKING:
+    from common.compose.builds import Build
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -84,8 +87,17 @@ def _file_options(command: F) -> F:
     return command
 
 
+_build_option = click.option(
+    "--build", "build_all", is_flag=True, help="Also build services that have build: and image:."
+)
+
+
 @stack.command()
 @_file_options
+@_build_option
+@click.option(
+    "--rebuild", is_flag=True, help="Build even if no source has changed, as for a new base image."
+)
 @click.option(
     "-d", "--detach", is_flag=True, help="Return at once, without waiting until the services run."
 )
@@ -116,6 +128,8 @@ def deploy(
     files: tuple[str, ...],
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
+    build_all: bool,
+    rebuild: bool,
     detach: bool,
     timeout: int,
     with_registry_auth: bool,
@@ -127,18 +141,24 @@ def deploy(
 ) -> None:
     """Create or update a stack from compose files.
 
-    Checks the whole stack before it changes anything. Without --detach, it then waits until the
-    services run, and the exit code is 0 only if they do.
+    Builds the services that have build: and no image:, and checks the whole stack, before it
+    changes anything. Without --detach, it then waits until the services run, and the exit code is 0
+    only if they do.
     """
-    spec = _spec(files, env_files, profiles, name)
-    pin_all(client, spec["Services"], spec["Name"], resolve_image)
+    spec, builds = _spec(files, env_files, profiles, name, build_all=build_all)
+    pulled = [each for each in spec["Services"] if each["Name"] not in builds]
+    quiet = quiet or as_json
+    if builds:
+        from cli.commands import stack_builds
+
+        stack_builds.build_all(client, spec, builds, again=rebuild, quiet=quiet)
+    pin_all(client, pulled, spec["Name"], resolve_image)
     if with_registry_auth:
-        spec["Credentials"] = _logins(spec["Services"])
+        spec["Credentials"] = _logins(pulled)
     leave = {} if prune else {"prune": False}
     deployed = client.post(f"/shoal/stacks/{spec['Name']}", spec, **leave)
     fmt.show_warnings(deployed)
     parts = deployed["Parts"]
-    quiet = quiet or as_json
     if not quiet:
         _show_parts(parts, "Nothing differs")
     services = {part["ID"]: part["Name"] for part in parts if _stays(part)}
@@ -165,6 +185,7 @@ def deploy(
 
 @stack.command()
 @_file_options
+@_build_option
 @resolve_option
 @click.option("--json", "as_json", is_flag=True, help="Print the plan as JSON.")
 @click.argument("name", metavar="[STACK]", required=False)
@@ -174,6 +195,7 @@ def plan(
     files: tuple[str, ...],
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
+    build_all: bool,
     resolve_image: str,
     as_json: bool,
     name: str | None,
@@ -181,9 +203,15 @@ def plan(
     """Show what `stack deploy` would change.
 
     Lists what would be created, changed and removed, and on which nodes the tasks would run.
+    Builds nothing: an image that would be built has the tag to-be-built.
     """
-    spec = _spec(files, env_files, profiles, name)
-    pin_all(client, spec["Services"], spec["Name"], resolve_image)
+    spec, builds = _spec(files, env_files, profiles, name, build_all=build_all)
+    if builds:
+        from cli.commands import stack_builds
+
+        stack_builds.plan_all(client, spec, builds)
+    pulled = [each for each in spec["Services"] if each["Name"] not in builds]
+    pin_all(client, pulled, spec["Name"], resolve_image)
     found = client.post(f"/shoal/stacks/{spec['Name']}", spec, dryRun=True)
     if as_json:
         click.echo(json.dumps(found))
@@ -208,7 +236,7 @@ def show_config(
     With STACK and without --file, print the files of the stack's last deployment.
     """
     if name is None or files:
-        click.echo(_spec(files, env_files, profiles, name, "stack")["Source"], nl=False)
+        click.echo(_spec(files, env_files, profiles, name, "stack")[0]["Source"], nl=False)
         return
     found = client.get(f"/shoal/stacks/{name}")
     if not found.get("Source"):
@@ -304,8 +332,10 @@ def _spec(
     profiles: tuple[str, ...],
     name: str | None,
     otherwise: str = "",
-) -> dict[str, Any]:
-    """Return the compose files as a stack for the managers' API, and print notes about them.
+    *,
+    build_all: bool = False,
+) -> tuple[dict[str, Any], dict[str, "Build"]]:
+    """Return the compose files as a stack for the managers' API, and its builds. Print notes.
 
     `otherwise` is the stack's name if neither the user nor a file gives one. Raises CliError for
     errors in the files, and UsageError if the stack has no name.
@@ -323,10 +353,10 @@ def _spec(
     if not (chosen := found.name or otherwise):
         raise click.UsageError("name the STACK, or write name: into the compose file")
     wanted = [*profiles, *found.profiles]
-    spec = stack.stack(found, chosen, wanted)
+    spec, builds = stack.with_builds(found, chosen, wanted, build_all=build_all)
     for note in found.notes:
         click.echo(f"Note: {note}", err=True)
-    return spec | {"Source": stack.text(found, wanted)}
+    return spec | {"Source": stack.text(found, wanted)}, builds
 
 
 def _read_file(path: Path) -> bytes:

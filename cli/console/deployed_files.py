@@ -16,6 +16,7 @@ from common.compose.merging import Tree
 from common.compose.problems import Problems
 from common.compose.project import Project
 from common.compose.section import Section
+from common.errors import Invalid
 
 _KEPT = Path("deployed")  # no compose file can name it, because their paths are made absolute
 
@@ -51,14 +52,26 @@ def stack_keeping(
     def read(path: Path) -> bytes:
         return b"" if path == _KEPT else found.read_file(path)
 
-    spec = stack.stack(replace(found, tree=tree, read_file=read), name, found.profiles)
+    spec, builds = stack.with_builds(
+        replace(found, tree=tree, read_file=read), name, found.profiles
+    )
+    for key, entry in _entries(tree, "services").items():
+        if f"{name}_{key}" in builds:
+            old = _entries(before, "services").get(key, {})
+            if f"{name}_{key}" not in variables or entry["build"] != old.get("build"):
+                raise Invalid(
+                    f"services.{key}.build: the console has no files to build; use: "
+                    "shoal stack deploy"
+                )
+            notes.append(f"services.{key} keeps its deployed image")
     for kind in ("secrets", "configs"):
         names = [
             entry.get("name") or f"{name}_{key}"
             for key, entry in _entries(tree, kind).items()
             if entry.get("file") == str(_KEPT) and not entry.get("external")
         ]
-        if names:  # managers of older releases refuse the field, even if it is empty
+        sent = {each["Name"] for each in spec[kind.capitalize()]}
+        if names := [each for each in names if each in sent]:  # older managers refuse an empty list
             spec[f"Kept{kind.capitalize()}"] = names
     for service in spec["Services"]:
         if lines := kept.get(service["Name"]):

@@ -11,8 +11,9 @@ from urllib.parse import quote
 from cli.console.deployed_files import stack_keeping
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
-from cli.flags.resolve_image import pin_all
+from cli.flags.resolve_image import keep_image, pin_all
 from common.compose import project, stack
+from common.compose.builds import unbuilt
 from common.errors import Invalid
 from common.model.extension_labels import STACK
 
@@ -31,7 +32,11 @@ def _deploy(client: Client, name: str, source: str, dry_run: bool) -> dict[str, 
     path, query = f"/shoal/stacks/{quote(name, safe='')}", {"dryRun": True} if dry_run else {}
     try:
         spec, notes = spec_of(name, source, *_deployed(client, path, name))
-        pin_all(client, spec["Services"], name, "always", notes.append)
+        built = [each for each in spec["Services"] if _image(each) == unbuilt(each["Name"])]
+        pulled = [each for each in spec["Services"] if each not in built]
+        pin_all(client, pulled, name, "always", notes.append)
+        for each in built:
+            keep_image(each, client.get(f"/services/{each['Name']}")["Spec"])
         answer: dict[str, Any] = client.post(path, spec, **query)
     except (OSError, HTTPException) as error:
         raise CliError(
@@ -39,6 +44,10 @@ def _deploy(client: Client, name: str, source: str, dry_run: bool) -> dict[str, 
             "this, see whether the stack has changed"
         ) from error
     return answer | {"Notes": [*notes, *(answer.get("Warnings") or ())]}
+
+
+def _image(service: dict[str, Any]) -> str:
+    return str(service["TaskTemplate"]["ContainerSpec"]["Image"])
 
 
 def _deployed(client: Client, path: str, name: str) -> tuple[str, dict[str, list[str]]]:

@@ -108,6 +108,20 @@ def _ask(client: Client, image: str) -> Pinned | CliError:
     return image if name.digest else f"{name.familiar}@{digest}", platforms
 
 
+def put_shared(template: Spec, shared: Spec) -> None:
+    """Store the image and the platforms of an answer of /shoal/images/share in a task template."""
+    _put(template, shared["Image"], [_platform(each) for each in shared["Platforms"]])
+
+
+def keep_image(spec: Spec, before: Spec) -> None:
+    """Give the service `spec` the image that was built for its deployed spec `before`."""
+    template = before["TaskTemplate"]
+    platforms = (template.get("Placement") or {}).get("Platforms")
+    _put(spec["TaskTemplate"], template["ContainerSpec"]["Image"], platforms)
+    if label := before["Labels"].get(extension_labels.SOURCES):
+        spec["Labels"] = spec.get("Labels", {}) | {extension_labels.SOURCES: label}
+
+
 def _put(template: Spec, image: str, platforms: list[Spec] | None) -> None:
     template["ContainerSpec"]["Image"] = image
     if platforms:
@@ -131,8 +145,12 @@ def _warning(image: str, error: CliError) -> str:
 
 def short_image(image: str) -> str:
     """Return an image's name for tables. If it has a tag, the digest is left out."""
-    name, at, _ = image.partition("@")
-    return name if at and ":" in name.rpartition("/")[2] else image
+    name, at, digest = image.partition("@")
+    if not at or ":" in name.rpartition("/")[2]:
+        return name
+    from common.image_reference import is_shared  # imported here, because few lists need it
+
+    return f"{name}{at}{digest[:19]}" if is_shared(image) else image
 
 
 def _familiar(image: str) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from common.compose import ports
+from common.compose import builds, ports
 from common.compose.document import Override, Reset, refilled
 from common.compose.paths import Folder
 from common.compose.problems import Keys, Problems
@@ -83,6 +83,8 @@ def _service(service: Tree, folder: Folder) -> Tree:
     service = _with_mappings(service)
     if isinstance(deploy := service.get("deploy"), dict):
         service["deploy"] = _with_mappings(deploy)
+    if isinstance(build := service.get("build"), str | dict):
+        service["build"] = _build({"context": build} if isinstance(build, str) else build, folder)
     for name in ("depends_on", "networks"):
         if isinstance(value := service.get(name), list) and all(
             isinstance(each, str) for each in value
@@ -104,9 +106,34 @@ def _service(service: Tree, folder: Folder) -> Tree:
     return service
 
 
-def _with_mappings(holder: Tree) -> Tree:
+def _build(build: Tree, folder: Folder) -> Tree:
+    build = _with_mappings(build, ("args", "ssh"))
+    is_remote = builds.REMOTE.match(str(build.get("context")))
+    return build if is_remote else dict(_with_path(build, "context", folder))
+
+
+def with_contexts(tree: Tree, folder: Path) -> Tree:
+    """Return `tree` with `folder` as the context of each build that has none.
+
+    Call it after the merge: a later file that only adds `args` must not change the context.
+    """
+    if not isinstance(services := tree.get("services"), dict):
+        return tree
+    return tree | {
+        "services": {
+            name: service | {"build": build | {"context": str(folder)}}
+            if isinstance(service, dict)
+            and isinstance(build := service.get("build"), dict)
+            and build.get("context") is None
+            else service
+            for name, service in services.items()
+        }
+    }
+
+
+def _with_mappings(holder: Tree, names: Iterable[str] = _ASSIGNMENTS) -> Tree:
     holder = dict(holder)
-    for name in _ASSIGNMENTS:
+    for name in names:
         if isinstance(value := holder.get(name), list) and all(
             isinstance(each, str) for each in value
         ):

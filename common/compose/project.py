@@ -70,7 +70,7 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     environment, files = outside, request.files
     if not files:  # .env can set COMPOSE_FILE
         environment = _variables(reader, request, request.folder, outside)
-        files = _chosen(reader, request.folder, environment)
+        files = _chosen(reader, request.folder, environment, problems)
     files = tuple(file if file == STDIN else _absolute(request.folder, file) for file in files)
     folder = request.folder if files[0] == STDIN else files[0].parent
     if request.files or folder != request.folder:
@@ -80,7 +80,7 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     loader.environment |= {_NAME: name} if name else {}
     trees = [tree for file in files for tree in loader.whole(file, folder)]
     return Project(
-        tree=merging.joined(trees),
+        tree=merging.with_contexts(merging.joined(trees), folder),
         environment=loader.environment,
         problems=problems,
         read_file=read_file,
@@ -93,14 +93,18 @@ def _absolute(folder: Path, file: Path | str) -> Path:
     return Path(os.path.normpath(folder / file))
 
 
-def _chosen(reader: "_Files", folder: Path, environment: Mapping[str, str]) -> tuple[Path, ...]:
-    """Return the files that COMPOSE_FILE names, or else the default file of `folder`."""
+def _chosen(
+    reader: "_Files", folder: Path, environment: Mapping[str, str], problems: Problems
+) -> tuple[Path, ...]:
+    """Return the files that COMPOSE_FILE names, or else the nearest one in or above `folder`."""
     separator = environment.get("COMPOSE_PATH_SEPARATOR") or ":"
     if named := [*filter(None, environment.get("COMPOSE_FILE", "").split(separator))]:
         return tuple(map(Path, named))
-    for name in USUAL_NAMES:
-        if reader.exists(folder / name):
-            return (folder / name,)
+    for path in (above / name for above in (folder, *folder.parents) for name in USUAL_NAMES):
+        if reader.exists(path):
+            if path.parent != folder:
+                problems.note((), f"the compose file is {path}")
+            return (path,)
     raise Invalid(f"there is no {USUAL_NAMES[0]} in {folder}: name the file with -f FILE")
 
 
@@ -303,7 +307,8 @@ class _Loader:
             env = [there / ".env"]
         own = self._files.variables(env, self.environment)
         loader = _Loader(self._files, own, self._problems, above)
-        return merging.joined(tree for file in files for tree in loader.whole(file, there))
+        trees = (tree for file in files for tree in loader.whole(file, there))
+        return merging.with_contexts(merging.joined(trees), there)
 
 
 def active_services(project: Project, profiles: Iterable[str]) -> Tree:

@@ -109,8 +109,8 @@ def service(
             }
         ),
     }
-    if not section.text("image"):
-        why = "is missing; build and push one, as in `shoal build`, and name it"
+    if not section.text("image") and "build" not in section:
+        why = "is missing; name an image, or the directory of a Dockerfile as build:"
         if section.keys[-1:] and str(section.keys[-1]).startswith("x-"):
             why = "is missing; an extension that is no service belongs to the top of the file"
         section.bad("image", why)

@@ -4,7 +4,7 @@ import base64
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from common.compose import document, env_files, merging, services
+from common.compose import builds, document, env_files, merging, services
 from common.compose.containers import Spec, compact, mounts
 from common.compose.decode_text import read_text
 from common.compose.document import unset_variable
@@ -31,6 +31,17 @@ _REMEDY_DRIVER = "services use overlay networks; remove the driver"
 
 def stack(project: Project, name: str, profiles: Iterable[str] = ()) -> Spec:
     """Return the stack `name` of a project. Raises Invalid, which lists the problems."""
+    return with_builds(project, name, profiles)[0]
+
+
+def with_builds(
+    project: Project, name: str, profiles: Iterable[str] = (), *, build_all: bool = False
+) -> tuple[Spec, dict[str, builds.Build]]:
+    """Return the stack `name`, and the builds that it needs by service. Raises Invalid.
+
+    Services that have both `build` and `image` are built only with `build_all`. The spec has
+    `builds.unbuilt` in place of the images to build.
+    """
     chosen = active_services(project, profiles)
     top = Section(project.tree, (), project.problems)
     for key in _TOP:
@@ -39,9 +50,9 @@ def stack(project: Project, name: str, profiles: Iterable[str] = ()) -> Spec:
     if not chosen:
         top.bad("services", "there is none; write at least one, or choose a profile")
     made = _Stack(project, top, name, chosen)
-    spec = made.spec()
+    spec = made.spec(build_all=build_all)
     project.problems.check()
-    return spec
+    return spec, made.builds
 
 
 def text(project: Project, profiles: Iterable[str] = ()) -> str:
@@ -74,13 +85,28 @@ class _Stack:
         }
         self._networks = top.sections("networks")
         self._used: dict[str, None] = {}  # keys of networks that services use
+        self.builds: dict[str, builds.Build] = {}
 
-    def spec(self) -> Spec:
+    def spec(self, *, build_all: bool) -> Spec:
         files = {kind: self._files(kind) for kind in ("secrets", "configs")}
         sections = {name: self._services.section(name) for name in self._services.names()}
         order = start_order(sections)
+        for_builds = self._read_builds(sections, files["secrets"], build_all)
         made = [
             self._service(name, section, order[name], files) for name, section in sections.items()
+        ]
+        used = {
+            secret["SecretName"]
+            for service in made
+            for secret in service.get("TaskTemplate", {})
+            .get("ContainerSpec", {})
+            .get("Secrets", ())
+        }
+        # The cluster does not get the secrets that only builds use.
+        secrets = [
+            file
+            for key, (name, file) in files["secrets"].items()
+            if file is not None and (name in used or key not in for_builds)
         ]
         networks = [self._network(key) for key in self._used]
         for key, network in zip(self._used, networks, strict=True):
@@ -90,9 +116,33 @@ class _Stack:
             "Name": self._name,
             "Services": made,
             "Networks": [network for network in networks if network is not None],
-            "Secrets": [file for _, file in files["secrets"].values() if file is not None],
+            "Secrets": secrets,
             "Configs": [file for _, file in files["configs"].values() if file is not None],
         }
+
+    def _read_builds(
+        self,
+        sections: Mapping[str, Section],
+        secrets: Mapping[str, tuple[str, Spec | None]],
+        build_all: bool,
+    ) -> set[str]:
+        """Fill `builds`, and return the keys of the secrets that they use."""
+        data = {
+            key: base64.b64decode(file.get("Data", ""))
+            for key, (_, file) in secrets.items()
+            if file is not None and "Driver" not in file
+        }
+        keys: set[str] = set()
+        for name, section in sections.items():
+            if section.raw("build") is None:
+                continue
+            if (image := section.text("image")) and not build_all:
+                section.note("build", f"is not built without --build; nodes get {image}")
+                continue
+            build = builds.read(section, self._project.environment, data)
+            self.builds[f"{self._name}_{name}"] = build
+            keys.update(builds.secret_keys(section).values())
+        return keys
 
     def _real_name(self, key: str, section: Section) -> str:
         """Return the name of an object in the cluster."""
@@ -109,15 +159,14 @@ class _Stack:
         depends_on: Mapping[str, str],
         files: Mapping[str, Mapping[str, tuple[str, Spec | None]]],
     ) -> Spec:
-        if section.raw("build") is not None and "image" in section:
-            section.note("build", f"is not built here; nodes get {section.text('image')}")
         for link in section.texts("links"):
             if ":" in link:
                 why = "is left out: give the service that name by networks: aliases:"
                 section.note("links", f"{link} {why}")
-        return services.service(
+        full = f"{self._name}_{name}"
+        spec = services.service(
             section,
-            f"{self._name}_{name}",
+            full,
             self._attachments(name, section),
             depends_on,
             env=self._env(section),
@@ -127,6 +176,10 @@ class _Stack:
                 for kind in ("secrets", "configs")
             },
         )
+        if full in self.builds:
+            template = spec.setdefault("TaskTemplate", {})
+            template.setdefault("ContainerSpec", {})["Image"] = builds.unbuilt(full)
+        return spec
 
     def _env(self, section: Section) -> list[str]:
         """Return the variables of `env_file` and `environment`. Later variables have priority."""

@@ -36,6 +36,7 @@ BACKUP_BY = "shoal.backup.by"
 BACKUP_BEFORE = "shoal.backup.before"
 BACKUP_RESTORE = "shoal.backup.restore"
 BACKUP_OF = "shoal.backup.of"  # the cluster sets this label on the jobs that it creates for backups
+SOURCES = "shoal.sources"  # `stack deploy` sets this on a service: digest of what it was built from
 VOLUME_ID = "shoal.volume_id"  # on a cluster volume: the plugin's id of existing storage to use
 
 STACK = "com.docker.stack.namespace"  # Docker's clients set this label on all objects of a stack

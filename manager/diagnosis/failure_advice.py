@@ -7,6 +7,7 @@ has written it: after "task: ", it ends with what the container has printed.
 import re
 
 from common.errors import PortTaken
+from common.image_reference import SHARED_LOST
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
 from manager.diagnosis.advice import command, update
@@ -62,6 +63,8 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[str, ...]:
         return f"stop the program that has the port on {node}; to find it: ss -tulpn", *other
     if "bind source path" in error:
         return (f"put the directory on {node}, with its files if another node has them",)
+    if SHARED_LOST in error:
+        return ("start a manager that has the image; or deploy again, or share the image again",)
     if "cannot reach registry" in error:
         return (f"check the image's name, and whether {node} can reach its registry",)
     image = f"correct the image's name or tag: {update(service, '--image', 'IMAGE')}"

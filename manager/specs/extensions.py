@@ -119,6 +119,7 @@ class ServiceExtensions:
     - `before_backup`: a command to run in the service's containers before a backup
     - `restore`: a command for the job that restores a backup
     - `backup_of`: the service that a job backs up or restores, if the cluster created the job
+    - `sources`: a digest of what the image was built from, which only clients read
     - `volumes`: whether tasks wait for the home of their volumes; "" means the cluster's policy
     - `cert`: the secret with the certificate for `routes`; "" means one by ACME
     - `trusted`: the addresses whose X-Forwarded-For the proxy believes
@@ -141,6 +142,7 @@ class ServiceExtensions:
     before_backup: str = ""
     restore: str = ""
     backup_of: str = ""
+    sources: str = ""
     volumes: str = ""
     routes: tuple[route_label.Route, ...] = ()
     cert: str = ""
@@ -504,6 +506,7 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.BACKUP_BEFORE: ("before_backup", text),
     extension_labels.BACKUP_RESTORE: ("restore", text),
     extension_labels.BACKUP_OF: ("backup_of", text),
+    extension_labels.SOURCES: ("sources", text),
     extension_labels.VOLUMES: ("volumes", volume_policy),
     extension_labels.ROUTE: ("routes", route_label.parse),
     extension_labels.ROUTE_CERT: ("cert", text),

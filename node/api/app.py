@@ -29,6 +29,7 @@ from node.api.containers.exec import ExecRoutes
 from node.api.images.build import BuildRoutes
 from node.api.images.images import ImageRoutes
 from node.api.images.registries import RegistryRoutes
+from node.api.images.share import ShareRoutes
 from node.api.networks import NetworkRoutes
 from node.api.server import api_versions, browser_requests
 from node.api.server.backend import Backend
@@ -68,6 +69,7 @@ def make_app(daemon: Backend) -> web.Application:
         FileRoutes(daemon),
         ImageRoutes(daemon),
         BuildRoutes(daemon),
+        ShareRoutes(daemon),
         NetworkRoutes(daemon),
         VolumeRoutes(daemon),
         SwarmRoutes(daemon),

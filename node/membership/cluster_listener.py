@@ -38,7 +38,7 @@ from manager.manager import Manager
 from node.host.limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, keep_connection
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
-from node.membership import copied_machine, revoked_certificates, volume_route
+from node.membership import copied_machine, image_keeper, revoked_certificates, volume_route
 from node.membership.layer_route import PATH, LayerRoute
 from node.membership.notice_route import NoticeRoute
 from node.membership.usage_route import UsageRoute
@@ -81,6 +81,7 @@ class Listener:
         usage: UsageRoute | None = None,
         revoked: Callable[[], Revoked] = Revoked,
         copies: copied_machine.Copies | None = None,
+        images: image_keeper.ImageKeeper | None = None,
     ) -> None:
         """Create a listener that is not open yet.
 
@@ -97,6 +98,7 @@ class Listener:
         self._usage = usage
         self._revoked = revoked
         self._copies = copies
+        self._images = images
         self._server: ClusterServer | None = None
         self._doubtful_joins = 0  # number of open requests with a token that seems to be wrong
         self._closing: asyncio.Task[None] | None = None
@@ -130,6 +132,8 @@ class Listener:
             app.add_routes([web.get(usage_history.PATH, self._usage_history)])
         if self._copies is not None:
             app.add_routes([web.post(copied_machine.PATH, self._copy)])
+        if self._images is not None:
+            app.add_routes([web.post(image_keeper.PATH, self._hold_image)])
         app.add_subapp("/forward", self._api())
         self._server = ClusterServer(app, self._role_of, CLOSE_S)
         await self._server.start(listening, context)
@@ -443,6 +447,11 @@ class Listener:
         self._caller(request, *ROLES)
         with self._registered(request):
             return await self._layers.get(request)
+
+    async def _hold_image(self, request: web.Request) -> web.StreamResponse:
+        self._caller(request, MANAGER)
+        assert self._images is not None
+        return await self._images.post(self._ready(), await _body(request, image_keeper.Hold))
 
     async def _volume(self, request: web.Request) -> web.StreamResponse:
         self._caller(request, *ROLES)

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import msgspec
 from aiohttp import ClientResponse, web
 
+from common import rpc
 from common.asyncio_tasks import cancel_and_wait, run_as_task
 from common.backoff import Backoff
 from common.clock import Clock
@@ -47,6 +48,7 @@ from node.membership.autolock import LockFollower
 from node.membership.cluster_listener import Listener
 from node.membership.copied_machine import Copies
 from node.membership.identity import IdentityFiles, NodeIdentity
+from node.membership.image_keeper import ImageKeeper
 from node.membership.layer_route import LayerRoute, Read, ask, serving
 from node.membership.machine_follower import IsCopy, MachineFollower
 from node.membership.notice_route import NoticeRoute
@@ -131,6 +133,7 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     make_api: Callable[[], web.Application]
     make_parts: MakeComponents
     read_layer: Read
+    make_image_keeper: Callable[[rpc.Client, str], ImageKeeper] | None = None
     read_volume: volume_route.ReadVolume = volume_route.refuse
     usage: UsageHistory | None = None
     machine: MachineWatch = msgspec.field(default_factory=MachineWatch)
@@ -195,6 +198,8 @@ class ClusterMembership:
             self._use_addresses,
         )
         self._layers = LayerRoute(deps.read_layer)
+        make_keeper = deps.make_image_keeper
+        self.images = make_keeper(self.trust.client, state.node_id) if make_keeper else None
         self._volumes = VolumeRoute(deps.read_volume, state.cluster_id)
         self._notices = NoticeRoute(self._take_notice, state.cluster_id)
         series = deps.usage.series if deps.usage is not None else None
@@ -246,6 +251,9 @@ class ClusterMembership:
                 group.create_task(self._save_news(), name="save")
                 group.create_task(self._run_agent(), name="agent")
                 group.create_task(self._record_usage(), name="usage history")
+                if self.images is not None:
+                    expiring = self.images.run_as_worker(lambda: self.trust.role == WORKER)
+                    group.create_task(expiring, name="images of a former manager")
 
     async def _record_usage(self) -> None:
         if self._deps.usage is None:
@@ -375,6 +383,7 @@ class ClusterMembership:
             self._usage,
             self._revoked,
             self._copies,
+            self.images,
         )
         if bound is None:
             bound = await self.follower.bind_when_possible()
@@ -432,6 +441,8 @@ class ClusterMembership:
                 group.create_task(notices.run(), name="notices"),
                 group.create_task(self.copies.run(), name="backups"),
             ]
+            if self.images is not None:
+                around.append(group.create_task(self.images.run(manager), name="shared images"))
             await manager.run()
             await cancel_and_wait(*around)
 

@@ -48,6 +48,7 @@ LABELS = {
     "shoal.depends_on": "db:healthy",
     "shoal.loss_grace": "30s",
     "shoal.volumes": "home",
+    "shoal.sources": "5d41402abc4b2a76b9719d911017c592",
     "shoal.autoscale": "2-10",
     "shoal.autoscale.cpu": "60%",
     "shoal.autoscale.memory": "200m",

@@ -16,8 +16,9 @@ import msgspec
 from common.asyncio_tasks import run_in_thread_shielded
 from common.config import DaemonConfig, Proxies
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
-from common.image_reference import Reference, parse, with_tag
+from common.image_reference import SHARED_HOST, Reference, is_shared, parse, with_tag
 from common.model.image import RegistryAuth
+from common.protocol.layer_peers import ImagePeer
 from worker.images import archives, several_platforms, tags
 from worker.images import manifest as manifests
 from worker.images.build_cache import BuildCache
@@ -27,13 +28,16 @@ from worker.images.history import CommitInfo, extended, history
 from worker.images.image import Details, Image, details, image
 from worker.images.index import Layer, Record
 from worker.images.ingest import ImageIngest
-from worker.images.layer_fetcher import Peers
+from worker.images.layer_fetcher import Ask, Peers
 from worker.images.layer_store import Layers
 from worker.images.pull import Puller
 from worker.images.push import Pusher
 from worker.images.registry_pool import Registries
+from worker.images.repository import ImageSource
 from worker.images.resolve import Resolved, Resolver
 from worker.images.search import SearchResult
+from worker.images.shared_source import SharedSource
+from worker.images.shared_store import SharedStore
 from worker.images.singleflight import Report
 
 # type, action, id and attributes of an event
@@ -61,7 +65,10 @@ class Images:
         self._events = events
         self._store = Store(config.state_dir / "images")
         self._layers = Layers(self._store)
-        self._puller = Puller(self._store, self._layers)
+        self.shared = SharedStore(self._store)
+        # How to reach the other managers, which keep the shared images; None outside a cluster.
+        self.managers: tuple[Callable[[], Sequence[ImagePeer]], Ask] | None = None
+        self._puller = Puller(self._store, self._layers, self.shared.blob)
         self._pusher = Pusher(self._store)
         self._resolver = Resolver()
         self.incoming = ImageIngest(self._store, self._layers)
@@ -207,7 +214,9 @@ class Images:
         reference, wanted = parse(ref), manifests.platform(platform)
         report = progress or _nothing
         async with self.incoming.keeping_files():
-            repository = await self._registries.repository(reference, auth)
+            repository = await self._source(reference, auth, peers)
+            if is_shared(ref) and self.shared.blob(reference.digest).exists():
+                peers = None  # this manager has the layers itself
             try:
                 pulled = await self._puller.pull(repository, reference, wanted, report, peers)
             except DiskFull as error:
@@ -309,8 +318,59 @@ class Images:
         Raises NotFound, Forbidden, Unavailable, Invalid.
         """
         reference = parse(ref)
-        repository = await self._registries.repository(reference, auth)
-        return await self._resolver.resolve(repository, reference)
+        return await self._resolver.resolve(await self._source(reference, auth), reference)
+
+    async def _source(
+        self, reference: Reference, auth: RegistryAuth | None, peers: Peers | None = None
+    ) -> ImageSource:
+        if reference.host != SHARED_HOST or not reference.digest:
+            return await self._registries.repository(reference, auth)
+        if self.managers is None:
+            raise NotFound(f"{reference.familiar} is an image of a cluster; this node is in none")
+        managers, ask = self.managers
+        nodes = {node.node_id: node for node in (*managers(), *(peers.holders if peers else ()))}
+        return self.shared_source(reference, [*nodes.values()], ask)
+
+    def shared_source(self, name: Reference, nodes: Sequence[ImagePeer], ask: Ask) -> ImageSource:
+        """Return a source that reads a shared image from this node, or else from `nodes`."""
+        return SharedSource(reference=name, nodes=nodes, ask=ask, local=self.shared.local)
+
+    async def name_shared(self, refs: Sequence[str], name: Reference) -> Reference:
+        """Write the manifest of an image, or an index of several. Return `name` with its digest.
+
+        The name of an image that was built for several platforms stands for all of them. Raises
+        NotFound, Invalid, Unavailable.
+        """
+        async with self.incoming.keeping_files():
+            records = [self.record(self.get(ref).id) for ref in refs]
+            with _lost_files():
+                if len(refs) == 1 and refs[0] != records[0].id:
+                    known = await asyncio.to_thread(
+                        several_platforms.members, self._store, *records
+                    )
+                    records = [record for record, _ in known[1]] if known else records
+                if len(records) == 1:
+                    data = await asyncio.to_thread(archives.manifest_of, self._store, *records)
+                    digest = await asyncio.to_thread(self._store.put_blob, data)
+                    found = [(msgspec.structs.replace(records[0], manifests=(digest,)), digest)]
+                else:
+                    found, digest = await asyncio.to_thread(
+                        several_platforms.join, self._store, records
+                    )
+            for number, (record, _) in reversed([*enumerate(found)]):
+                # Each platform's image gets a name, by which `forget_shared` finds it.
+                own = Reference(host=name.host, path=f"{name.path}/{number}") if number else name
+                await self._add(record, [own.with_digest(digest)])
+        return name.with_digest(digest)
+
+    async def forget_shared(
+        self, digests: Sequence[str], in_use: Callable[[str], Sequence[str]]
+    ) -> None:
+        """Remove the shared names with `digests`, and their images unless these have a tag."""
+        for key in [*self._store.index.digests]:
+            if is_shared(key) and key.partition("@")[2] in digests:
+                with contextlib.suppress(NotFound, Conflict):
+                    await self.remove(key, False, in_use)
 
     async def digest(self, tag: Reference, auth: RegistryAuth | None = None) -> str:
         """Return the digest that a tag has in its registry now. Raises the errors of `resolve`."""

@@ -34,6 +34,11 @@ class Peers:
         self._ask = ask
         self._slots = asyncio.Semaphore(_DOWNLOADS)
 
+    @property
+    def holders(self) -> list[ImagePeer]:
+        """The other nodes that have the whole image."""
+        return [node for node in self._nodes if node.has and node.node_id != self._own_id]
+
     async def fetch(self, descriptor: Descriptor, path: Path, report: Report) -> bool:
         """Download a layer from another node, and return whether that succeeded.
 

@@ -2,7 +2,8 @@
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
+from pathlib import Path
 
 from common.errors import NotFound, Unavailable
 from worker.images.content_store import Store
@@ -21,7 +22,11 @@ class Offers:
     has to check the digest.
     """
 
-    def __init__(self, store: Store, downloads: SingleFlight[None]) -> None:
+    def __init__(
+        self, store: Store, downloads: SingleFlight[None], shared: Callable[[str], Path]
+    ) -> None:
+        """`shared` returns the path at which a manager keeps a file of a shared image."""
+        self._shared = shared
         self._store = store
         self._downloads = downloads
 
@@ -32,7 +37,7 @@ class Offers:
         raises NotFound if the layer is not complete yet. Raises Unavailable if this node's own
         download of the layer fails.
         """
-        if not self._store.has_blob(digest):
+        if not self._store.has_blob(digest) and not self._shared(digest).exists():
             try:
                 async with asyncio.timeout(BEGIN_S):
                     if whole:
@@ -65,7 +70,7 @@ class Offers:
             raise Unavailable(f"layer {digest} could not be downloaded on this node either")
 
     def _open(self, digest: str) -> int:
-        for path in (self._store.partial(digest), self._store.blob(digest)):
+        for path in (self._shared(digest), self._store.partial(digest), self._store.blob(digest)):
             try:
                 return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             except FileNotFoundError:

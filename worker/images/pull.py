@@ -3,7 +3,8 @@
 import asyncio
 import contextlib
 import errno
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
@@ -18,7 +19,7 @@ from worker.images.layer_fetcher import Peers
 from worker.images.layer_server import Offers
 from worker.images.layer_store import Layers
 from worker.images.manifest import Descriptor, Index, Manifest, Platform
-from worker.images.repository import Repository
+from worker.images.repository import ImageSource
 from worker.images.singleflight import Report, SingleFlight
 
 _DOWNLOADS = 4  # simultaneous downloads from registries, for all pulls together
@@ -51,16 +52,16 @@ class _Told(NamedTuple):
 class Puller:
     """Pulls images from registries into the store."""
 
-    def __init__(self, store: Store, layers: Layers) -> None:
+    def __init__(self, store: Store, layers: Layers, shared: Callable[[str], Path]) -> None:
         self._store = store
         self._layers = layers
         self._flights: SingleFlight[None] = SingleFlight()
         self._slots = asyncio.Semaphore(_DOWNLOADS)
-        self.offers = Offers(store, self._flights)
+        self.offers = Offers(store, self._flights, shared)
 
     async def pull(
         self,
-        repository: Repository,
+        repository: ImageSource,
         reference: Reference,
         wanted: Platform,
         report: Report,
@@ -94,7 +95,7 @@ class Puller:
         await self._flights.close()
 
     async def _manifest(
-        self, repository: Repository, reference: Reference, wanted: Platform
+        self, repository: ImageSource, reference: Reference, wanted: Platform
     ) -> _Told:
         digest, data = await self._named(repository, reference)
         documents, found = [data], manifests.parse(data, reference.familiar)
@@ -108,7 +109,7 @@ class Puller:
             raise Invalid(f"the index of {reference.familiar} points to another index")
         return _Told(digest, found, documents)
 
-    async def _named(self, repository: Repository, reference: Reference) -> tuple[str, bytes]:
+    async def _named(self, repository: ImageSource, reference: Reference) -> tuple[str, bytes]:
         """Return the digest and the contents of the manifest or index to which a name refers.
 
         Some registries limit the number of manifests that they send. So if an image of this
@@ -150,14 +151,14 @@ class Puller:
             if descriptor.digest not in self._flights:
                 self._store.partial(descriptor.digest).unlink(missing_ok=True)
 
-    async def _config(self, repository: Repository, manifest: Manifest) -> bytes:
+    async def _config(self, repository: ImageSource, manifest: Manifest) -> bytes:
         with contextlib.suppress(OSError):
             return await asyncio.to_thread(self._store.read_blob, manifest.config.digest)
         return await repository.small_blob(manifest.config)
 
     async def _layer(
         self,
-        repository: Repository,
+        repository: ImageSource,
         peers: Peers | None,
         descriptor: Descriptor,
         diff_id: str,
@@ -201,7 +202,7 @@ class Puller:
         return False
 
     async def _download(
-        self, repository: Repository, peers: Peers | None, descriptor: Descriptor, tell: Report
+        self, repository: ImageSource, peers: Peers | None, descriptor: Descriptor, tell: Report
     ) -> None:
         partial = self._store.partial(descriptor.digest)
         if peers is None or not await peers.fetch(descriptor, partial, tell):

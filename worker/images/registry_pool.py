@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Sequence
 
 from common.config import DaemonConfig
-from common.errors import Unauthorized
-from common.image_reference import Reference, registry_of
+from common.errors import Invalid, Unauthorized
+from common.image_reference import SHARED_HOST, Reference, registry_of
 from common.model.image import RegistryAuth
 from worker.images.blob_upload import Upload
 from worker.images.registry_client import Connection, Web
@@ -77,5 +77,9 @@ class Registries:
     async def _connection(
         self, host: str, scopes: Sequence[str], auth: RegistryAuth | None
     ) -> Connection:
+        if host.lower().partition(":")[0] == SHARED_HOST:
+            raise Invalid(
+                f"{host} is no registry; use the whole name that `shoal image share` prints"
+            )
         found = await asyncio.to_thread(self._hosts.host, host)
         return Connection(self._web, found, scopes, auth, self._hosts.host)

@@ -8,7 +8,7 @@ import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import aiohttp
 import msgspec
@@ -39,6 +39,15 @@ class _Tags(msgspec.Struct, frozen=True):
 
 class _NoDigest(NotFound):
     """A registry returned no digest for a tag."""
+
+
+class ImageSource(Protocol):
+    """Where the files of an image come from: a `Repository`, or the nodes of the cluster."""
+
+    async def digest(self, target: str) -> str: ...
+    async def manifest(self, target: str) -> tuple[str, bytes]: ...
+    async def small_blob(self, descriptor: Descriptor) -> bytes: ...
+    async def download(self, descriptor: Descriptor, path: Path, report: Report) -> None: ...
 
 
 class Repository:

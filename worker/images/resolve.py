@@ -8,7 +8,7 @@ import msgspec
 from common.image_reference import Reference
 from worker.images import manifest as manifests
 from worker.images.manifest import Index
-from worker.images.repository import Repository
+from worker.images.repository import ImageSource
 
 # Maximum number of answers that are kept. They stay correct, because a digest always refers to the
 # same image.
@@ -33,7 +33,7 @@ class Resolver:
     def __init__(self) -> None:
         self._known: dict[str, Resolved] = {}
 
-    async def resolve(self, repository: Repository, reference: Reference) -> Resolved:
+    async def resolve(self, repository: ImageSource, reference: Reference) -> Resolved:
         """Return the image to which a name refers.
 
         Raises NotFound, Forbidden, Unavailable, Invalid.
@@ -47,7 +47,7 @@ class Resolver:
         return found
 
 
-async def _resolve(repository: Repository, reference: Reference) -> Resolved:
+async def _resolve(repository: ImageSource, reference: Reference) -> Resolved:
     digest, data = await repository.manifest(reference.target)
     found = manifests.parse(data, reference.familiar)
     if isinstance(found, Index):

@@ -23,9 +23,11 @@ from node.api.server.route import Route
 from node.api.server.streaming import start
 from node.listeners.http_connection import is_disconnected
 from worker.builder.request import HOST_NETWORK, ClientWithLogins, Request
+from worker.engine.stats import available_memory
 
 CHUNK = 1024 * 1024  # size of the pieces of the build context, in bytes
 HANG_UP_CHECK_S = 0.5  # how often to check that the client is still connected
+BACKGROUND_SHARES = 128  # an eighth of the CPU weight of a container
 
 
 class BuildRoutes:
@@ -91,7 +93,7 @@ def _host(request: web.Request) -> HostConfig:
 
     query = request.query
     hosts = (host for text in query.getall("extrahosts", []) for host in text.split(","))
-    return HostConfig(
+    host = HostConfig(
         memory=number("memory"),
         memory_swap=number("memswap"),
         cpu_shares=number("cpushares"),
@@ -105,6 +107,15 @@ def _host(request: web.Request) -> HostConfig:
         cgroup_parent=query.get("cgroupparent", ""),
         ulimits=tuple(params.json_query(request, "ulimits", list[Ulimit]) or ()) or None,
         security_opt=tuple(_options(query.getall("securityopt", []))) or None,
+    )
+    return _in_background(host) if params.flag(request, "background") else host
+
+
+def _in_background(host: HostConfig) -> HostConfig:
+    """Return `host` with limits under which a build leaves the daemon and the tasks running."""
+    memory = available_memory() * 3 // 4
+    return replace(
+        host, cpu_shares=BACKGROUND_SHARES, memory=memory, memory_swap=memory, oom_score_adj=1000
     )
 
 

@@ -311,10 +311,10 @@ def test_services_with_a_profile_need_that_profile(folder: Folder) -> None:
         ("service: {web: {image: a}}", "service: is not known; did you mean services?"),
         ("services: {a: {image: a, image: b}}", "c.yaml:1: services.a.image: is given twice"),
         ("services:\n  a: {image: '${V:?set V}'}", "c.yaml:2: services.a.image: variable V: set V"),
-        ("services: {a: {build: .}}", "image: is missing; build and push one"),
+        ("services: {a: {init: true}}", "image: is missing; name an image"),
         (
             "services: {a: {image: '${V}'}}",
-            "build and push one, as in `shoal build`, and name it (v",
+            "the directory of a Dockerfile as build: (v",
         ),
         ("services: {a: {extends: b}, b: {extends: a}}", "extends itself, perhaps"),
         ("services: {a: {extends: c}}", "there is no service c in c.yaml"),

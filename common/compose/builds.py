@@ -1,0 +1,103 @@
+"""Reads the key `build` of a service. Does no I/O."""
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+
+from common.compose.section import Section
+from common.image_reference import SHARED_HOST
+
+REMOTE = re.compile(r"[a-z][a-z0-9+]*://|git@|github\.com/")  # contexts that are no directory
+UNBUILT = "to-be-built"  # the tag that stands in a spec until its image is built
+_IN_DOCKERFILE = "write it into the Dockerfile"
+_BY_HAND = "use `shoal build` and `shoal image share`, and name the result as image:"
+_REFUSED = {
+    "dockerfile_inline": "put the text into a file",
+    "labels": _IN_DOCKERFILE,
+    "additional_contexts": "use stages of the Dockerfile",
+    "cache_from": "remove it; the deployed image is used as a cache",
+    "pull": "run `shoal pull` for the base image, and deploy with --rebuild",
+} | dict.fromkeys(
+    ("cache_to", "no_cache", "network", "extra_hosts", "shm_size", "ulimits", "tags"), _BY_HAND
+)
+_REFUSED |= dict.fromkeys(
+    ("privileged", "entitlements", "isolation", "provenance", "sbom"), "remove it"
+)
+
+
+class Build(msgspec.Struct, frozen=True, kw_only=True):
+    """How to build the image of a service. Paths are absolute.
+
+    `dockerfile` is "" for the one in `context`. `ssh` has values as for `shoal build --ssh`. No
+    `platforms` means that of the node that builds.
+    """
+
+    context: Path
+    dockerfile: str = ""
+    arguments: dict[str, str] = {}
+    target: str = ""
+    secrets: dict[str, bytes] = {}
+    ssh: tuple[str, ...] = ()
+    platforms: tuple[str, ...] = ()
+
+
+def repository(service: str) -> str:
+    """Return what follows `shoal.invalid/` in the names of a service's images."""
+    words = re.sub(r"[^a-z0-9]{2,}", "-", service.lower())
+    return re.sub(r"[^a-z0-9._-]", "-", words).strip("._-") or "image"
+
+
+def unbuilt(service: str) -> str:
+    """Return the name that stands for a service's image until it is built."""
+    return f"{SHARED_HOST}/{repository(service)}:{UNBUILT}"
+
+
+def secret_keys(service: Section) -> dict[str, str]:
+    """Return the keys of the file's secrets that a service's build uses, by their ids in it."""
+    found = {}
+    for item, keys in service.section("build").items("secrets"):
+        one = Section({"source": item} if isinstance(item, str) else item, keys, service.problems)
+        found[one.text("target") or one.text("source")] = one.text("source")
+        one.refuse(dict.fromkeys(("uid", "gid", "mode"), "write it at RUN --mount=type=secret"))
+        one.report_unknown_keys()
+    return found
+
+
+def read(service: Section, variables: Mapping[str, str], secrets: Mapping[str, bytes]) -> Build:
+    """Return the build of a service, and add its problems to `service`.
+
+    `secrets` has the data of the file's secrets, except those that only the cluster has.
+    """
+    section = service.section("build")
+    section.refuse(_REFUSED)
+    section.raw("secrets")
+    context, dockerfile = section.text("context"), section.text("dockerfile")
+    if not context and isinstance(service.raw("build"), dict):
+        section.bad("context", "is empty; name the directory with the files for the build")
+    if REMOTE.match(context):
+        section.bad("context", f"{context!r} is not a directory; clone or download it first")
+    used = secret_keys(service)
+    for key in sorted(set(used.values()) - secrets.keys()):
+        why = "has to be defined below secrets:, with file: or environment:"
+        section.bad("secrets", f"{key or '(empty)'} {why}")
+    platforms, own = section.texts("platforms"), service.text("platform")
+    if own and platforms and own not in platforms:
+        section.bad("platforms", f"lacks {own}, the platform of the service; add it")
+    if odd := [text for text in platforms if not text or "," in text]:
+        section.bad("platforms", f"{odd[0]!r} is not a platform; write one such as linux/amd64")
+    given = section.assignments("args")
+    values = {name: variables.get(name) if text is None else text for name, text in given.items()}
+    agents = section.assignments("ssh")
+    build = Build(
+        context=Path(context),
+        dockerfile=str(Path(context, dockerfile)) if dockerfile else "",
+        arguments={name: text for name, text in values.items() if text is not None},
+        target=section.text("target"),
+        secrets={id: secrets[key] for id, key in used.items() if key in secrets},
+        ssh=tuple(f"{id}={path}" if path else id for id, path in agents.items()),
+        platforms=tuple(dict.fromkeys([own] if own else platforms)),
+    )
+    section.report_unknown_keys()
+    return build

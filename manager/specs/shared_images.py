@@ -1,0 +1,35 @@
+"""Finds the shared images that the cluster still needs. No stored object lists them."""
+
+from collections.abc import Iterable
+
+from common.image_reference import Reference, is_shared, parse
+from common.model.service import Service
+from common.model.task import Task, TaskSpec
+from manager.specs import revisions
+from manager.store.view import View
+
+
+class NeededImages:
+    """Remembers what it has read in each service, because its revisions are compressed."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, tuple[Service, frozenset[str]]] = {}
+
+    def of(self, view: View, *, with_tasks: bool) -> dict[str, Reference]:
+        """Return the images that services, their revisions and tasks name, by digest."""
+        self._known = {service.id: self._read(service) for service in view.all(Service)}
+        names = _shared(task.spec for task in view.all(Task)) if with_tasks else frozenset()
+        names = names.union(*(found for _, found in self._known.values()))
+        return {name.digest: name for name in map(parse, sorted(names)) if name.digest}
+
+    def _read(self, service: Service) -> tuple[Service, frozenset[str]]:
+        known = self._known.get(service.id)
+        if known is not None and known[0] is service:
+            return known
+        specs = [service.previous_spec, *(spec for _, spec in revisions.history(service))]
+        return service, _shared(spec.task_template for spec in specs if spec is not None)
+
+
+def _shared(specs: Iterable[TaskSpec]) -> frozenset[str]:
+    images = {spec.container_spec.image for spec in specs if spec.container_spec is not None}
+    return frozenset(filter(is_shared, images))

@@ -1,0 +1,50 @@
+"""Route of /shoal/images/share: gives an image of this manager to the whole cluster."""
+
+from aiohttp import web
+
+from common.errors import Invalid, NoLeader
+from common.image_reference import SHARED_HOST, is_shared, parse
+from node.api.cluster.on_leader import catch_up, require_manager
+from node.api.server.backend import Backend
+from node.api.server.route import Route, json_response
+
+
+class ShareRoutes:
+    def __init__(self, daemon: Backend) -> None:
+        self._daemon = daemon
+
+    def routes(self) -> list[Route]:
+        return [Route("POST", "/shoal/images/share", self.share, endless=True)]
+
+    async def share(self, request: web.Request) -> web.StreamResponse:
+        """Bring an image to a majority of the managers, and return its shared name.
+
+        `image` is an image of this node, or one for each platform. `name` is what follows
+        `shoal.invalid/`. Without `name`, `image` is a shared name, whose copies are completed.
+        """
+        # Imported here, because daemons outside a cluster do not load the manager's code.
+        from node.membership.image_keeper import check_nodes
+
+        images, manager = self._daemon.images, require_manager(self._daemon)
+        member = self._daemon.swarm.member
+        assert member is not None
+        assert member.images is not None
+        given, path = request.query.getall("image", []), request.query.get("name", "")
+        if not given or not (path or (len(given) == 1 and is_shared(given[0]))):
+            raise Invalid("give the parameters image and name, or a shared name as the only image")
+        if not await catch_up(manager):
+            raise NoLeader
+        check_nodes(manager)
+        name = parse(f"{SHARED_HOST}/{path}" if path else given[0])
+        tag = f":{name.tag}" if name.tag and ":" in (path or given[0].partition("@")[0]) else ""
+        async with images.incoming.keeping_files():
+            if path:
+                name = await images.name_shared(given, name)
+            holders = await member.images.share(manager, name)
+        return json_response(
+            {
+                "Image": f"{name.repository}{tag}@{name.digest}",
+                "Platforms": (await images.resolve(name.key)).platforms,
+                "Managers": holders,
+            }
+        )

@@ -1,0 +1,193 @@
+"""A manager's copies of the cluster's shared images, for all their platforms.
+
+images/shared/
+  blobs/HEX   manifests, configurations and packed layers; hard links if the node's store has them
+  kept/HEX    one for each complete image: the digests of its files. Its time is that of the last
+              moment at which the image was shared or needed
+
+These copies are not among the node's images, so no prune and no `image rm` reaches them.
+"""
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Collection
+from functools import partial
+from pathlib import Path
+
+from common import files
+from common.asyncio_tasks import run_in_thread_shielded
+from common.disk_room import read_room
+from common.errors import Invalid
+from common.image_reference import Reference
+from common.remove_tree import remove_tree
+from worker.images import manifest as manifests
+from worker.images.content_store import DiskFull, Store, digest_of, full_disk
+from worker.images.manifest import Descriptor, Index, Manifest
+from worker.images.repository import ImageSource
+from worker.images.singleflight import Report, SingleFlight
+
+# How long an image that nothing names stays: a service for it may be about to be created.
+KEPT_S = 24 * 3600.0
+KEPT_ON_FULL_DISK_S = 3600.0
+RESERVE = 100_000_000  # bytes of the disk that downloads leave for the Raft log
+_RECHECK_S = 24 * 3600.0  # files are read again after this time, even if they seem unchanged
+
+
+class SharedStore:
+    """Fetches, checks and removes this node's copies of shared images."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._folder = store.folder / "shared"
+        self._blobs, self._kept = self._folder / "blobs", self._folder / "kept"
+        self._digests: dict[tuple[int, int, int, int], str] = {}  # by device, inode, size and time
+        self._digests_since = 0.0
+        self._flights: SingleFlight[None] = SingleFlight()
+        self._holding = 0
+        self._sweeping = asyncio.Lock()
+        self._may_have_leftovers = True
+
+    def blob(self, digest: str) -> Path:
+        """Return the path of a file of a shared image, whether it exists or not."""
+        return self._blobs / _hex(digest)
+
+    def has_copies(self) -> bool:
+        """Whether this node may have files of shared images. Call it in a thread: it blocks."""
+        return self._kept.is_dir()
+
+    def local(self, digest: str) -> Path | None:
+        """Return an undamaged file of this node with `digest`. Call it in a thread: it blocks."""
+        paths = self.blob(digest), self._store.blob(digest)
+        return next((path for path in paths if self._is_sound(path, digest)), None)
+
+    async def hold(self, name: Reference, source: ImageSource, now: float) -> int:
+        """Fetch what is missing or damaged of an image, sync it, and return its size in bytes.
+
+        Raises DiskFull, Invalid, NotFound, Unavailable, OSError.
+        """
+        async with self._no_sweep():
+            await asyncio.to_thread(self._create_folders)
+            parts = await _parts(name, source)
+            for part in parts:
+                await self._flights.run(part.digest, partial(self._fetch, source, part), _silent)
+            await run_in_thread_shielded(self._note, name.digest, parts, now)
+        return sum(part.size for part in parts)
+
+    async def expire(self, needed: Collection[str], now: float) -> list[str]:
+        """Remove the images that were long neither shared nor `needed`, and return their digests.
+
+        Raises OSError.
+        """
+        if now - self._digests_since > _RECHECK_S:
+            self._digests, self._digests_since = {}, now
+        async with self._sweeping:
+            if self._holding:  # the files of that image are not listed yet
+                return []
+            return await run_in_thread_shielded(self._expire, needed, now)
+
+    async def clear(self) -> None:
+        """Remove all copies, because the node has left its cluster."""
+        await self._flights.close()
+        await asyncio.to_thread(remove_tree, self._folder)
+
+    @contextlib.asynccontextmanager
+    async def _no_sweep(self) -> AsyncIterator[None]:
+        async with self._sweeping:
+            self._holding += 1
+        try:
+            yield
+        except BaseException:
+            self._may_have_leftovers = True
+            raise
+        finally:
+            self._holding -= 1
+
+    def _create_folders(self) -> None:
+        for folder in (self._folder, self._blobs, self._kept):
+            if not folder.is_dir():
+                with full_disk(self._folder):
+                    folder.mkdir(exist_ok=True)
+                files.sync_folder(folder.parent)
+
+    def _is_sound(self, path: Path, digest: str) -> bool:
+        try:
+            info = path.stat()
+            key = info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns
+            if self._digests.get(key) != digest and digest_of(path) != digest:
+                return False
+        except OSError:
+            return False
+        self._digests[key] = digest
+        return True
+
+    async def _fetch(self, source: ImageSource, part: Descriptor, report: Report) -> None:
+        path = self.blob(part.digest)
+        own = await asyncio.to_thread(self.local, part.digest)
+        if own == path:
+            return
+        free = (await asyncio.to_thread(read_room, self._blobs)).free
+        if own is None and free < part.size + RESERVE:
+            raise DiskFull(
+                f"no space left on the disk of {self._folder}: {free / 1e6:.0f} MB are free, and "
+                f"{(part.size + RESERVE) / 1e6:.0f} MB are needed: remove images or other files"
+            )
+        new = path.with_suffix(".new")
+        await asyncio.to_thread(new.unlink, missing_ok=True)
+        await source.download(part, new, report)
+        await run_in_thread_shielded(self._adopt, new, path)
+
+    def _adopt(self, new: Path, path: Path) -> None:
+        with full_disk(self._folder), new.open("rb") as file:
+            os.fsync(file.fileno())
+            new.replace(path)
+            files.sync_folder(self._blobs)
+
+    def _note(self, digest: str, parts: list[Descriptor], now: float) -> None:
+        path, text = self._kept / _hex(digest), " ".join(_hex(one.digest) for one in parts).encode()
+        if not path.exists() or path.read_bytes() != text:
+            with full_disk(self._folder):
+                files.replace(path, text)
+        os.utime(path, (now, now))
+
+    def _expire(self, needed: Collection[str], now: float) -> list[str]:
+        if not self.has_copies():
+            return []
+        oldest = now - (KEPT_ON_FULL_DISK_S if read_room(self._kept).is_low else KEPT_S)
+        gone = []
+        for path in list(self._kept.iterdir()):
+            if (digest := f"sha256:{path.name}") not in needed and path.stat().st_mtime < oldest:
+                path.unlink()
+                gone.append(digest)
+        if gone or self._may_have_leftovers:
+            files.sync_folder(self._kept)
+            lists = (path.read_text(errors="replace") for path in self._kept.iterdir())
+            listed = {name for text in lists for name in text.split()}
+            for name in set(os.listdir(self._blobs)) - listed:
+                (self._blobs / name).unlink()
+            self._may_have_leftovers = False
+        return gone
+
+
+async def _parts(name: Reference, source: ImageSource) -> list[Descriptor]:
+    """Return all files of an image, each only once."""
+    _, data = await source.manifest(name.digest)
+    parts = [Descriptor(digest=name.digest, size=len(data))]
+    found = [manifests.parse(data, name.familiar)]
+    if isinstance(index := found[0], Index):
+        parts += index.manifests
+        documents = [await source.manifest(one.digest) for one in index.manifests]
+        found = [manifests.parse(data, name.familiar) for _, data in documents]
+    for manifest in found:
+        if not isinstance(manifest, Manifest):
+            raise Invalid(f"the index of {name.familiar} points to another index")
+        parts += [manifest.config, *manifest.layers]
+    return list({part.digest: part for part in parts}.values())
+
+
+def _hex(digest: str) -> str:
+    return digest.removeprefix("sha256:")
+
+
+def _silent(_: object) -> None:
+    """Nobody watches the progress of a manager's copy."""
