@@ -18,10 +18,12 @@ from lab import images
 from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
-from tests.unit.cli.test_ssh import PROGRAM, PROJECT, SSH
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
+PROJECT = Path(__file__).parents[2]
+SSH = '#!/bin/sh\nwhile [ "$1" != -- ]; do shift; done\nshift 2\nexec sh -c "$*"\n'  # stays here
+PROGRAM = f'#!/bin/sh\nexec {sys.executable} -m cli.main "$@"\n'
 # No two runs of the first stage give the same file, as with most compilers.
 DOCKERFILE = """
 FROM scratch AS base
@@ -131,6 +133,26 @@ class Project:
         managers = self.lab.machines[:3]
         wait_until(lambda: self.holders(image) == managers, "all managers have the image", 90)
 
+    def wait_checked(self) -> None:
+        """Wait until each manager has checked the images that are needed now, and removed old ones.
+
+        An old entry shows the end of a pass. The first pass may have begun before this call.
+        """
+        entries = [kept(machine, "f" * 64) for machine in self.lab.machines[:3]]
+        mode = {"Replicated": {"Replicas": 0}}
+        idle = {"TaskTemplate": {"ContainerSpec": {"Image": "none"}}, "Mode": mode}
+
+        def is_done() -> bool:
+            news = self.via.api.post("/services/create", idle)
+            self.via.api.delete(f"/services/{news['ID']}")
+            return not any(path.exists() for path in entries)
+
+        for _ in range(2):
+            for path in entries:
+                path.touch()
+                os.utime(path, (1, 1))
+            wait_until(is_done, "the managers look at their images", 90, 0.3)
+
 
 def shared(machine: Machine) -> Path:
     return machine.state_dir / "images/shared"
@@ -148,11 +170,11 @@ def prune(machine: Machine) -> None:
 @contextlib.contextmanager
 def mounted(machine: Machine, target: Path | str, *what: str) -> Iterator[None]:
     """Mount something in the machine's own mount namespace."""
-    machine.exec(["mount", *what, str(target)])
+    machine.exec("mount", *what, str(target))
     try:
         yield
     finally:
-        machine.exec(["umount", "--lazy", str(target)])
+        machine.exec("umount", "--lazy", str(target))
 
 
 @pytest.fixture(scope="module")
@@ -254,37 +276,30 @@ def test_a_deployment_needs_room_on_a_majority_of_managers(project: Project) -> 
 
 
 def test_altered_copies_are_passed_over_and_lost_images_are_built_again(project: Project) -> None:
-    nowhere = COMPOSE.replace("node.role==worker", "node.hostname==none")
-    project.write("compose.yaml", nowhere)
-    project.deploy()
-    image, managers = project.image(), project.lab.machines[:3]
-    project.wait_held_by_all(image)
-    layer = kept(project.via, image).read_text().split()[-1]
-    copies = [shared(machine) / "blobs" / layer for machine in managers]
-    sound = copies[0].read_bytes()
-    altered = sound.replace(project.name.encode(), b"forgery")
-    assert altered != sound
-    for path in copies[:2]:
-        path.write_bytes(altered)
-    move = "--constraint-rm", "node.hostname==none", "--constraint-add", "node.role==worker"
-    project.shoal("service", "update", "-d", *move, project.service)
-    assert project.program().startswith(f"{project.name}-1 ")
-    project.deploy()
-    assert copies[0].read_bytes() == sound
+    def alter(machines: list[Machine], source: str) -> Path:
+        """Deploy an image, change its last layer on `machines`, and then start the first task."""
+        project.write("web/source.txt", f"{source}\n")
+        project.write("compose.yaml", COMPOSE.replace("deploy:", "deploy:\n      replicas: 0"))
+        project.deploy()
+        project.wait_held_by_all(project.image())
+        project.wait_checked()
+        layer = kept(project.via, project.image()).read_text().split()[-1]
+        for path in (shared(machine) / "blobs" / layer for machine in machines):
+            path.write_bytes(path.read_bytes().replace(source.encode(), b"forged"))
+        project.shoal("service", "scale", "-d", f"{project.service}=1")
+        project.write("compose.yaml", COMPOSE)
+        return shared(project.via) / "blobs" / layer
 
-    # As after a restore from a backup, on new machines.
-    wait_until(lambda: not project.worker.api.get("/containers/json"), "the task has ended", 60)
-    project.shoal("service", "rm", project.service)
-    wait_until(lambda: not project.worker.api.get("/containers/json", all=1), "it is gone", 60)
-    for machine in project.lab.machines:
-        prune(machine)
-    project.write("compose.yaml", COMPOSE)
-    lost = f"shoal.invalid/{project.service}@sha256:{'0' * 64}"
-    project.write("lost.yaml", COMPOSE.replace("build: web", f"image: {lost}"))
-    project.deploy("-c", "lost.yaml")
-    wait_until(lambda: "deploy again" in why(project), "`shoal why` has the remedy", 60)
-    project.deploy()
-    project.wait_running()
+    copy = alter(project.lab.machines[:2], "honest")
+    assert project.program().startswith("honest ")
+    assert "unchanged" in project.deploy()
+    assert b"honest" in copy.read_bytes()
+
+    alter(project.lab.machines[:3], "second")
+    prune(project.via)
+    wait_until(lambda: "deploy again" in why(project), "`shoal why` has the remedy", 90)
+    assert "built in" in project.deploy()
+    assert project.program().startswith("second ")
 
 
 def why(project: Project) -> str:
@@ -308,27 +323,23 @@ def test_a_shared_image_stays_while_it_is_named_and_then_goes(project: Project) 
     project.shoal("build", "-q", "-t", "tool:3", "web")
     unused = project.shoal("image", "share", "tool:3").strip()
     project.wait_held_by_all(name)
-    files = {image: set(kept(project.via, image).read_text().split()) for image in (name, unused)}
+    project.wait_checked()
+    files = set(kept(project.via, name).read_text().split())
 
-    def is_gone_when_old(image: str) -> bool:
-        for path in (shared(project.via) / "kept").iterdir():
+    def blobs_much_later() -> set[str]:
+        for image in (name, built, unused):
             with contextlib.suppress(FileNotFoundError):
-                os.utime(path, (1, 1))
-        spec = {"TaskTemplate": {"ContainerSpec": {"Image": "x"}}, "Mode": {"Replicated": {}}}
-        spec["Mode"]["Replicated"]["Replicas"] = 0
-        news = project.via.api.post("/services/create", spec)  # makes the managers look
-        project.via.api.delete(f"/services/{news['ID']}")
-        return not (shared(project.via) / "blobs" / kept(project.via, image).name).exists()
+                os.utime(kept(project.via, image), (1, 1))
+        project.wait_checked()
+        return set(os.listdir(shared(project.via) / "blobs"))
 
-    wait_until(lambda: is_gone_when_old(unused), "the unused image is removed", 60, 0.3)
-    assert files[name] <= set(os.listdir(shared(project.via) / "blobs"))
+    left = blobs_much_later()
+    assert files <= left
+    assert kept(project.via, unused).name not in left
     project.via.api.delete(f"/services/{project.service}")
-    wait_until(lambda: is_gone_when_old(built), "the stack's image is removed", 60, 0.3)
-    wait_until(
-        lambda: built not in json.dumps(project.via.api.get("/images/json")),
-        "the node that built it removes it, too",
-        60,
-    )
+    wait_until(lambda: not project.via.api.get("/tasks"), "the tasks are gone", 60)
+    assert kept(project.via, built).name not in blobs_much_later()
+    assert built not in json.dumps(project.via.api.get("/images/json"))
     assert project.via.api.get("/images/tool:3/json")
 
 
