@@ -22,8 +22,8 @@ services:
         failure_action: rollback
 
   app:
-    image: python:3.13
-    command: python /app/shop.py
+    build: app
+    image: ${SHOP_IMAGE:-}  # only for `docker stack deploy`, which does not build
     environment:
       SHOP_RELEASE: ${SHOP_RELEASE:-1}
       PGHOST: db
@@ -32,9 +32,6 @@ services:
       REDIS_HOST: redis
       REDIS_PASSWORD_FILE: /run/secrets/redis_password
     user: nobody
-    configs:
-      - source: app
-        target: /app/shop.py
     secrets: [db_password, redis_password]
     networks: [front, back]
     healthcheck:
@@ -121,8 +118,6 @@ volumes:
 configs:
   nginx:
     file: web/nginx.conf
-  app:
-    file: app/shop.py
   db_init:
     file: db/init.sh
   db_backup:

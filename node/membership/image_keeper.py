@@ -134,8 +134,11 @@ class ImageKeeper:
                 try:
                     await self._reconcile(manager, needed, checked)
                     backoff.reset()
-                except (ShoalError, OSError, TimeoutError):
+                except (ShoalError, TimeoutError):  # there is no leader, or an image is missing
                     wait_s = backoff.next_s()
+                except Exception:  # the manager also works without this
+                    log.exception("cannot look after the shared images")
+                    wait_s = RETRY_MAX_S
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait_s):
                         await news.wait()

@@ -143,6 +143,9 @@ class Shop:
     def deploy(self, *, detach: bool = False, **variables: str) -> None:
         """Deploy the compose file with these and the earlier variables, and wait for the result."""
         self._variables |= variables
+        if self._program != SHOAL and "SHOP_IMAGE" not in self._variables:
+            self.shoal("build", "-t", "app", str(COMPOSE_FILE.parent / "app"))
+            self._variables["SHOP_IMAGE"] = self.shoal("image", "share", "app").strip()
         # Docker's command would watch one service after the other for 5 seconds.
         wait = "--detach=true" if detach or self._program != SHOAL else "--detach=false"
         options = "--resolve-image", "never", wait, "-c", str(COMPOSE_FILE)

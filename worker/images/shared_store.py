@@ -71,7 +71,8 @@ class SharedStore:
             parts = await _parts(name, source)
             for part in parts:
                 await self._flights.run(part.digest, partial(self._fetch, source, part), _silent)
-            await run_in_thread_shielded(self._note, name.digest, parts, now)
+            async with self._sweeping:  # two writers would use the same temporary file
+                await run_in_thread_shielded(self._note, name.digest, parts, now)
         return sum(part.size for part in parts)
 
     async def expire(self, needed: Collection[str], now: float) -> list[str]:

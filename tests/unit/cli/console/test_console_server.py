@@ -213,6 +213,16 @@ def test_a_changed_entry_needs_its_file(path):
         spec_of("shop", DEPLOYED.replace(path, "/app/compose.yaml"), DEPLOYED, VARIABLES)
 
 
+def test_a_built_service_keeps_its_image_unless_its_build_has_changed():
+    deployed = "services: {web: {build: {context: /app, secrets: [key]}}}\n"
+    deployed += "secrets: {key: {file: /app/key}}"
+    spec, notes = spec_of("shop", deployed, deployed, {"shop_web": []})
+    assert "services.web keeps its deployed image" in notes
+    assert "KeptSecrets" not in spec
+    with pytest.raises(CliError, match="the console has no files to build"):
+        spec_of("shop", deployed.replace("/app,", "/other,"), deployed, {"shop_web": []})
+
+
 async def test_a_lost_connection_during_a_deployment_is_reported(monkeypatch):
     def lose(*_, **__):
         raise http.client.IncompleteRead(b"")

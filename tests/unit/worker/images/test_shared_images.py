@@ -1,0 +1,72 @@
+"""Tests shared images between stores that read each other's files."""
+
+import io
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from common.config import DaemonConfig
+from common.errors import Invalid, NotFound
+from common.image_reference import parse
+from common.model.image import RegistryAuth
+from worker.images.image_service import Images
+from worker.images.shared_store import KEPT_S
+
+pytestmark = pytest.mark.real_time
+NAME = parse("shoal.invalid/web")
+
+
+@pytest.fixture
+async def images(tmp_path: Path) -> AsyncIterator[Images]:
+    made = Images(DaemonConfig(state_dir=tmp_path))
+    await made.open()
+    made.managers = list, no_node
+    yield made
+    await made.close()
+
+
+def no_node(*_: object):
+    raise AssertionError("there is no other node")
+
+
+async def imported(images: Images, platform: str) -> str:
+    async def chunks() -> AsyncIterator[bytes]:
+        data = io.BytesIO()
+        with tarfile.open(fileobj=data, mode="w") as tar:
+            tar.addfile(tarfile.TarInfo(platform.replace("/", "-")))
+        yield data.getvalue()
+
+    return await images.import_image(chunks(), "", platform=platform)
+
+
+async def test_a_manager_keeps_all_platforms_until_nothing_needs_them(images: Images) -> None:
+    ids = [await imported(images, f"linux/{name}") for name in ("amd64", "arm64")]
+    name = await images.name_shared(ids, NAME)
+    await images.shared.hold(name, images.shared_source(name, [], no_node), 0.0)
+    await images.forget_shared([name.digest], lambda _: ())
+    assert images.list() == []
+    assert await images.shared.expire([name.digest], 2 * KEPT_S) == []
+    assert await images.shared.expire([], 60.0) == []
+    assert (await images.pull(name.key, platform="linux/arm64")).id == ids[1]
+    platforms = (await images.resolve(name.key)).platforms
+    assert [each["architecture"] for each in platforms] == ["amd64", "arm64"]
+
+    assert await images.shared.expire([], 2 * KEPT_S) == [name.digest]
+    assert not [*images.shared.blob(name.digest).parent.iterdir()]
+    with pytest.raises(NotFound, match="deploy its stack again"):
+        await images.pull(name.key, platform="linux/amd64")
+
+
+async def test_no_registry_is_asked_for_a_shared_name(images: Images) -> None:
+    await images.tag(await imported(images, "linux/amd64"), "shoal.invalid/web", "1")
+    for attempt in (
+        lambda: images.pull("shoal.invalid/web:1"),
+        lambda: images.pull_all("shoal.invalid/web"),
+        lambda: images.resolve("shoal.invalid/web:1"),
+        lambda: images.push("shoal.invalid/web:1"),
+        lambda: images.login(RegistryAuth(serveraddress="shoal.invalid")),
+    ):
+        with pytest.raises(Invalid, match="is no registry"):
+            await attempt()
