@@ -40,5 +40,6 @@ COMMANDS = {
 SHORT_FORMS = (
     "attach", "build", "commit", "cp", "create", "diff", "exec", "export", "history", "images",
     "import", "kill", "load", "logs", "pause", "port", "ps", "pull", "push", "rename", "restart",
-    "rm", "rmi", "run", "save", "start", "stats", "stop", "tag", "unpause", "update", "wait",
+    "rm", "rmi", "run", "save", "share", "start", "stats", "stop", "tag", "unpause", "update",
+    "wait",
 )  # fmt: skip

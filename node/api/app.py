@@ -20,6 +20,7 @@ from node.api.cluster.on_leader import on_leader
 from node.api.cluster.secrets import config_routes, secret_routes
 from node.api.cluster.service_exec import ServiceExecRoutes
 from node.api.cluster.services import ServiceRoutes
+from node.api.cluster.shared_images import ShareRoutes
 from node.api.cluster.stacks import StackRoutes
 from node.api.cluster.swarm import SwarmRoutes
 from node.api.cluster.tasks import TaskRoutes
@@ -29,7 +30,6 @@ from node.api.containers.exec import ExecRoutes
 from node.api.images.build import BuildRoutes
 from node.api.images.images import ImageRoutes
 from node.api.images.registries import RegistryRoutes
-from node.api.images.share import ShareRoutes
 from node.api.networks import NetworkRoutes
 from node.api.server import api_versions, browser_requests
 from node.api.server.backend import Backend
