@@ -136,6 +136,9 @@ class ImageKeeper:
                     backoff.reset()
                 except (ShoalError, TimeoutError):  # there is no leader, or an image is missing
                     wait_s = backoff.next_s()
+                except OSError as error:
+                    log.warning("cannot remove unused shared images", extra={"reason": str(error)})
+                    wait_s = RETRY_MAX_S
                 except Exception:  # the manager also works without this
                     log.exception("cannot look after the shared images")
                     wait_s = RETRY_MAX_S

@@ -337,9 +337,14 @@ def test_a_shared_image_stays_while_it_is_named_and_then_goes(project: Project) 
     assert files <= left
     assert kept(project.via, unused).name not in left
     project.via.api.delete(f"/services/{project.service}")
-    wait_until(lambda: not project.via.api.get("/tasks"), "the tasks are gone", 60)
-    assert kept(project.via, built).name not in blobs_much_later()
-    assert built not in json.dumps(project.via.api.get("/images/json"))
+    wait_until(
+        lambda: (
+            kept(project.via, built).name not in blobs_much_later()
+            and built not in json.dumps(project.via.api.get("/images/json"))
+        ),
+        "the stack's image is removed, also from the images of the node that built it",
+        120,
+    )
     assert project.via.api.get("/images/tool:3/json")
 
 
