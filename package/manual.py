@@ -81,7 +81,8 @@ class _Recorder(click.HelpFormatter):
 def pages() -> Iterator[Page]:
     """Yield the pages of all commands. Short forms such as `shoal run` get none of their own."""
     yield from _pages(shoal, click.Context(shoal, info_name="shoal", **shoal.context_settings))
-    for program, module in _OTHERS.items():
+    # These programs start only on Linux, and `shoal node add` may build the package elsewhere.
+    for program, module in _OTHERS.items() if sys.platform == "linux" else ():
         command = (sys.executable, "-c", f"from {module} import main; main()", "--help")
         plain = os.environ | {"COLUMNS": "80", "NO_COLOR": "1"}
         text = subprocess.check_output(command, env=plain, cwd=Path(__file__).parents[1], text=True)
