@@ -113,8 +113,8 @@ async def test_a_paused_container_uses_no_cpu_time(node: EngineNode) -> None:
 
 
 async def test_a_container_sees_only_its_own_cgroup(node: EngineNode, version: str) -> None:
-    # runc leaves the tmpfs writable that holds the controllers of version 1.
-    new = "pids/x" if (RUNTIME, version) == ("runc", "v1") else "x"
+    # Other runtimes leave the tmpfs writable that holds the controllers of version 1.
+    new = "pids/x" if RUNTIME != "shoal" and version == "v1" else "x"
     script = "cut -d: -f3 /proc/self/cgroup | sort -u; ls /sys/fs/cgroup/"
     text = await inside(node, f"{script}; mkdir /sys/fs/cgroup/{new}")
     assert "Read-only" in text

@@ -174,6 +174,7 @@ async def test_the_keepers_binary_cannot_be_written(node: EngineNode) -> None:
     assert (before.st_mtime_ns, before.st_size) == (after.st_mtime_ns, after.st_size)
 
 
+@pytest.mark.skipif(RUNTIME == "crun", reason="crun refuses a link to a missing directory")
 async def test_links_of_the_image_do_not_lead_mounts_outside(
     node: EngineNode, tmp_path: Path
 ) -> None:

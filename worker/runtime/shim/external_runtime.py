@@ -398,6 +398,9 @@ def _execute_runtime(
     external_mounts.prepare(config, steps, sources, f"{folder}/{FOLDER}")
     with open(f"{folder}/{FOLDER}/{_CONFIG}", "w") as file:
         json.dump(config, file)
+    if config["process"].get("oomScoreAdj") == 0:  # crun 1.8 would keep that of the keeper
+        with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
+            file.write("0")
     if connected >= 0:
         process_setup.await_network(connected)
     os.chdir("/")
