@@ -72,6 +72,8 @@ INTENDED = (
              r"none\.\w+ID: Docker: (ID|gone); Shoal: None"),
     Intended("`inspect` of a container", "network disconnect",
              r"Settings.Ports.80/tcp: Docker: (gone|None); Shoal: (empty|gone)"),
+    Intended("a `run` that fails", r"[ :=]/etc[ :,]",
+             "error: Docker: .*cannot mount volume over existing file.*; Shoal: None"),
     Intended("`inspect` of a network", "--subnet",
              r"IPAM.Config: .* Shoal: \['Gateway=ADDRESS Subnet="),
     Intended("`--ipc none`", "--ipc none",
