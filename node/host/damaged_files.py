@@ -28,7 +28,7 @@ def warnings(state_dir: Path) -> list[str]:
     """
     found = stored.damaged_files(state_dir, _PLACES)
     lines = [
-        f'a damaged file was put aside as {path}: see "Damaged files" in docs/recovery.md; this '
+        f'a damaged file was put aside as {path}: see "Corrupt files" in docs/recovery.md; this '
         "warning ends when you move it away"
         for path in found[:_SHOWN_MAX]
     ]
