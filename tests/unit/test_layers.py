@@ -1,4 +1,4 @@
-"""Checks which folders import modules of which other folders (docs/design.md, "Folders")."""
+"""Checks which folders import modules of which other folders (docs/design.md, "Directories")."""
 
 import ast
 import functools
