@@ -28,7 +28,10 @@ def asking(plugins: DockerPlugins, store: Store) -> Ask:
         driver = want.secret.spec.kept_by
         asked = request(want, store.view().get(Service, want.task.service_id))
         method = "SecretProvider.GetSecret"
-        answer = await plugins.call(driver, SECRET_PROVIDER, method, asked, _Answer, _ASK_S)
+        # The caller tries again, so a missing plugin is not waited for here.
+        answer = await plugins.call(
+            driver, SECRET_PROVIDER, method, asked, _Answer, _ASK_S, wait=False
+        )
         return Value(answer.value or b"", bool(answer.do_not_reuse))
 
     return ask

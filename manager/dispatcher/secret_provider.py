@@ -13,13 +13,15 @@ from functools import partial
 
 import msgspec
 
+from common.backoff import Backoff
 from common.docker_plugins import PluginError
 from common.errors import ShoalError, Unavailable
 from common.model.secret import SECRET_BYTES_MAX
 from manager.dispatcher.driver_secrets import SecretRequest
 
-TRIES = 5  # number of attempts if a driver does not answer
+PATIENCE_S = 60.0  # for this many seconds, a driver that does not answer is asked again
 RETRY_S = 1.0  # seconds before the second attempt; this time doubles after each further attempt
+RETRY_MAX_S = 8.0
 CALLS_MAX = 16  # maximum number of simultaneous requests to one driver
 
 log = logging.getLogger(__name__)
@@ -89,7 +91,9 @@ class Providers:
     async def _value(self, want: SecretRequest) -> tuple[bytes | str, bool]:
         """Return the value or an error text, and whether this result is only for `want.task`."""
         name = want.secret.spec.name
-        for attempt in range(TRIES):
+        backoff, now = Backoff(RETRY_S, RETRY_MAX_S), asyncio.get_running_loop().time
+        give_up_at = now() + PATIENCE_S
+        while True:
             try:
                 async with self._calls[want.secret.spec.kept_by]:
                     value = await self._ask(want)
@@ -104,7 +108,8 @@ class Providers:
                 why, refused = f"secret {name}: {error}", isinstance(error, PluginError)
                 if refused or not isinstance(error, Unavailable):
                     break
-            if attempt < TRIES - 1:
-                await asyncio.sleep(RETRY_S * 2**attempt)
+            if now() >= give_up_at:
+                break
+            await asyncio.sleep(min(backoff.next_s(), give_up_at - now()))
         log.warning("cannot get the value of a secret for a task", extra={"reason": why})
         return why, refused

@@ -107,7 +107,7 @@ async def test_a_secret_driver_that_does_not_answer_is_asked_again(world: Agents
         (patient,) = await tasks(world, 1)
         await world.until_state(patient, S.RUNNING)
         assert given(world, patient)[0] == b"key 3"
-        vault.errors = [Unavailable("no answer")] * 9
+        vault.errors = [Unavailable("no answer")] * 99
         (late,) = await tasks(world, 1)
         task = await world.until_state(late, S.FAILED)
         assert task.status.err == "secret key: no answer"

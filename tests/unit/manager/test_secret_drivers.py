@@ -1,24 +1,24 @@
 """Tests the requests to plugins for secrets, and how their answers are checked."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from common import docker_plugins
 from common.docker_plugins import DockerPlugins, PluginError
 from common.errors import Unavailable
 from common.model.secret import Driver, Secret, SecretSpec
 from common.model.service import Endpoint, EndpointSpec
 from common.model.task import ContainerSpec, PortConfig
 from manager.dispatcher.driver_secrets import SecretRequest
-from manager.dispatcher.secret_provider import Ask, Value
+from manager.dispatcher.secret_provider import Ask, Providers, Value
 from manager.secret_drivers import asking
 from tests.support import build
 from tests.support.fake_plugin import FakePlugin, running
 from tests.support.memory_proposer import memory_store
-
-pytestmark = pytest.mark.real_time
 
 METHOD = "SecretProvider.GetSecret"
 KEY = Secret(id="s1", spec=SecretSpec(name="key", labels={"path": "/a"}, driver=Driver(name="v")))
@@ -43,6 +43,7 @@ async def ask(tmp_path: Path) -> Ask:
     return asking(DockerPlugins((tmp_path / "run",)), store)
 
 
+@pytest.mark.real_time
 async def test_a_secret_driver_gets_the_same_fields_as_from_swarmkit(
     plugin: FakePlugin, ask: Ask
 ) -> None:
@@ -68,6 +69,7 @@ async def test_a_secret_driver_gets_the_same_fields_as_from_swarmkit(
     ]
 
 
+@pytest.mark.real_time
 async def test_errors_do_not_repeat_invalid_answers_of_a_secret_driver(
     plugin: FakePlugin, ask: Ask
 ) -> None:
@@ -92,3 +94,23 @@ async def test_errors_do_not_repeat_invalid_answers_of_a_secret_driver(
     plugin.answers[METHOD] = b'{"Err": "no such secret"}'
     with pytest.raises(PluginError, match="no such secret"):
         await ask(WANT)
+
+
+async def test_a_task_waits_a_minute_for_a_missing_plugin(monkeypatch: pytest.MonkeyPatch) -> None:
+    """docs/plugins.md promises this time. The clock is virtual, and does not wait for threads."""
+
+    async def at_once(*_: object) -> dict[str, docker_plugins.Place]:
+        return {}
+
+    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    loop = asyncio.get_running_loop()
+    began, reason = loop.time(), loop.create_future()
+    providers = Providers(
+        asking(DockerPlugins(()), memory_store()), lambda _, why: reason.set_result(why)
+    )
+    providers.want(WANT)
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(providers.run())
+        assert "plugin 'v' not found" in await reason
+        running.cancel()
+    assert loop.time() - began == pytest.approx(60, abs=1)
