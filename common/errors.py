@@ -20,13 +20,17 @@ Only the package `node` turns errors into HTTP answers. The status codes are her
 of Shoal use the same.
 """
 
+import contextlib
 import errno
+from collections.abc import Iterator
 from typing import ClassVar
 
 from common.printable import printable
 
 # Numbers of OSErrors that mean that a disk is full, read-only or damaged.
 DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
+# These, and the errors that mean that no descriptors or memory are left, are no faults of Shoal.
+MACHINE_ERRORS = (*DISK_ERRORS, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
 class ShoalError(Exception):
@@ -141,6 +145,18 @@ class ProposalUncertain(Unavailable):
 
     It is not known whether the write was committed.
     """
+
+
+@contextlib.contextmanager
+def machine_errors() -> Iterator[None]:
+    """Within this context, turn `MACHINE_ERRORS` into a ShoalError, so that the user sees them."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in MACHINE_ERRORS:
+            raise
+        place = f": {error.filename}" if error.filename is not None else ""
+        raise ShoalError(f"on the daemon's machine: {error.strerror}{place}") from error
 
 
 def describe(error: BaseException) -> str:

@@ -11,7 +11,7 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
-from common.errors import NotLeader, ShoalError
+from common.errors import NotLeader, ShoalError, machine_errors
 from node.api.cluster.backup import BackupRoutes
 from node.api.cluster.certificates import CertificateRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
@@ -111,7 +111,8 @@ def _errors(api_names: Collection[str]) -> Middleware:
     async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             browser_requests.check(request, api_names)
-            return await handler(request)
+            with machine_errors():
+                return await handler(request)
         except ShoalError as error:
             response = error_response(str(error), error.http_status)
             if isinstance(error, NotLeader):

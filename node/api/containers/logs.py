@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from common.errors import Invalid, Unavailable
+from common.errors import Invalid, ShoalError, Unavailable, machine_errors
 from common.transports import abort
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -60,10 +60,26 @@ async def container_logs(request: web.Request, daemon: Backend) -> web.StreamRes
     times, tty = params.flag(request, "timestamps"), container.config.tty
     details = options.details(container.record) if params.flag(request, "details") else None
     response = await start(request, output_type(request, tty))
-    async with contextlib.aclosing(batches):
-        async for batch in batches:
-            await response.write(encoded(batch, times, tty, details))
+    try:
+        with machine_errors():
+            async with contextlib.aclosing(batches):
+                async for batch in batches:
+                    await response.write(encoded(batch, times, tty, details))
+    except ShoalError as error:
+        return await _broken_off(request, response, error, tty=tty)
     await response.write_eof()
+    return response
+
+
+async def _broken_off(
+    request: web.Request, response: web.StreamResponse, error: ShoalError, *, tty: bool
+) -> web.StreamResponse:
+    """End a response that has begun, and tell the client that lines are missing."""
+    if tty:  # a terminal's output is sent without framing, so there is no way to add an error
+        abort(request.transport)
+    else:
+        await response.write(frame(BROKEN, str(error).encode()))
+        await response.write_eof()
     return response
 
 
@@ -114,10 +130,7 @@ async def cluster_logs(
                 data = _prefix(daemon, line, times, details) + line.data
                 await response.write(data if tty else frame(line.stream, data))
     except Unavailable as error:
-        if tty:  # a terminal's output is sent without framing, so there is no way to add an error
-            abort(request.transport)
-            return response
-        await response.write(frame(BROKEN, str(error).encode()))
+        return await _broken_off(request, response, error, tty=tty)
     await response.write_eof()
     return response
 

@@ -11,7 +11,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.errors import Invalid, ShoalError
+from common.errors import Invalid, ShoalError, machine_errors
 from common.image_reference import Reference, parse
 from common.model.container import HostConfig
 from common.model.image import RegistryAuth
@@ -177,7 +177,8 @@ async def _streamed(
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:
             if task.done():
-                task.result()
+                with machine_errors():
+                    task.result()
     except ShoalError as error:
         if response is None:
             raise

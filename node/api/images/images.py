@@ -11,7 +11,7 @@ import msgspec
 from aiohttp import web
 
 from common.config import Proxies
-from common.errors import Invalid, NotSupported, ShoalError
+from common.errors import Invalid, NotSupported, ShoalError, machine_errors
 from common.image_reference import has_tag_or_digest, retagged
 from common.model.base import to_builtins
 from node.api.images import filters
@@ -222,7 +222,8 @@ async def with_progress(
 
     async def run() -> None:
         try:
-            await work(report)
+            with machine_errors():
+                await work(report)
         finally:
             while queue.full():
                 queue.get_nowait()

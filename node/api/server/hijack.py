@@ -113,18 +113,19 @@ class _Connection(asyncio.Protocol):
         show what the client has read.
         """
         raw: socket.socket = self._transport.get_extra_info("socket")
-        if raw.family is not socket.AF_UNIX:
+        if self._transport.is_closing() or raw.family is not socket.AF_UNIX:
             return
         for pause_s in _HEAD_PAUSES_S:
             await asyncio.sleep(pause_s)
-            unread = fcntl.ioctl(raw.fileno(), termios.TIOCOUTQ, b"\0\0\0\0")
-            if self._lost.is_set() or not any(unread):
+            if self._transport.is_closing():
+                return
+            if not any(fcntl.ioctl(raw.fileno(), termios.TIOCOUTQ, b"\0\0\0\0")):
                 return
 
     async def send(self, data: bytes) -> None:
         """Send bytes to the client. Raises ConnectionResetError if it has disconnected."""
         await self._writable.wait()
-        if self._lost.is_set():
+        if self._transport.is_closing():
             raise ConnectionResetError("the client has disconnected")
         self._transport.write(data)
 
@@ -134,6 +135,8 @@ class _Connection(asyncio.Protocol):
         If the connection were closed with unread input, the kernel would reset it, and the client
         might lose the end of the output.
         """
+        if self._transport.is_closing():
+            return
         with contextlib.suppress(TimeoutError):
             self._transport.write_eof()
             async with asyncio.timeout(LAST_INPUT_S):
@@ -146,6 +149,8 @@ class _Connection(asyncio.Protocol):
         The event loop cannot distinguish such a client from one that only stopped sending. So this
         method polls the socket. With TCP, it may notice a lost client only at the next output.
         """
+        if self._transport.is_closing():
+            raise ConnectionResetError("the client has disconnected")
         raw: socket.socket = self._transport.get_extra_info("socket")
         hung_up = select.poll()
         hung_up.register(raw.fileno(), 0)  # poll() always reports a closed connection and errors
