@@ -94,7 +94,8 @@ def say(text: str) -> None:
 
 
 def forget(folder: str) -> None:
-    with contextlib.suppress(FileNotFoundError):
+    """Delete the record. If it has to stay, the next keeper process reports the end again."""
+    with contextlib.suppress(OSError):
         os.unlink(f"{folder}/{NAME}")
 
 

@@ -123,7 +123,10 @@ class Prefork:
         # that the socket closes when the child ends.
         os.dup2(self._children.machine, self._end, inheritable=False)
         pid = int(spare.channel.recv(16) or 0) if lives else 0
-        if not pid:
+        if pid < 0:  # its mounts have failed, and it is ending
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(-pid, 0)
+        if pid <= 0:
             return None
         # If the child has ended since then, its pid may belong to another process now.
         with contextlib.suppress(ProcessLookupError):
@@ -164,7 +167,10 @@ class Prefork:
             _end(self._useless.pop(), reactor)
         if self._spare is not None or self._last is None or not _fits(self._last.base):
             return
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        try:
+            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        except OSError:
+            return  # the next start then forks its own child
         os.dup2(theirs.fileno(), self._end, inheritable=False)
         theirs.close()
         keeper = os.getpid()
@@ -210,7 +216,6 @@ def _wait(children: Child, model: StartContext, channel: int, keeper: int) -> No
 
     Runs in the prepared child.
     """
-    mounted, failure = None, None
     try:
         sc.prctl(sc.PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != keeper:
@@ -222,14 +227,17 @@ def _wait(children: Child, model: StartContext, channel: int, keeper: int) -> No
         connection.send(b"\0")
         # The cgroup namespace is created later, after the child has joined its cgroup.
         clone_sharing_memory(model.base.namespaces & ~sc.CLONE_NEWCGROUP)
-        connection.send(os.readlink("/proc/self").encode())
+        pid = os.readlink("/proc/self").encode()
         try:
             mounted = container_init.mount_base(model.base, _alone())
             # Write to the memory pages that a start writes to, so that the kernel copies them now,
             # and not during the start.
             unpack(*pack(model))
-        except OSError as error:
-            failure = error
+        except OSError:
+            # The next start may come much later, and must not fail with this old error.
+            connection.send(b"-" + pid)
+            os._exit(0)
+        connection.send(pid)
         data, fds, _, _ = socket.recv_fds(connection, LARGEST, len(ChildFds._fields))
         if not data:
             os._exit(0)
@@ -242,8 +250,6 @@ def _wait(children: Child, model: StartContext, channel: int, keeper: int) -> No
             raise OSError(errno.ECANCELED, "the start was given up")
 
     def body() -> None:
-        if mounted is None:
-            raise failure or OSError(errno.EINVAL, "the first mounts are missing")
         children.container(stage, mounted, cgroup_made)
 
     container_init.run(stage.held.report, body)

@@ -174,15 +174,24 @@ class ExternalRuntime:
         starter.number, starter.session = number, self._link.session
         container.process = starter
         self._reactor.watch(pidfd, READ, lambda _: self._done(container, steps))
-        begun = state_file.Record(
-            pid, state_file.start_time(pid), state_file.boot_id(), time.time_ns()
-        )
         # If this keeper process is killed, the next one uses this record to look for the container.
         try:
+            born = state_file.start_time(pid)
+            begun = state_file.Record(pid, born, state_file.boot_id(), time.time_ns())
             state_file.save(container.folder, begun)
         except OSError as error:
             starter.failure = exec.Failure(128, f"cannot write its record: {error.strerror}")
             signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+
+    def break_off(self) -> None:
+        """Let the starts fail that an earlier daemon has asked for."""
+        for container in self._supervisor.containers.values():
+            starter = container.process
+            if container.record is not None or starter is None or starter.pidfd < 0:
+                continue
+            if starter.session != self._link.session:
+                starter.failure = exec.Failure(128, "the daemon has restarted during the start")
+                signal.pidfd_send_signal(starter.pidfd, signal.SIGKILL)
 
     def _listen(self, container: Container) -> str:
         """Create a socket for the container's terminal, and return the socket's path.
@@ -269,6 +278,7 @@ class ExternalRuntime:
         self, container: Container, steps: Plan, starter: Process, failure: exec.Failure
     ) -> None:
         self._close_console(container)
+        starter.failure = failure  # the start is not over until the runtime has cleaned up
 
         def told() -> None:
             container.process = None

@@ -19,6 +19,7 @@ import contextlib
 import os
 import signal
 import socket
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -43,7 +44,8 @@ _LONELY_S = 20.0
 # because the daemon needs the CPU first.
 _ANSWERED_S = 0.003
 _LIST_RETRY_S = 0.01
-_LIST_ATTEMPTS = 500
+_LIST_S = 10.0
+_BREAK_OFF_S = 5.0  # together less than the daemon waits for an answer
 _STRAYS_S = 1.0  # this many seconds after a renewal, reap the children that were killed for it
 
 
@@ -187,17 +189,19 @@ class Keeper:
         """Send a `container` event for each container, and then the reply.
 
         Containers whose end the daemon has confirmed are left out. If an earlier daemon has started
-        a container that is not running yet, the keeper process waits up to 5 seconds, because the
-        start may still fail.
+        a container that is not running yet, the keeper process waits up to 10 seconds, because the
+        start may still fail. After that, it breaks off the starts of other runtimes, because they
+        have no process yet that it could list.
         """
-        self._list(request["n"], self._link.session, _LIST_ATTEMPTS)
+        self._list(request["n"], self._link.session, time.monotonic() + _LIST_S)
 
-    def _list(self, number: int, session: int, attempts: int) -> None:
+    def _list(self, number: int, session: int, until: float) -> None:
         if session != self._link.session:
             return
-        if attempts and self._supervisor.is_starting:
-            left = attempts - 1
-            self._reactor.later(_LIST_RETRY_S, lambda: self._list(number, session, left))
+        if self._supervisor.is_starting and time.monotonic() < until + _BREAK_OFF_S:
+            if self._foreign is not None and time.monotonic() >= until:
+                self._foreign.break_off()
+            self._reactor.later(_LIST_RETRY_S, lambda: self._list(number, session, until))
             return
         for container in self._containers.values():
             if container.record is not None:

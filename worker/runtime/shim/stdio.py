@@ -38,14 +38,12 @@ def make_fifos(folder: str) -> dict[int, int]:
 
     The FIFOs are open for reading and writing.
     """
-    ends = {}
-    for stream, name in FIFOS.items():
+    for name in FIFOS.values():
         path = f"{folder}/{name}"
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
         os.mkfifo(path, 0o600)
-        ends[stream] = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    return ends
+    return _open_all(folder, os.O_RDWR)
 
 
 def open_fifos(folder: str) -> dict[int, int]:
@@ -53,11 +51,19 @@ def open_fifos(folder: str) -> dict[int, int]:
 
     Missing FIFOs are left out.
     """
-    ends = {}
-    for stream, name in FIFOS.items():
-        with contextlib.suppress(FileNotFoundError):
-            flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
-            ends[stream] = os.open(f"{folder}/{name}", flags)
+    return _open_all(folder, os.O_RDONLY | os.O_NONBLOCK)
+
+
+def _open_all(folder: str, flags: int) -> dict[int, int]:
+    ends: dict[int, int] = {}
+    try:
+        for stream, name in FIFOS.items():
+            with contextlib.suppress(FileNotFoundError):
+                ends[stream] = os.open(f"{folder}/{name}", flags | os.O_CLOEXEC)
+    except OSError:
+        for fd in ends.values():
+            os.close(fd)
+        raise
     return ends
 
 

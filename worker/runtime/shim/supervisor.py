@@ -79,10 +79,10 @@ class Supervisor:
         """
         container.process = process
         self.follow(container, process)
-        container.record = state_file.Record(
-            process.pid, state_file.start_time(process.pid), self._boot_id, time.time_ns()
-        )
+        container.record = state_file.Record(process.pid, 0, self._boot_id, time.time_ns())
         try:
+            born = state_file.start_time(process.pid)
+            container.record = container.record._replace(start_time=born)
             state_file.save(container.folder, container.record)
         except OSError as error:
             process.failure = exec.Failure(128, f"cannot write its record: {error.strerror}")
@@ -410,8 +410,8 @@ class Supervisor:
             return  # the container was started again, in the same cgroup
         try:
             gone = self._hierarchy.remove(path)
-        except OSError:
-            return
+        except OSError:  # descriptors may be free again in a moment
+            gone = False
         if not gone and attempts:
             left = attempts - 1
             self._leaving.add(path)
