@@ -480,7 +480,11 @@ class Engine:
                 container.current.frozen_for_commit = False
                 now = self._containers.get(container.id)
                 if is_paused_here and now is not None and now.state == "paused":
-                    await self._background.finish(self._lifecycle.unpause(container), "unpause")
+                    try:
+                        await self._background.finish(self._lifecycle.unpause(container), "unpause")
+                    except ShoalError:
+                        self._lifecycle.thaw_later(container)
+                        raise
 
     def publish_event(
         self, container: Container, action: str, extra: dict[str, str] | None = None

@@ -52,6 +52,7 @@ from worker.volumes.volume_service import Volumes
 _START_S = 60.0
 _KILL_S = 10.0  # seconds that the kernel may take to end a process after SIGKILL
 _KILL_CHECK_S = 0.1
+_THAW_AGAIN_S = 0.2
 _USUAL_WEIGHT = 100  # the default weight of a cgroup in the BFQ disk scheduler
 _STRAY_CODE = 255  # exit code for a container whose end was not observed, as in Docker
 # After these errors, a later start may succeed: the disk is full, or no descriptors or memory are
@@ -101,6 +102,7 @@ class Lifecycle:
         self._filters = FilterCache(config.state_dir / "seccomp")
         self.apparmor = AppArmor()
         self._restarts: dict[str, asyncio.Task[Any]] = {}
+        self._thaws: dict[str, asyncio.Task[Any]] = {}
         self._delays: dict[str, float] = {}
         self._halting = False
         self.auto_remove = auto_remove  # removes a container that has `--rm`
@@ -664,13 +666,37 @@ class Lifecycle:
 
         await asyncio.to_thread(thaw, [self.cgroup(container) for container in containers])
 
+    def thaw_later(self, container: Container) -> None:
+        """Try to unfreeze a container until it works, because nobody wants it to be frozen."""
+
+        async def thaw() -> None:
+            await asyncio.sleep(_THAW_AGAIN_S)
+            del self._thaws[container.id]
+            try:
+                if container.state == "paused":
+                    await self.unpause(container)
+                else:
+                    await self._freeze(container, False)
+            except Conflict:  # the container has ended
+                return
+            except ShoalError:
+                self.thaw_later(container)
+
+        if container.id not in self._thaws:
+            self._thaws[container.id] = self._background.start(thaw(), f"thaw {container.name}")
+
     async def _freeze(self, container: Container, frozen: bool) -> None:
+        if planned := self._thaws.pop(container.id, None):
+            planned.cancel()
         try:
             await asyncio.to_thread(self._hierarchy.freeze, self.cgroup(container), frozen)
         except FileNotFoundError:
             raise Conflict(f"container {container.name} is not running") from None
         except (OSError, TimeoutError) as error:
-            raise ShoalError(f"cannot freeze container {container.name}: {error}") from error
+            if frozen or planned:  # a failed attempt may have frozen the container, too
+                self.thaw_later(container)
+            verb = "freeze" if frozen else "unfreeze"
+            raise ShoalError(f"cannot {verb} container {container.name}: {error}") from error
 
     async def begin_removal(self, container: Container) -> None:
         """Tell the keeper process that a container is being removed, and close its network.

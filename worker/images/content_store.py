@@ -35,6 +35,7 @@ from pathlib import Path
 from common import stored
 from common.errors import Unavailable
 from common.image_reference import is_digest, parse
+from common.remove_tree import put_away
 from worker.images import damaged_index, layer_size
 from worker.images.index import Index, Record
 
@@ -216,9 +217,13 @@ class Store:
             self.read_blob(digest)
         except OSError:  # an existing file that cannot be read is replaced
             temporary = self.temporary()
-            with full_disk(self.folder):
-                temporary.write_bytes(data)
-            self.adopt(temporary, digest)
+            try:
+                with full_disk(self.folder):
+                    temporary.write_bytes(data)
+                self.adopt(temporary, digest)
+            finally:
+                with contextlib.suppress(OSError):
+                    temporary.unlink()
         return digest
 
     def adopt(self, path: Path, digest: str) -> None:
@@ -226,7 +231,12 @@ class Store:
 
         The caller must have checked the digest. Call it in a thread: it blocks.
         """
-        path.rename(self.blob(digest))
+        with full_disk(self.folder):
+            if self.has_blob(digest):
+                # An image may need this blob, so a power failure must not leave an empty file.
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())
+            path.rename(self.blob(digest))
         self._unsynced = True
 
     def adopt_layer(self, path: Path, diff_id: str, size: int) -> None:
@@ -316,17 +326,24 @@ class Store:
 
     def empty_trash(self) -> None:
         """Delete everything in the trash. Call it in a thread: it may block for long."""
-        for path in (self.folder / "trash").iterdir():
-            if path.is_dir():
-                shutil.rmtree(path, ignore_errors=True)
-            else:
+        with contextlib.suppress(OSError):  # the next call tries again
+            for path in (self.folder / "trash").iterdir():
                 with contextlib.suppress(OSError):
-                    path.unlink()
+                    if path.is_dir():
+                        shutil.rmtree(path, ignore_errors=True)
+                    else:
+                        path.unlink()
 
     def _discard(self, path: Path) -> None:
-        """Move a file or folder to the trash, if it exists. On a read-only disk, it stays."""
+        """Move a file or folder to the trash, if it exists. On a read-only disk, it stays.
+
+        On a full disk, the trash may have no room for another name. Then a file is deleted at once,
+        which frees space. A folder waits for the next `collect`, because a half-deleted layer must
+        not keep its name.
+        """
         with contextlib.suppress(OSError):
-            path.rename(self.temporary("trash"))
+            if put_away(path, self.temporary("trash")) == path:
+                path.unlink()
 
     def _read(self) -> Index:
         path = self.folder / _INDEX
@@ -375,7 +392,8 @@ def _sync_all(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
-            raise OSError(ctypes.get_errno(), "syncfs")
+            number = ctypes.get_errno()
+            raise OSError(number, os.strerror(number), str(folder))
     finally:
         os.close(descriptor)
 

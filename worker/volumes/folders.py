@@ -15,6 +15,7 @@ A volume with a damaged or missing record is kept, unless its creation did not f
 
 import contextlib
 import datetime as dt
+import errno
 import logging
 import os
 import re
@@ -24,7 +25,7 @@ from pathlib import Path
 import msgspec
 
 from common import files, stored
-from common.remove_tree import remove_tree
+from common.remove_tree import put_away, remove_tree
 from worker.volumes import mount
 from worker.volumes.api_view import Volume
 from worker.volumes.damaged_record import Lost, Traces, judge, warning
@@ -114,11 +115,21 @@ class Folders:
         that no container uses. `keep` removes the mark.
         """
         folder = self.root / volume.name
-        (folder / DATA).mkdir(parents=True, exist_ok=True)
-        if pending:
-            (folder / _PENDING).touch()
-        folder.chmod(0o700)
-        stored.create(folder / RECORD, stored.encode(volume), sync=sync)
+        is_new = not folder.exists()
+        try:
+            (folder / DATA).mkdir(parents=True, exist_ok=True)
+            if pending:
+                (folder / _PENDING).touch()
+            folder.chmod(0o700)
+            stored.create(folder / RECORD, stored.encode(volume), sync=sync)
+        except OSError:
+            if is_new:  # `rmdir` cannot delete anybody's data
+                with contextlib.suppress(OSError):
+                    (folder / _PENDING).unlink(missing_ok=True)
+                    with contextlib.suppress(FileNotFoundError):
+                        (folder / DATA).rmdir()
+                    folder.rmdir()
+            raise
 
     def remove(self, name: str) -> None:
         """Remove the volume and its data, unless something is mounted there. Safe to repeat."""
@@ -126,9 +137,7 @@ class Folders:
         if mount.holds_mounts(folder):
             return  # the volume was mounted meanwhile; the next start of the daemon finds it again
         try:
-            gone = self.root / f".{folder.stat().st_ino}.removing"
-            # Rename the folder first, so that a crash leaves no volume with a part of its data.
-            folder.rename(gone)
+            gone = put_away(folder, self.root / f".{folder.stat().st_ino}.removing")
         except FileNotFoundError:
             return
         # With a record, releases before 0.2.0 would treat this folder as a volume.
@@ -182,8 +191,12 @@ class Folders:
 
     def mark_for_removal(self, name: str) -> None:
         """Mark the volume, so that it is removed with its container, even if the daemon crashes."""
-        with contextlib.suppress(FileNotFoundError):
+        try:
             (self.root / name / _PENDING).touch()
+        except OSError as error:
+            # On a full disk, go on without the mark: the removal is the way to get space.
+            if error.errno not in (errno.ENOENT, errno.ENOSPC, errno.EDQUOT):
+                raise
 
     def is_marked(self, name: str) -> bool:
         """Whether `make` or `mark_for_removal` has marked the volume for removal."""

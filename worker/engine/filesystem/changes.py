@@ -127,16 +127,16 @@ class _Scan:
     ) -> Iterator[Change]:  # fmt: skip
         was_folder = old is not None and stat.S_ISDIR(old.st_mode)
         opaque = was_folder and _is_opaque(fd)
-        inner = _open(image, name) if was_folder and not opaque else -1
-        content = os.open(".", FOLDER | os.O_CLOEXEC, dir_fd=fd)
-        try:
+        with contextlib.ExitStack() as opened:
+            inner = -1
+            if was_folder and not opaque:
+                inner = _open(image, name)
+                opened.callback(os.close, inner)
+            content = os.open(".", FOLDER | os.O_CLOEXEC, dir_fd=fd)
+            opened.callback(os.close, content)
             below = list(self.folder(content, inner, path, depth + 1))
             if opaque:
                 below = sorted([*below, *_hidden(image, name, path, content)], key=_by_path)
-        finally:
-            os.close(content)
-            if inner >= 0:
-                os.close(inner)
         if below or opaque or self._counts(path, info, old):
             yield Change(path, ADDED if old is None else MODIFIED, opaque)
         yield from below

@@ -26,11 +26,20 @@ class _File:
 
     def __init__(self, path: Path) -> None:
         self.fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        self.is_packed = logfile.is_packed(self.fd)
-        self.read: logfile.Read = _unpacked(self.fd) if self.is_packed else logfile.reader(self.fd)
-        # Read the first bytes now, because going back in a compressed file is slow.
-        self._start = self.read(logfile.HEADER_SIZE, 0) if self.is_packed else b""
+        with self.closed_on_error():
+            self.is_packed = logfile.is_packed(self.fd)
+            self.read = _unpacked(self.fd) if self.is_packed else logfile.reader(self.fd)
+            # Read the first bytes now, because going back in a compressed file is slow.
+            self._start = self.read(logfile.HEADER_SIZE, 0) if self.is_packed else b""
         self.offset = 0
+
+    @contextlib.contextmanager
+    def closed_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError:
+            self.close()
+            raise
 
     @property
     def start(self) -> bytes:
@@ -232,7 +241,9 @@ class Reader:
             if (file := self._opened(oldest)) is None:
                 continue
             # A rotation may have given the number to a newer file.
-            if not any(self._is_after(oldest + more, after_ns) for more in (1, 2)):
+            with file.closed_on_error():
+                has_moved = any(self._is_after(oldest + more, after_ns) for more in (1, 2))
+            if not has_moved:
                 self._change_to(file)
                 return True
             file.close()
@@ -292,11 +303,15 @@ class Reader:
     def _following(self, own: _File, number: int) -> _File | None:
         """Open the file after `own`. Return None if there is none, or `own` has lost `number`."""
         file = self._opened(number - 1)
-        filled = False
-        if file is None and number > 1:  # a rotation is under way, or was interrupted
+        has_gap = file is None and number > 1  # a rotation is under way, or was interrupted
+        if has_gap:
             file = self._opened(number - 2)
-            filled = self._at(number - 1).exists()
-        if file is not None and (filled or not own.is_at(self._at(number))):
+        if file is None:
+            return None
+        with file.closed_on_error():
+            filled = has_gap and self._at(number - 1).exists()
+            is_wrong = filled or not own.is_at(self._at(number))
+        if is_wrong:
             file.close()
             return None
         return file

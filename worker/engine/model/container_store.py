@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 
 from common import files, stored
-from common.remove_tree import remove_tree
+from common.remove_tree import put_away, remove_tree
 from worker.engine.model import docker_layout, rebuild_record
 from worker.engine.model.container import ContainerRecord, Damage, State
 from worker.images import implied_folders
@@ -148,7 +148,7 @@ class Disk:
         """
         gone = self.root / f".{container_id}.removing"
         with contextlib.suppress(FileNotFoundError):
-            self.folder(container_id).rename(gone)
+            gone = put_away(self.folder(container_id), gone)
         remove_tree(gone)
 
 

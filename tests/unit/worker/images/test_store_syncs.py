@@ -2,6 +2,7 @@
 
 import errno
 import hashlib
+import os
 from pathlib import Path
 
 import pytest
@@ -152,3 +153,15 @@ def test_the_image_index_is_saved_even_without_space_for_its_copy(
     again = Store(store.folder)
     again.open()
     assert again.index == index
+
+
+def test_a_blob_is_replaced_only_by_a_file_that_is_on_disk(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    digest = store.put_blob(b"one")
+    again = store.temporary()
+    again.write_bytes(b"one")
+    synced: list[str] = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.readlink(f"/proc/self/fd/{fd}")))
+    store.adopt(again, digest)
+    assert synced == [str(again)]
