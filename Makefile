@@ -203,6 +203,10 @@ compare: packages setup ## give generated builds, commands and services to Shoal
 	@./tests/support/newest_docker.sh
 	@$(BIN)/python -m tests.support.compare $(if $(SEED),--seed $(SEED)) $(ARGS)
 
+.PHONY: failing
+failing: packages setup ## let each system call of the engine's operations fail in turn, until Ctrl-C; or one: make failing CASE='...' (root)
+	@$(BIN)/python -m tests.support.failing $(if $(CASE),--case '$(CASE)') $(ARGS)
+
 .PHONY: demo
 demo: ## show a cluster of three machines on this computer: an update, lost machines (root)
 	@./tests/support/packages.sh base

@@ -143,7 +143,7 @@ class Registry:
 
 @contextlib.contextmanager
 def running(
-    folder: Path, *, password: bool = False, tokens: "TokenServer | None" = None
+    folder: Path, *, password: bool = False, tokens: "TokenServer | None" = None, port: int = 0
 ) -> Iterator[Registry]:
     """Run a registry with its data under `folder` until the block ends.
 
@@ -151,7 +151,7 @@ def running(
     """
     assert BINARY is not None
     with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
+        probe.bind(("127.0.0.1", port))
         host = f"127.0.0.1:{probe.getsockname()[1]}"
     config: dict[str, Any] = {
         "version": 0.1,
