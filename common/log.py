@@ -6,6 +6,7 @@
 The message is usually a constant text. Then values are passed as fields or as `extra`.
 """
 
+import codecs
 import contextlib
 import contextvars
 import datetime as dt
@@ -17,6 +18,8 @@ from typing import TextIO
 from common.errors import Invalid
 from common.printable import printable
 
+# Load the codec now, because the log must also work when no file can be opened any more.
+_ESCAPES = codecs.lookup("unicode_escape").name
 LEVELS = ("debug", "info", "warning", "error")
 
 _fields: contextvars.ContextVar[tuple[tuple[str, object], ...]] = contextvars.ContextVar(
@@ -66,7 +69,7 @@ def quoted(value: object) -> str:
 
 
 def _visible(char: str) -> str:
-    return char if char.isprintable() else char.encode("unicode_escape").decode()
+    return char if char.isprintable() else char.encode(_ESCAPES).decode()
 
 
 def shorten_http_error(record: logging.LogRecord) -> bool:

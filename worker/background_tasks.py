@@ -5,6 +5,8 @@ import logging
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from common.errors import MACHINE_ERRORS
+
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
@@ -44,7 +46,11 @@ class BackgroundTasks:
 
     def _done(self, task: "asyncio.Task[Any]") -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        if isinstance(error, OSError) and error.errno in MACHINE_ERRORS:
+            _log.error("%s failed: %s", task.get_name(), error)
+        else:
             _log.error("%s failed", task.get_name(), exc_info=error)
 
     async def close(self) -> None:

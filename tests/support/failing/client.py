@@ -46,6 +46,8 @@ class Client:
         if answer.status >= 400:
             return str(json.loads(data)["message"])
         output, error = _split(data)
+        if output.startswith("exec failed"):  # as in Docker, this error is part of the output
+            return output
         return error or ("" if request.output in output else f"{INCOMPLETE}: {output[-200:]!r}")
 
 

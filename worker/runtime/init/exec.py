@@ -56,7 +56,9 @@ def _check_executable(path: str, name: str) -> None:
         mode = os.stat(path).st_mode
     except PermissionError:
         raise NotExecutable(126, f'exec: "{name}": permission denied') from None
-    except OSError:
+    except OSError as error:
+        if error.errno in (errno.EIO, errno.ENOMEM):  # the program may be there
+            raise
         text = f'exec: "{name}": stat {path}: no such file or directory'
         raise NotExecutable(127, text) from None
     if stat.S_ISDIR(mode):
