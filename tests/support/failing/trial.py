@@ -27,6 +27,11 @@ _CAUSES = {
     "EMFILE": "too many open files",
     "ENOMEM": "cannot allocate memory",
 }
+# If a clean-up itself fails, these files may stay until the daemon starts again.
+_MAY_STAY = {
+    **dict.fromkeys(("EIO", "EMFILE", "EMFILE+"), "file .*"),
+    "ENOSPC+": r"file state/images/layers/\*",  # a layer is only deleted after it was renamed
+}
 # What a second try may answer if the first one has done the work after all
 _ALREADY = re.compile("already|no such|not found|is not connected", re.IGNORECASE)
 
@@ -133,9 +138,7 @@ class Bench:
         result.problems.extend(self._lost())
         if restart:
             self._until_restart.clear()
-        # If a clean-up itself fails, files may stay until the daemon starts again.
-        may_stay = not restart and case.fault.startswith(("EIO", "EMFILE"))
-        result.problems.extend(self._leaked(may_stay))
+        result.problems.extend(self._leaked(None if restart else _MAY_STAY.get(case.fault)))
         return result
 
     def _try(self, case: Case) -> Result:
@@ -218,13 +221,14 @@ class Bench:
             lost.append("lost: the data of another container")
         return lost
 
-    def _leaked(self, may_stay: bool) -> list[str]:
+    def _leaked(self, may_stay: str | None) -> list[str]:
         more: Counter[str] = Counter()
 
         def leaks() -> Counter[str]:
             nonlocal more
             more = inventory(self.machine) - self._usual - self._until_restart
-            return Counter({k: n for k, n in more.items() if not (may_stay and k[:4] == "file")})
+            excused = [line for line in more if may_stay and re.fullmatch(may_stay, line)]
+            return Counter({line: count for line, count in more.items() if line not in excused})
 
         leaked = Counter() if self._soon(lambda: not leaks()) else leaks()
         self._usual += leaked  # each leak is reported once
