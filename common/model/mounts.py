@@ -45,7 +45,7 @@ class Mount(Model, frozen=True, kw_only=True):
     "group:NAME" for any volume of this group.
     """
 
-    type: str = msgspec.field(default_factory=str)
+    type: str = msgspec.field(default_factory=lambda: "volume")
     source: str = ""
     target: str = ""
     read_only: bool = False
@@ -54,13 +54,6 @@ class Mount(Model, frozen=True, kw_only=True):
     volume_options: VolumeOptions | None = None
     image_options: ImageOptions | None = None
     tmpfs_options: TmpfsOptions | None = None
-
-    def __post_init__(self) -> None:
-        # Without a type, Docker Swarm binds a path. It refuses other sources, but earlier releases
-        # of Shoal took them as volumes.
-        if not self.type:
-            kind = "bind" if self.source.startswith("/") else "volume"
-            msgspec.structs.force_setattr(self, "type", kind)
 
     def check_options(self) -> None:
         """Raise Invalid if options belong to another type of mount, or are unknown for a tmpfs."""

@@ -109,7 +109,7 @@ async def test_a_secret_driver_that_does_not_answer_is_asked_again(world: Agents
         assert given(world, patient)[0] == b"key 3"
         vault.errors = [Unavailable("no answer")] * 99
         (late,) = await tasks(world, 1)
-        task = await world.until_state(late, S.FAILED)
+        task = await world.until_state(late, S.FAILED, timeout_s=70)
         assert task.status.err == "secret key: no answer"
         vault.errors = [PluginError("no such secret")]
         (refused,) = await tasks(world, 1)

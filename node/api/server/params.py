@@ -22,6 +22,7 @@ from common import docker_values
 from common.errors import Invalid, NotSupported
 from common.model.container import EndpointConfig
 from common.model.image import RegistryAuth
+from common.model.mounts import Mount
 from node.api.server import api_versions
 
 T = TypeVar("T")
@@ -112,6 +113,9 @@ def _cleaned(data: object, kind: Any, path: str = "") -> object:
                 value = _nothing(others)
             if value is not None:
                 cleaned[name] = _cleaned(value, inner, f"{path}.{key}" if path else key)
+        if kind is Mount and not cleaned.get("Type"):
+            # Docker Swarm then binds a path. It refuses a name, which Shoal takes as a volume.
+            cleaned["Type"] = "bind" if str(cleaned.get("Source")).startswith("/") else "volume"
         return cleaned
     if isinstance(data, list):
         inner = _items(kind)

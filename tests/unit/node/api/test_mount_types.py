@@ -1,10 +1,9 @@
 """Checks the type of a mount that a client sends without one."""
 
-import msgspec
 import pytest
 
-from common.model.base import to_builtins
-from common.model.mounts import Mount
+from common.model.task import ContainerSpec
+from node.api.server import params
 
 
 @pytest.mark.parametrize(("source", "kind"), [("/srv", "bind"), ("data", "volume"), ("", "volume")])
@@ -12,5 +11,5 @@ from common.model.mounts import Mount
 def test_a_path_is_bound_and_a_name_stays_a_volume(
     source: str, kind: str, fields: dict[str, str]
 ) -> None:
-    mount = msgspec.convert({"Source": source, "Target": "/data", **fields}, Mount)
-    assert to_builtins(mount)["Type"] == kind
+    mount = {"Source": source, "Target": "/data", **fields}
+    assert params.convert({"Image": "a", "Mounts": [mount]}, ContainerSpec).mounts[0].type == kind
