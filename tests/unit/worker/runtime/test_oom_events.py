@@ -84,7 +84,8 @@ class FakeMachine:
         """End the container's first process."""
         process = self.container.process
         assert process is not None
-        self.keeper._finish(self.container, process, code)
+        oom = self.keeper.oom_kills(self.container) > 0
+        self.keeper._finish(self.container, process, code, oom)
         return next(event for event in self.sent if event["event"] == "exit")
 
     def close(self) -> None:
