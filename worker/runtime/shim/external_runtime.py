@@ -259,8 +259,12 @@ class ExternalRuntime:
             failure = reported_failure(_text(f"{folder}/{_LOG}"))
         process = None
         if failure is None:
-            process = _open(_text(f"{folder}/{_PID}"))
-            failure = None if process else exec.Failure(128, "the runtime started no process")
+            try:
+                process = _open(f"{folder}/{_PID}")
+            except (ValueError, FileNotFoundError, ProcessLookupError):
+                failure = exec.Failure(128, "the runtime started no process")
+            except OSError as error:
+                failure = exec.Failure(128, f"cannot follow its process: {error.strerror}")
         if process is None or failure is not None:
             self._failed(container, steps, starter, failure or exec.Failure(128, ""))
             return
@@ -283,6 +287,7 @@ class ExternalRuntime:
         def told() -> None:
             container.process = None
             state_file.forget(container.folder)
+            self._supervisor.kill_all(container)  # the runtime may have failed to do that
             container.relay.finish()
             self._supervisor.leave_cgroup(container)
             self._supervisor.containers.pop(container.id, None)
@@ -418,16 +423,14 @@ def _execute_runtime(
     os.execve(command[0], command, {"PATH": os.environ.get("PATH", os.defpath)})
 
 
-def _open(text: str) -> Process | None:
-    """Return the process whose id is in `text`, the content of a pid file.
+def _open(pid_file: str) -> Process:
+    """Return the process whose id is in a file. Raises ValueError, OSError.
 
-    Return None if there is no such process. The process is a child of the keeper process by now,
-    and may be dead.
+    The process is a child of the keeper process by now, and may be dead.
     """
-    with contextlib.suppress(ValueError, OSError):
-        pid = int(text)
-        return Process(pid, sc.pidfd_open(pid))
-    return None
+    with open(pid_file) as file:
+        pid = int(file.read(32))
+    return Process(pid, sc.pidfd_open(pid))
 
 
 def _text(path: str) -> str:
