@@ -70,6 +70,18 @@ class BlobWriter:
             self._file.close()
 
 
+async def open_blob(path: Path, descriptor: Descriptor) -> BlobWriter:
+    """Open a partly downloaded blob. If the caller is cancelled, the file does not stay open."""
+    opened: list[BlobWriter] = []
+    try:
+        await run_in_thread_shielded(lambda: opened.append(BlobWriter(path, descriptor)))
+    except asyncio.CancelledError:
+        for growing in opened:
+            growing.close()
+        raise
+    return opened[0]
+
+
 async def receive(
     response: aiohttp.ClientResponse, growing: BlobWriter, sender: str, report: Report
 ) -> None:

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import aiohttp
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid, ShoalError
 from common.protocol.layer_peers import ImagePeer, source
-from worker.images.blob_writer import BlobWriter, receive
+from worker.images.blob_writer import open_blob, receive
 from worker.images.content_store import DiskFull
 from worker.images.manifest import Descriptor
 from worker.images.singleflight import Report
@@ -56,7 +57,7 @@ class Peers:
     async def _fetch(
         self, node: ImagePeer, descriptor: Descriptor, path: Path, report: Report
     ) -> bool:
-        growing = await asyncio.to_thread(BlobWriter, path, descriptor)
+        growing = await open_blob(path, descriptor)
         try:
             async with self._ask(node, descriptor.digest, growing.size, node.has) as response:
                 await receive(response, growing, f"node {node.node_id}", report)
@@ -76,4 +77,4 @@ class Peers:
                 self._nodes.remove(node)
             return False
         finally:
-            await asyncio.to_thread(growing.close)
+            await run_in_thread_shielded(growing.close)

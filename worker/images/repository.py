@@ -14,10 +14,11 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid, NotFound, ShoalError, Unauthorized, Unavailable, describe
 from common.image_reference import Reference, is_digest
 from worker.images import manifest as manifests
-from worker.images.blob_writer import BlobWriter, receive
+from worker.images.blob_writer import open_blob, receive
 from worker.images.content_store import DiskFull
 from worker.images.manifest import Descriptor
 from worker.images.registry_client import Connection, bounded, complaint, refusal_of_other
@@ -191,7 +192,7 @@ class Repository:
     async def _attempt(
         self, source: Connection, descriptor: Descriptor, path: Path, report: Report
     ) -> None:
-        growing = await asyncio.to_thread(BlobWriter, path, descriptor)
+        growing = await open_blob(path, descriptor)
         try:
             begun = growing.size
             if not growing.whole:
@@ -207,7 +208,7 @@ class Repository:
                     raise ConnectionError("the earlier part of the download was damaged")
                 raise _wrong(source, descriptor, growing.digest)
         finally:
-            await asyncio.to_thread(growing.close)
+            await run_in_thread_shielded(growing.close)
 
     async def _check(self, source: Connection, response: aiohttp.ClientResponse, what: str) -> None:
         """Raise an error if the status of a registry's response does not mean success."""
