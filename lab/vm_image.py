@@ -247,6 +247,8 @@ def _build(work: Path, release: Release, arch: str, kind: KindName) -> None:
         ]
     hooks.append(f'chroot "$1" /bin/bash < {files}/finish')
     _run(
+        # After Ctrl-C, `root` is deleted, and must not contain this computer's /dev and /sys then.
+        *("unshare", "--mount", "--propagation=private"),
         *("mmdebstrap", "--mode=root", f"--variant={KINDS[kind].variant}", "--quiet"),
         *(f"--architectures={arch}", "--dpkgopt=force-unsafe-io"),
         f"--include={','.join(packages)}",
