@@ -9,6 +9,7 @@ COMMANDS = {
     "node": ("node:node", "Show and change the nodes of the cluster."),
     "service": ("service:service", "Create, show, change and remove services."),
     "network": ("network:network", "Create, show, connect and remove networks."),
+    "route": ("route:route", "Show the host names under which services answer."),
     "secret": ("secret:secret", "Create, show, change and remove secrets for services."),
     "config": ("secret:config", "Create, show, change and remove configs for services."),
     "stack": ("stack:stack", "Deploy, show and remove stacks from compose files."),

@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from manager.component_types import MakeComponents
     from manager.manager import Manager
     from node.membership.swarm import Swarm
+    from worker.proxy.statistics import RouteCounters
 
 log = logging.getLogger(__name__)
 
@@ -117,6 +118,10 @@ class Daemon:
 
     def task_needs(self) -> TaskNeeds:
         return self._worker.task_needs()
+
+    async def route_counters(self) -> "list[RouteCounters]":
+        read = self._worker.route_counters
+        return await read() if read is not None else []
 
     @property
     def swarm(self) -> LocalNodeState:

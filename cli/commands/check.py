@@ -34,8 +34,9 @@ _CONFIG = Path("/etc/shoal/shoald.toml")
 def check(config: Path | None, output: str) -> None:
     """Check whether Shoal can run on this machine.
 
-    Checks the kernel, cgroups, firewall, ports, clock and disk. If commands can solve a problem, it
-    prints them. It changes nothing and needs no daemon. If root runs it, it can find more problems.
+    Checks the kernel, cgroups, firewall, ports, clock, disk and HAProxy. If commands can solve a
+    problem, it prints them. It changes nothing and needs no daemon. If root runs it, it can find
+    more problems.
 
     The exit code is 1 if something would fail. Warnings alone do not count.
     """

@@ -112,3 +112,4 @@ class Facts(NamedTuple):
     synchronized: bool | None  # whether the clock is synchronized; None if the kernel does not know
     disk: Disk
     shoal_runs: bool
+    haproxy: str  # version of the program for routes; "" if there is none

@@ -22,7 +22,8 @@ from cli.host_check.facts import (
     Port,
     Settings,
 )
-from common import architecture, disk_room, port_holder
+from common import architecture, disk_room, haproxy, port_holder
+from common.model import routes
 from common.mount_table import mount_of, read_mounts
 
 _SYSCTLS = (
@@ -36,6 +37,7 @@ _CONTROLLERS = ("cpu", "memory", "pids")  # folders of the controllers in cgroup
 _ARGUMENTS = ("/boot/firmware/cmdline.txt", "/boot/cmdline.txt")  # files of Raspberry Pi OS
 _TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
 _NFT_S = 5
+_HAPROXY_S = 10
 
 
 def read_facts(settings: Settings) -> Facts:
@@ -51,7 +53,17 @@ def read_facts(settings: Settings) -> Facts:
         synchronized=_synchronized(),
         disk=_disk(Path(settings.state_dir)),
         shoal_runs="shoald" in programs.values(),
+        haproxy=_haproxy(),
     )
+
+
+def _haproxy() -> str:
+    try:
+        done = subprocess.run([haproxy.find(), "-v"], capture_output=True, timeout=_HAPROXY_S)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    found = re.search(rb"version (\d+\.\d+)", done.stdout)
+    return found[1].decode() if found else ""
 
 
 def _text(path: str | Path) -> str:
@@ -188,6 +200,7 @@ def drop_chains(listed: str) -> tuple[DropChain, ...]:
 
 def _ports(settings: Settings) -> Iterator[Port]:
     wanted = {("tcp", settings.listen_port), ("udp", settings.data_path_port)}
+    wanted |= {("tcp", number) for number in routes.PORTS}
     for (protocol, number), program in port_holder.holders(wanted).items():
         yield Port(number, protocol, program)
 

@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 from cli.host_check.facts import Disk, Facts, Firewall, Port
-from common import disk_room, forwarding_rules
+from common import disk_room, forwarding_rules, haproxy
+from common.model import routes
 
 Level = Literal["error", "warning", "ok"]
 
@@ -47,6 +48,7 @@ def findings(facts: Facts) -> list[Finding]:
         ("clock", "synchronized" if facts.synchronized else "the kernel does not tell", _clock),
         ("disk", f"{facts.disk.free // _GIB} GiB free at {facts.disk.place}", _disk),
         ("sysctl", "nothing in the way", _sysctls),
+        ("routes", f"HAProxy {facts.haproxy} can serve them", _routes),
     ):
         problems = [Finding(level, subject, text, fix) for level, text, fix in check(facts)]
         found += problems or [Finding("ok", subject, fine)]
@@ -275,6 +277,20 @@ def _ports(facts: Facts) -> Iterator[Problem]:
                 "(Docker Swarm, flannel): overlay networks may fail; all nodes need the same port",
                 _set(facts, "data_path_port", "4799"),
             )
+
+
+def _routes(facts: Facts) -> Iterator[Problem]:
+    if not facts.haproxy:
+        install = f"{'dnf' if _is_redhat(facts) else 'apt'} install haproxy"
+        yield "warning", "haproxy is missing: this node cannot serve routes", (install,)
+    elif _version(facts.haproxy) < haproxy.OLDEST:
+        text = f"HAProxy {facts.haproxy} is too old for routes; install 2.6, or name an image"
+        yield "warning", text, ()
+    for number, protocol, program in facts.ports:
+        is_own = facts.shoal_runs and (program or "shoal").startswith("shoal")
+        if protocol == "tcp" and number in routes.PORTS and not is_own:
+            who = program or "another program"
+            yield "warning", f"{number}/tcp is used by {who}: this node cannot serve routes", ()
 
 
 def _set(facts: Facts, name: str, value: str) -> tuple[str, ...]:

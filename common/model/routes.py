@@ -12,6 +12,9 @@ NETWORK_NAME = "shoal-routes"
 NETWORK_ID = "shoalroutes00000000000000"  # fixed, so that each part knows the network by its id
 # On that network, only the MAC addresses of proxies begin like this. Tasks accept no other sender.
 PROXY_MAC = "02:53"
+# A header of the proxy's own answers, and its values
+MARK = "Shoal-Proxy"
+NO_ROUTE, NO_TASK = "no-route", "no-task"
 
 
 def is_proxy(task: "Task") -> bool:

@@ -8,6 +8,7 @@ import re
 
 from common.errors import PortTaken
 from common.image_reference import SHARED_LOST
+from common.model.routes import is_proxy
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
 from manager.diagnosis.advice import command, update
@@ -59,8 +60,11 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[str, ...]:
     if any(words in error for words in PortTaken.WORDS):
         ports = set(demand(task).ports)
         named = {port for port in ports if re.search(rf"\b{port[1]}\b", error)} or ports
-        other = (other_ports(service, task, named),) if named else ()
+        other = (other_ports(service, task, named),) if named and not is_proxy(task) else ()
         return f"stop the program that has the port on {node}; to find it: ss -tulpn", *other
+    if "has no program haproxy" in error:
+        image = update(service, "--image", "haproxy:lts")
+        return f"run on {node}: apt install haproxy", f"use an image on all nodes: {image}"
     if "bind source path" in error:
         return (f"put the directory on {node}, with its files if another node has them",)
     if SHARED_LOST in error:

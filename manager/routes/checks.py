@@ -51,8 +51,8 @@ def _check_names(view: View, others: Iterable[ServiceRoute], own: Sequence[Servi
             hosts[other.host].append(other)
     for route in own:
         for other in hosts[route.host]:
-            if _stack(other) != _stack(route):
-                owner = f"stack {_stack(other)}" if _stack(other) else "no stack"
+            if other.stack != route.stack:
+                owner = f"stack {other.stack}" if other.stack else "no stack"
                 raise Conflict(
                     f"host {route.host} is in use by service {other.service.spec.name}, which "
                     f"belongs to {owner}; choose another name, or remove it there"
@@ -68,10 +68,6 @@ def _check_names(view: View, others: Iterable[ServiceRoute], own: Sequence[Servi
                     f"{other.service.spec.name}; name the same secret, or none"
                 )
         hosts[route.host].append(route)
-
-
-def _stack(route: ServiceRoute) -> str:
-    return route.service.spec.labels.get(extension_labels.STACK, "")
 
 
 def _check_certificates(view: View, own: Iterable[ServiceRoute]) -> None:

@@ -27,6 +27,10 @@ class ServiceRoute:
     def name(self) -> str:
         return self.host + self.path
 
+    @property
+    def stack(self) -> str:
+        return self.service.spec.labels.get(extension_labels.STACK, "")
+
 
 def routes_of(service: Service) -> list[ServiceRoute]:
     """Return the routes of `service`; none if it is being removed."""

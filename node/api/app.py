@@ -17,6 +17,7 @@ from node.api.cluster.certificates import CertificateRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
 from node.api.cluster.nodes import NodeRoutes
 from node.api.cluster.on_leader import on_leader
+from node.api.cluster.routes import ProxyRoutes
 from node.api.cluster.secrets import config_routes, secret_routes
 from node.api.cluster.service_exec import ServiceExecRoutes
 from node.api.cluster.services import ServiceRoutes
@@ -80,6 +81,7 @@ def make_app(daemon: Backend) -> web.Application:
         secret_routes(daemon),
         config_routes(daemon),
         StackRoutes(daemon),
+        ProxyRoutes(daemon),
         TaskRoutes(daemon),
         CertificateRoutes(daemon),
         DiagnosisRoutes(daemon),

@@ -12,6 +12,7 @@ from node.host.address import bind, split_port
 from node.listeners.capped import Capped, new_cap
 from node.metrics import engine_metrics
 from node.metrics.prometheus_text import CONTENT_TYPE, Metric, gauge, render
+from node.metrics.route_metrics import route_metrics
 
 DEFAULT_PORT = 9323  # the port that Docker's documentation uses
 KEEP_S = 1.0  # requests within this time get the same text, so that they cannot overload the daemon
@@ -48,6 +49,8 @@ class Collector:
             yield metric
         refused = await daemon.networks.refused_packets()
         for metric in engine_metrics.network_metrics(daemon.networks, refused):
+            yield metric
+        for metric in route_metrics(await daemon.route_counters()):
             yield metric
         for metric in self._membership():
             yield metric

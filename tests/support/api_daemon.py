@@ -4,6 +4,7 @@ The node has real code, but a fake kernel, and an engine that starts no processe
 the leader, and has a store in memory.
 """
 
+import asyncio
 import contextlib
 import random
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -129,6 +130,7 @@ async def api_daemon(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[B
             networks=networks,
             disk_warnings=(),
             task_needs=TaskNeeds,
+            route_counters=lambda: asyncio.sleep(0, []),
             manager=manager_on(store, Ids(rng)),
             swarm=swarm,
             load_swarm=lambda: swarm,

@@ -8,7 +8,7 @@
 #   docker.io, docker-cli      the docker command, as a client
 #   docker-registry            an image registry
 #   git                        repositories, to build images from them
-#   haproxy                    a proxy that finds the tasks of a service by DNS
+#   haproxy                    serves routes; also a proxy that finds the tasks of a service by DNS
 #   nginx, postgresql, redis   the programs in the lab's images for examples/shop
 #   pebble                     a certificate authority for tests, with a DNS server
 #   prometheus                 reads and checks the metrics

@@ -6,6 +6,7 @@ Names that users chose are only in maps and the list of certificates, never in t
 from collections.abc import Mapping
 
 from common.model.certificates import CHALLENGE_PATH, TOKEN_PATTERN
+from common.model.routes import MARK, NO_ROUTE, NO_TASK
 from worker.proxy.plan import (
     CRT_LIST,
     DIRECTORY,
@@ -46,6 +47,7 @@ defaults
   option redispatch 1
   retry-on conn-failure empty-response
   balance roundrobin
+  http-error status 503 content-type text/plain hdr {MARK} {NO_TASK} string "No task answers.\\n"
 
 frontend routes
   bind :80
@@ -75,7 +77,8 @@ frontend routes
   use_backend %[var(txn.host),concat(,txn.path,/),map_beg({map_path("routes")},unknown)]
 
 backend unknown
-  http-request return status 404 content-type text/plain string "No route has this name.\\n"
+  http-request return status 404 content-type text/plain hdr {MARK} {NO_ROUTE} \
+string "No route has this name.\\n"
 """
 # A task may have carried out a request before it closed the connection.
 _REPEAT_ONLY_READS = "  http-request disable-l7-retry unless METH_GET"

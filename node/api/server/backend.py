@@ -18,6 +18,7 @@ from worker.task_needs import TaskNeeds
 if TYPE_CHECKING:
     from manager.manager import Manager
     from node.membership.swarm import Swarm
+    from worker.proxy.statistics import RouteCounters
 
 
 class Backend(Protocol):
@@ -46,6 +47,10 @@ class Backend(Protocol):
 
     def task_needs(self) -> TaskNeeds:
         """Return what the unfinished tasks of this node use."""
+        ...
+
+    async def route_counters(self) -> "list[RouteCounters]":
+        """Return what this node's proxy has counted; nothing if none runs."""
         ...
 
     @property

@@ -45,6 +45,7 @@ GOOD = Facts(
     synchronized=True,
     disk=DISK,
     shoal_runs=False,
+    haproxy="2.6",
 )
 
 
@@ -56,7 +57,7 @@ def test_a_good_machine_has_a_line_for_each_subject() -> None:
     found = findings(GOOD)
     assert {finding.level for finding in found} == {"ok"}
     assert [finding.subject for finding in found] == [
-        *("kernel", "cgroups", "firewall", "ports", "clock", "disk", "sysctl")
+        *("kernel", "cgroups", "firewall", "ports", "clock", "disk", "sysctl", "routes")
     ]
 
 
@@ -64,6 +65,9 @@ def test_a_good_machine_has_a_line_for_each_subject() -> None:
     ("changes", "level", "text", "command"),
     [
         ({"kernel": KERNEL._replace(release="5.4.0-1")}, "error", "too old", "reboot"),
+        ({"haproxy": ""}, "warning", "haproxy is missing", "apt install haproxy"),
+        ({"haproxy": "2.4"}, "warning", "too old for routes", ""),
+        ({"ports": (Port(443, "tcp", "nginx"),)}, "warning", "443/tcp is used by nginx", ""),
         ({"kernel": KERNEL._replace(problem="this Python is")}, "error", "this Python is", ""),
         ({"kernel": KERNEL._replace(namespaces=frozenset())}, "error", "no namespaces", "reboot"),
         ({"kernel": KERNEL._replace(modules={"vxlan": "missing"}), "system": {"ubuntu"}},

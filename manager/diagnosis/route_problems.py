@@ -1,0 +1,48 @@
+"""Finds routes that do not answer, although their tasks run.
+
+Tasks that do not run are reported with their service, and so are those of the proxy.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from common.model import extension_labels, routes
+from common.model.service import Service
+from manager.diagnosis.advice import command, listed, update
+from manager.diagnosis.problems import Problem
+from manager.routes import proxy_service
+from manager.routes.status import RouteStatus
+from manager.store.view import View
+
+
+def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem]:
+    """Yield one problem for each service and cause."""
+    alike: dict[tuple[str, str, str], list[RouteStatus]] = {}
+    for route in found:
+        service = view.get(Service, route.service_id)
+        if service is not None and (cause := _cause(view, service, route)):
+            alike.setdefault((service.id, *cause), []).append(route)
+    for (id, reason, remedy), own in alike.items():
+        yield Problem(
+            severity="error",
+            kind="service",
+            id=id,
+            name=own[0].service,
+            text=f"does not answer at {listed(route.name for route in own)}",
+            reasons=(reason,),
+            remedy=remedy,
+        )
+
+
+def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, str] | None:
+    """Return the reason why `route` does not answer, and the remedy; or None."""
+    if proxy_service.find(view) is None:
+        return f"service {routes.PROXY} was removed", f"create it again: {update(service)}"
+    if not route.proxies:
+        return "no proxy runs on any node", f"see why: {command('why', routes.PROXY)}"
+    if route.answer == routes.NO_TASK:
+        return (
+            f"its tasks run, but the proxy cannot connect to their port {route.port}",
+            f"let the program listen at 0.0.0.0:{route.port}, not at 127.0.0.1; or name its port "
+            f"in the label {extension_labels.ROUTE}",
+        )
+    return None

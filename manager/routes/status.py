@@ -1,0 +1,118 @@
+"""Describes routes for the API, and tries them with a request through a proxy."""
+
+import asyncio
+import contextlib
+import re
+import ssl
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from common import tls
+from common.model import routes
+from common.model.base import Model
+from common.model.node import Node, NodeState
+from common.model.task import Task, TaskState
+from manager.routes import proxy_service
+from manager.routes.listing import ServiceRoute
+from manager.store.view import View
+
+TRY_S = 3.0  # for all requests together
+_AT_ONCE = 16
+_MARK = re.compile(rf"(?im)^{routes.MARK}: *([a-z-]+)".encode())
+
+
+class RouteStatus(Model, frozen=True, kw_only=True):
+    """A route as the API shows it.
+
+    `answer` is "" unless the route was tried, and a proxy has answered in time. Then it is "https"
+    or "http" if a task gave the answer, and otherwise `routes.NO_TASK` or `routes.NO_ROUTE`.
+    """
+
+    name: str
+    host: str
+    path: str
+    port: int
+    service: str
+    service_id: str
+    tasks: int  # those that can take requests
+    proxies: int  # those that run, in the whole cluster
+    answer: str
+
+
+def statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
+    proxies = len(proxy_nodes(view))
+    return [
+        RouteStatus(
+            name=route.name,
+            host=route.host,
+            path=route.path,
+            port=route.port,
+            service=route.service.spec.name,
+            service_id=route.service.id,
+            tasks=len(_serving(view, route.service.id)),
+            proxies=proxies,
+            answer="",
+        )
+        for route in found
+    ]
+
+
+def proxy_nodes(view: View) -> list[Node]:
+    """Return the nodes on which a proxy runs."""
+    proxy = proxy_service.find(view)
+    return _serving(view, proxy.id) if proxy is not None else []
+
+
+def _serving(view: View, service_id: str) -> list[Node]:
+    """Return the node of each task of the service that runs on the proxy's network."""
+    return [
+        node
+        for task in view.find(Task, service_id=service_id)
+        if task.status.state is task.desired_state is TaskState.RUNNING
+        and any(one.network_id == routes.NETWORK_ID for one in task.networks_attachments)
+        and (node := view.get(Node, task.node_id)) is not None
+        and node.status.state is not NodeState.DOWN
+    ]
+
+
+async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[RouteStatus]:
+    """Return `found` with the answers to a HEAD request for each route that has tasks.
+
+    The proxy of the node `own_id` is preferred, because a firewall may close the others' ports.
+    """
+    nodes = proxy_nodes(view)
+    if not nodes:
+        return list(found)
+    address = max(nodes, key=lambda node: node.id == own_id).status.addr
+    answers: dict[str, str] = {}
+    waiting = (route for route in found if route.tasks)
+
+    async def work() -> None:
+        for route in waiting:
+            with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
+                try:
+                    answers[route.name] = await _ask(address, route, secure=True)
+                except ssl.SSLError:  # the host has no certificate
+                    answers[route.name] = await _ask(address, route, secure=False)
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(TRY_S):
+            await asyncio.gather(*(work() for _ in range(_AT_ONCE)))
+    return [replace(route, answer=answers.get(route.name, "")) for route in found]
+
+
+async def _ask(address: str, route: RouteStatus, *, secure: bool) -> str:
+    if secure:
+        reader, writer = await asyncio.open_connection(
+            address, 443, ssl=tls.unverified_context(), server_hostname=route.host
+        )
+    else:
+        reader, writer = await asyncio.open_connection(address, 80)
+    try:
+        request = f"HEAD {route.path or '/'} HTTP/1.1\r\nHost: {route.host}\r\n"
+        writer.write(f"{request}User-Agent: shoal\r\nConnection: close\r\n\r\n".encode())
+        mark = _MARK.search(await reader.readuntil(b"\r\n\r\n"))
+    finally:
+        writer.transport.abort()
+    return mark[1].decode() if mark else "https" if secure else "http"
