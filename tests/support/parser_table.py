@@ -44,7 +44,7 @@ from manager.allocator import ipam
 from manager.ca import join_tokens
 from manager.raft import keyring, wal
 from manager.raft import message as raft
-from manager.specs import constraint, cron, extensions
+from manager.specs import constraint, cron, extensions, route_label
 from node.api.server import params
 from node.buildkit import frontend_attrs
 from node.buildkit import messages as buildkit
@@ -280,6 +280,7 @@ PARSERS = {
         "autoscale=1-5\nautoscale.cpu=70%\npublish.at=10.0.0.0/8",
     ]),
     "cron": Parser(cron.parse, ["*/5 1-3,7 * jan mon-fri", "@daily"], steps_per_byte=200),
+    "route": Parser(functools.partial(route_label.parse.__wrapped__, "x"), ["a.test:80,b/c:9"]),
     "constraint": Parser(constraint.parse, ["node.labels.a == b", "node.ip != 10.0.0.0/8"]),
     "name_filter": Parser(
         lambda text: list_filters.name_matches(text, "a" * 40 + "_web.1"),

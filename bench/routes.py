@@ -1,0 +1,210 @@
+"""Measures routes on three lab machines: `python -m bench.routes [speed] [updates] [many]`.
+
+speed    requests a second of a route, beside the same HAProxy configured by hand; needs wrk
+updates  lost requests and WebSockets through updates, a renewal and a change of leader
+many     the time until one of 1,000 routes has changed, and the proxy's memory
+"""
+
+import argparse
+import base64
+import contextlib
+import json
+import re
+import statistics
+import subprocess
+import sys
+import time
+from typing import Any
+
+from common.model.routes import NODE_HAPROXY, PROXY
+from lab import routes
+from lab.api import wait_until
+from lab.cluster import Cluster
+from lab.routes import Client, service
+
+PREFIX = "shoal-bench-routes"
+SYSTEM = [f"{at}:{at}:ro" for at in ("/usr", "/lib", "/lib64")]
+BY_HAND = """\
+global
+  maxconn 4000
+defaults
+  mode http
+  timeout connect 2s
+  timeout client 5m
+  timeout server 5m
+frontend web
+  bind :8080
+  option forwardfor
+  use_backend app if { req.hdr(host) -i speed.test }
+backend app
+  server one tasks.app:8000
+"""
+APP = """\
+global
+  maxconn 4000
+  nbthread 1
+defaults
+  mode http
+  timeout client 5m
+frontend app
+  bind :8000
+  http-request return status 200 content-type text/plain string hello
+"""
+
+
+def deploy(cluster: Cluster, stack: str, services: dict[str, Any]) -> None:
+    words = "stack", "deploy", "-q", "--resolve-image", "never", "-f", "-", stack
+    subprocess.run(
+        [sys.executable, "-m", "cli.main", *words],
+        input=json.dumps({"services": services}).encode(),
+        env=cluster.leader().shell_environment(),
+        check=True,
+    )
+
+
+def answers(cluster: Cluster, name: str, *, tls: bool = False) -> None:
+    for client in (Client(cluster, machine.ip) for machine in cluster.machines):
+        wait_until(lambda c=client: c.get(name, tls=tls).status == 200, name, 120)  # type: ignore[misc]
+
+
+def speed(cluster: Cluster) -> bool:
+    """Both proxies run in containers on m1 with a host port, and reach one task over an overlay."""
+
+    def haproxy(name: str, config: str, **more: Any) -> dict[str, Any]:
+        path = cluster.folder / f"{name}.cfg"
+        path.write_text(config)
+        return {
+            "image": routes.IMAGE,
+            "entrypoint": ["/usr/sbin/haproxy", "-f", "/haproxy.cfg"],
+            "volumes": [*SYSTEM, f"{path}:/haproxy.cfg:ro"],
+            **more,
+        }
+
+    here = {"placement": {"constraints": ["node.hostname==m1"]}}
+    app = haproxy("app", APP, deploy=here | {"labels": {"shoal.route": "speed.test:8000"}})
+    port = {"target": 8080, "published": 8080, "mode": "host"}
+    hand = haproxy("hand", BY_HAND, deploy=here, ports=[port], depends_on=["app"])
+    deploy(cluster, "speed", {"app": app, "hand": hand})
+    answers(cluster, "speed.test")
+    is_good = True
+    for title, more in (("kept", ()), ("new", ("-H", "Connection: close"))):
+        pairs = [
+            (_wrk(cluster, PROXY, 80, *more), _wrk(cluster, "speed_hand", 8080, *more))
+            for _ in range(9)
+        ]
+        rates, by_cpu = (sorted(own[n] / other[n] for own, other in pairs) for n in (0, 1))
+        print(
+            f"{title} connections: {rates[4]:.2f} of the requests a second by hand (from "
+            f"{rates[0]:.2f} to {rates[-1]:.2f}); {by_cpu[4]:.2f} for each second of CPU time"
+        )
+        is_good &= rates[4] >= 0.9
+    return is_good
+
+
+def _wrk(cluster: Cluster, proxy: str, port: int, *more: str) -> tuple[float, float]:
+    """Return the requests in a fixed time, and for each nanosecond of the proxy's CPU time."""
+    machine = cluster.machines[0]
+    [id] = (one["Id"] for one in machine.api.get("/containers/json") if proxy in one["Names"][0])
+
+    once: dict[str, Any] = {"one-shot": True}
+
+    def cpu_ns() -> int:
+        sample = machine.api.get(f"/containers/{id}/stats", stream=False, **once)
+        return int(sample["cpu_stats"]["cpu_usage"]["total_usage"])
+
+    before, url = cpu_ns(), f"http://{machine.ip}:{port}/"
+    done = cluster.switch.run(["wrk", "-t1", "-c32", "-d2s", "-H", "Host: speed.test", *more, url])
+    text = done.stdout.decode()
+    assert "Non-2xx" not in text, text
+    requests = float(re.findall(r"(\d+) requests in", text)[0])
+    return requests, requests / (cpu_ns() - before)
+
+
+def updates(cluster: Cluster, count: int = 20) -> bool:
+    def secret() -> dict[str, str]:
+        return {"Name": "tls", "Data": base64.b64encode(routes.certificate("*.up.test")).decode()}
+
+    def web(version: int) -> dict[str, Any]:
+        return {"web": service("web.up.test:8000", version=version, replicas=2, cert="tls")}
+
+    cluster.leader().api.post("/secrets/create", secret())
+    deploy(cluster, "chat", {"room": service("chat.up.test:8000", cert="tls")})
+    deploy(cluster, "up", web(0))
+    for name in ("chat.up.test", "web.up.test"):
+        answers(cluster, name, tls=True)
+    with contextlib.ExitStack() as stack:
+        clients = [Client(cluster, machine.ip) for machine in cluster.machines]
+        sockets = [stack.enter_context(c.websocket("chat.up.test", tls=True)) for c in clients]
+        loads = [stack.enter_context(client.load("web.up.test", tls=True)) for client in clients]
+        for version in range(1, count + 1):
+            deploy(cluster, "up", web(version))
+            if version == count // 4:
+                cluster.leader().api.post("/secrets/tls/versions", secret())
+            if version == count // 2:
+                old = cluster.leader()
+                old.kill_daemon()
+                wait_until(lambda o=old: cluster.leader().name != o.name, "a new leader", 60)  # type: ignore[misc]
+                old.start_daemon()
+                cluster.wait_ready(len(cluster.machines))
+        cut = sum(not routes.echoes(one) for one in sockets)
+    lost = [(why, n) for load in loads for why, n in load.items() if not why.isdecimal()]
+    print(
+        f"{count} updates, a renewal and a change of leader: {sum(n for _, n in lost)} of "
+        f"{sum(load.total() for load in loads)} requests and {cut} of 3 WebSockets lost",
+        *lost,
+    )
+    return not (lost or cut)
+
+
+def many(cluster: Cluster) -> bool:
+    names = [",".join(f"s{s}-{n}.many.test:8000" for n in range(100)) for s in range(10)]
+    deploy(cluster, "many", {f"s{number}": service(text) for number, text in enumerate(names)})
+    answers(cluster, "s9-99.many.test")
+    api, times = cluster.leader().api, []
+    with contextlib.ExitStack() as stack:
+        kept = [stack.enter_context(Client(cluster, m.ip).connect("")) for m in cluster.machines]
+        for number in range(21):
+            found, new = api.get("/services/many_s0"), f"new{number}.many.test"
+            found["Spec"]["Labels"]["shoal.route"] = names[0].replace("s0-0.many.test", new)
+            began = time.monotonic()
+            api.post("/services/many_s0/update", found["Spec"], version=found["Version"]["Index"])
+            for connection in kept:
+                while routes.ask(connection, new).status != 200:
+                    assert time.monotonic() - began < 60
+                    time.sleep(0.002)
+            times.append(1000 * (time.monotonic() - began))
+    [proxy] = (one for one in api.get("/containers/json") if one["Image"] == NODE_HAPROXY)
+    used = api.get(f"/containers/{proxy['Id']}/stats", stream=False)["memory_stats"]["usage"]
+    print(
+        f"one of 1,000 routes changes on all nodes in {statistics.median(times):.0f} ms (at most "
+        f"{max(times):.0f} ms); {PROXY} uses {used >> 20} MiB"
+    )
+    return statistics.median(times) < 100
+
+
+def main() -> int:
+    parts = {"speed": speed, "updates": updates, "many": many}
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("parts", nargs="*", help="default: all")
+    names = parser.parse_args().parts or list(parts)
+    if unknown := set(names) - set(parts):
+        parser.error(f"{min(unknown)} is not one of {', '.join(parts)}")
+    cluster = Cluster(PREFIX)
+    cluster.down()
+    try:
+        cluster.up(3)
+        routes.load_image(cluster)
+        results = [parts[name](cluster) for name in names]  # type: ignore[operator]
+        for machine in cluster.machines:
+            for line in machine.log.read_text().splitlines():
+                if "level=warning" in line or "level=error" in line:
+                    print(f"{machine.name}: {line[:300]}")
+        return 0 if all(results) else 1
+    finally:
+        cluster.down()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,150 @@
+"""Deploys routes, good and bad ones. A refusal must leave the store as it was."""
+
+import re
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from common.errors import Conflict, Invalid, ShoalError
+from common.model.mounts import Mount
+from common.model.network import Network
+from common.model.node import EngineDescription
+from common.model.routes import NETWORK_ID, NETWORK_NAME, PROXY
+from common.model.secret import SecretSpec
+from common.model.service import Service, ServiceSpec, UpdateConfig
+from common.model.stack import StackSpec
+from common.model.task import ContainerSpec, PortConfig
+from lab.routes import certificate
+from manager.diagnosis.route_problems import route_problems
+from manager.routes.listing import all_routes
+from manager.routes.status import statuses
+from manager.specs.route_label import parse
+from tests.support import build
+from tests.unit.manager.api.conftest import World
+
+GOOD, OTHER = certificate("*.a.test"), certificate("b.test")
+CHAIN = GOOD[: GOOD.index(b"-----BEGIN PRIVATE")]
+OTHER_KEY = OTHER[OTHER.index(b"-----BEGIN PRIVATE") :]
+
+
+def routed(name: str, route: str, cert: str = "", **more: object) -> ServiceSpec:
+    labels = {"shoal.route": route} | ({"shoal.route.cert": cert} if cert else {})
+    return build.service(name, labels=labels, **more).spec
+
+
+def publishing(name: str, number: int, mode: str = "ingress") -> ServiceSpec:
+    port = PortConfig(target_port=80, published_port=number, publish_mode=mode)
+    return build.service(name, ports=[port]).spec
+
+
+@pytest.fixture(autouse=True)
+async def _newest_release(world: World) -> None:
+    [cluster] = world.store.view().find(type(build.cluster()))
+    await world.put(replace(cluster, release="0.3.0"))
+
+
+_PIECES = ["a", "B", "-", ".", "/", ":", ",", "80", " ", "\n", "\r", ";", "#", "%[", "$", '"', "é"]
+
+
+@given(st.lists(st.sampled_from(_PIECES), max_size=6), st.integers(0, 13))
+def test_an_accepted_route_has_only_harmless_characters(pieces: list[str], at: int) -> None:
+    good = "a.test/api:80"
+    try:
+        found = parse("label", good[:at] + "".join(pieces) + good[at:])
+    except Invalid:
+        return
+    for route in found:
+        assert re.fullmatch(r"[a-z0-9][a-z0-9.-]*(/[\w.~-]+)*", route.name, re.ASCII)
+        assert parse("label", f"{route.name}:{route.port}") == (route,)
+
+
+@pytest.mark.parametrize(
+    ("services", "words"),
+    [
+        ([routed("t_a", "a.test")], "write HOST:PORT"),
+        ([routed("t_a", "a.test:80\nbackend x")], "white space"),
+        ([routed("t_a", "https://a.test:80")], "leave out the scheme"),
+        ([routed("t_a", "*.a.test:80")], "wildcards"),
+        ([routed("t_a", "192.0.2.1:80")], "not an address"),
+        ([routed("t_a", "a.test/../b:80")], "a path has"),
+        ([routed("t_a", "WWW.a.test/other:80")], "belongs to stack s"),
+        ([routed("t_a", "c.test:80"), routed("t_b", "c.test/:81")], "leads to service t_a"),
+        ([routed("t_a", "c.test:80", networks=("host",))], "network host"),
+        ([routed("t_a", "c.test:80", "none")], "secret 'none' not found"),
+        ([routed("t_a", "c.test:80", "s_tls")], r"is for \*.a.test, not c.test"),
+        ([publishing("t_a", 80)], "t_a publishes port 80"),
+        ([publishing("t_a", 443, "host")], "t_a publishes port 443"),
+        ([build.service("t_a", networks=(NETWORK_NAME,)).spec], "only for services with"),
+        ([build.service("t_a", labels={"shoal.route.cert": "s_tls"}).spec], "but no shoal.route"),
+        ([build.service("t_a", labels={"shoal.route.trusted": "::/0"}).spec], "set it on"),
+    ],
+)
+async def test_a_bad_route_changes_nothing(
+    world: World, services: list[ServiceSpec], words: str
+) -> None:
+    secret = SecretSpec(name="s_tls", data=GOOD)
+    first = routed("s_web", "www.a.test:80", "tls")
+    await world.api.stacks.deploy(StackSpec(name="s", services=(first,), secrets=(secret,)))
+    before = world.store.view().version
+    with pytest.raises(ShoalError, match=words):
+        await world.api.stacks.deploy(StackSpec(name="t", services=tuple(services)))
+    assert world.store.view().version == before
+
+
+@pytest.mark.parametrize("data", [CHAIN, CHAIN + OTHER_KEY, OTHER, GOOD.replace(b"M", b"N"), b"x"])
+async def test_a_certificate_in_use_cannot_be_spoiled_or_removed(world: World, data: bytes) -> None:
+    odd = b"\xef\xbb\xbfcomment\r\n\r\n" + GOOD.replace(b"\n", b"\r\n\r\n")
+    await world.api.secrets.create(SecretSpec(name="tls", data=odd))
+    await world.api.services.create(routed("web", "www.a.test:80", "tls"))
+    with pytest.raises(Invalid, match="secret tls is"):
+        await world.api.secrets.renew("tls", SecretSpec(data=data))
+    with pytest.raises(Invalid, match="in use by the following service: web"):
+        await world.api.secrets.remove("tls")
+
+
+async def test_a_taken_port_or_an_old_node_refuses_the_first_route(world: World) -> None:
+    await world.api.services.create(publishing("traefik", 443))
+    with pytest.raises(Conflict, match="traefik publishes port 443"):
+        await world.api.services.create(routed("web", "a.test:80"))
+    node = build.node("n1")
+    old = replace(node.description, engine=EngineDescription(engine_version="0.2.0"))
+    await world.put(replace(node, description=old))
+    with pytest.raises(Conflict, match=r"install release 0\.3\.0 on n1"):
+        await world.api.services.create(routed("web", "a.test:80"))
+    view = world.store.view()
+    assert (view.count(Service), view.count(Network)) == (1, 0)
+
+
+async def test_the_proxy_comes_with_the_first_route_and_may_go_after_the_last(world: World) -> None:
+    services = world.api.services
+    web = await services.create(routed("web", "a.test:80"))
+    assert [wish.target for wish in web.spec.task_template.networks] == [NETWORK_ID]
+    with pytest.raises(Conflict, match="serves the routes of web"):
+        await services.remove(PROXY)
+    view = world.store.view()
+    [problem] = route_problems(view, statuses(view, all_routes(view)))
+    assert (problem.name, problem.reasons) == ("web", ("no proxy runs on any node",))
+    web = await services.update("web", web.version.index, replace(web.spec, labels={}))
+    assert web.spec.task_template.networks == ()
+    with pytest.raises(Conflict, match=f"shoal service rm {PROXY}"):
+        await services.create(publishing("traefik", 80))
+    first = services.get(PROXY).id
+    await services.remove(PROXY)
+    await services.update("web", web.version.index, web.spec, rollback="previous")
+    assert services.get(PROXY).id != first
+
+
+async def test_start_first_is_the_default_unless_tasks_would_share_files(world: World) -> None:
+    data = ContainerSpec(image="db:1", mounts=(Mount(type="volume", source="d", target="/d"),))
+    wanted = (
+        routed("s_web", "a.test:80"),
+        routed("s_db", "b.test:80", task=build.task_spec(container_spec=data)),
+        routed("s_own", "c.test:80", update=UpdateConfig(order="stop-first")),
+    )
+    await world.api.stacks.deploy(StackSpec(name="s", services=wanted))
+    configs = [world.api.services.get(one.name).spec.update_config for one in wanted]
+    assert [one is not None and one.order == "start-first" for one in configs] == [1, 0, 0]
+    again = await world.api.stacks.deploy(StackSpec(name="s", services=wanted))
+    assert {part.action for part in again} == {"keep"}

@@ -1,0 +1,98 @@
+"""Follows random changes of the store to the route tables of nodes."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.base import Annotations, Object
+from common.model.certificates import Certificate
+from common.model.routes import NETWORK_ID, PROXY
+from common.model.service import Service
+from common.model.task import NetworkAttachment, Task, TaskState
+from common.protocol.dispatcher import Assign, EncodedAssign, decode_to_agent, encode
+from manager.dispatcher.assignments import Assignments
+from tests.support import build
+from worker.proxy.route_table import RouteTable
+
+NODES = ("n1", "n2")
+
+
+def service(name: str, route: str = "") -> Service:
+    labels = {"shoal.route": route} if route else {}
+    return replace(build.service(name, networks=(NETWORK_ID,), labels=labels), id=name)
+
+
+def task(of: Service, number: int, node: str, desired: TaskState = TaskState.RUNNING) -> Task:
+    made = build.task(of, id=f"{of.id}-{number}", slot=number, node=node, desired=desired)
+    return replace(
+        made,
+        status=replace(made.status, state=TaskState.RUNNING),
+        service_annotations=Annotations(name=of.spec.name, labels=of.spec.labels),
+        networks_attachments=(
+            NetworkAttachment(network_id=NETWORK_ID, addresses=(f"10.0.0.{number}/24",)),
+        ),
+    )
+
+
+def change(rng: random.Random) -> Object:
+    name, number = rng.choice("ab"), rng.randint(1, 3)
+    desired = rng.choice((TaskState.RUNNING, TaskState.SHUTDOWN))
+    return rng.choice(
+        (
+            service(name, rng.choice(("", f"{name}.test:80"))),
+            task(service(name), number, "n2", desired),
+            task(service(PROXY), 9, "n1"),
+            Certificate(id=f"{name}.test", chain=rng.choice(("", "one", "two")), key="key"),
+        )
+    )
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_only_nodes_with_a_proxy_get_the_table_and_it_matches_the_store(seed: int) -> None:
+    rng, assignments, table = random.Random(seed), Assignments(), RouteTable()
+    store: dict[str, Object] = {}
+
+    def take(node: str, sent: EncodedAssign) -> None:
+        assign = decode_to_agent(encode(sent))
+        assert isinstance(assign, Assign)
+        if assign.routes is not None:
+            assert node == "n1"
+            table.apply(assign.routes)
+
+    for node in NODES:
+        assignments.observe(replace(build.node(node), id=node), removed=False)
+        take(node, assignments.connect(node))
+    for _ in range(150):
+        changed, removed = change(rng), rng.random() < 0.2
+        if not removed:
+            store[changed.id] = changed
+            assignments.observe(changed, removed=False)
+        elif changed.id in store:
+            assignments.observe(store.pop(changed.id), removed=True)
+        if rng.random() < 0.1:
+            take("n1", assignments.connect("n1"))
+        if rng.random() < 0.5:
+            continue
+        for node, sent in assignments.flush().increments.items():
+            take(node, sent)
+        if f"{PROXY}-9" in store:
+            routes = {route.host: set(route.servers) for route in table.wanted({}).routes}
+            assert routes == expected(store)
+            assert table.certificates == {
+                one.id: f"{one.chain}\nkey".encode()
+                for one in store.values()
+                if isinstance(one, Certificate) and one.chain and one.id in routes
+            }
+
+
+def expected(store: dict[str, Object]) -> dict[str, set[str]]:
+    return {
+        f"{one.id}.test": {
+            f"10.0.0.{own.slot}:80"
+            for own in store.values()
+            if isinstance(own, Task) and own.service_id == one.id and own.desired_state.to_run
+        }
+        for one in store.values()
+        if isinstance(one, Service) and one.spec.labels
+    }
