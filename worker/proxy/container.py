@@ -43,6 +43,11 @@ def _bind(source: Path, target: str, *, read_only: bool) -> Mount:
     return Mount(type="bind", source=os.path.realpath(source), target=target, read_only=read_only)
 
 
+def has_ipv6() -> bool:
+    """Whether the kernel has IPv6. If not, HAProxy would fail to listen at such an address."""
+    return os.path.exists("/proc/net/if_inet6")
+
+
 def installed() -> tuple[int, ...]:
     """Return a value that changes when the node's HAProxy or any library is updated."""
     paths = filter(os.path.exists, (haproxy.find(), "/etc/ld.so.cache"))

@@ -6,7 +6,7 @@ Names that users chose are only in maps and the list of certificates, never in t
 from collections.abc import Mapping
 
 from common.model.certificates import CHALLENGE_PATH, TOKEN_PATTERN
-from common.model.routes import MARK, NO_ROUTE, NO_TASK
+from common.model.routes import MARK, NO_ROUTE, NO_TASK, PORTS
 from worker.proxy.plan import (
     CRT_LIST,
     DIRECTORY,
@@ -19,15 +19,6 @@ from worker.proxy.plan import (
 
 CONFIG = "haproxy.cfg"
 KEEP_ALIVE_S = 75  # longer than the 60 s after which most load balancers close idle connections
-_FORWARDING = (
-    "Forwarded",
-    "X-Forwarded-For",
-    "X-Forwarded-Host",
-    "X-Forwarded-Port",
-    "X-Forwarded-Proto",
-    "X-Real-IP",
-)
-_DISTRUST = "\n".join(f"  http-request del-header {name} unless trusted" for name in _FORWARDING)
 
 _FIXED = f"""\
   stats socket {DIRECTORY}/sockets/admin mode 600 level admin
@@ -45,13 +36,12 @@ defaults
   timeout client-fin 30s
   retries 3
   option redispatch 1
-  retry-on conn-failure empty-response
   balance roundrobin
   http-error status 503 content-type text/plain hdr {MARK} {NO_TASK} string "No task answers.\\n"
 
 frontend routes
-  bind :80
-  bind :443 ssl crt-list {CRT_LIST} strict-sni alpn h2,http/1.1
+  bind "$HTTP" v6only
+  bind "$HTTPS" v6only ssl crt-list {CRT_LIST} strict-sni alpn h2,http/1.1
   log global
   option httplog
   option dontlog-normal
@@ -59,20 +49,21 @@ frontend routes
   option http-ignore-probes
   option idle-close-on-response
   option forwardfor
-  acl trusted src,map_ip({map_path("trusted")}) -m found
+  acl trusted var(sess.trusted) -m found
   acl challenge path_beg {CHALLENGE_PATH}
   acl token path_reg '^{CHALLENGE_PATH.replace(".", "[.]")}{TOKEN_PATTERN}$'
   acl account str(thumbprint),map({map_path("acme")}) -m found
   acl secure var(txn.host),map({map_path("secure")}) -m found
   acl was_secure req.hdr(X-Forwarded-Proto) -i https
+  tcp-request session set-var(sess.trusted) src,map_ip({map_path("trusted")})
   http-request return status 200 content-type text/plain lf-string \
 "%[path,field(4,/)].%[str(thumbprint),map({map_path("acme")})]" if challenge token account
-  http-request deny deny_status 400 if {{ req.hdr(host) -m sub / }}
-{_DISTRUST}
-  http-request set-var(txn.host) req.hdr(host),field(1,:),rtrim(.),lower
+  http-request del-header x-forwarded- -m beg unless trusted
+  http-request del-header forwarded unless trusted
+  http-request del-header x-real-ip unless trusted
+  http-request set-var(txn.host) req.hdr(host),field(1,:/),rtrim(.),lower
   http-request redirect scheme https code 308 if !{{ ssl_fc }} secure !was_secure !challenge
-  http-request set-header X-Forwarded-Proto https if {{ ssl_fc }}
-  http-request set-header X-Forwarded-Proto http unless was_secure
+  http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)] unless trusted was_secure
   http-request set-var(txn.path) path
   use_backend %[var(txn.host),concat(,txn.path,/),map_beg({map_path("routes")},unknown)]
 
@@ -80,15 +71,16 @@ backend unknown
   http-request return status 404 content-type text/plain hdr {MARK} {NO_ROUTE} \
 string "No route has this name.\\n"
 """
-# A task may have carried out a request before it closed the connection.
-_REPEAT_ONLY_READS = "  http-request disable-l7-retry unless METH_GET"
 
 
-def files(state: State, pems: Mapping[str, Pem], token: str) -> dict[str, bytes]:
+def files(state: State, pems: Mapping[str, Pem], token: str, *, ipv6: bool) -> dict[str, bytes]:
     """Return the files by name. A process that has read them shows `token` as its description."""
-    lines = ["global", f"  description {token}", _FIXED]
+    lines = ["global", f"  description {token}"]
+    for name, port in zip(("HTTP", "HTTPS"), PORTS, strict=True):
+        lines.append(f"  setenv {name} :{port}" + f",:::{port}" * ipv6)
+    lines.append(_FIXED)
     for backend in (f"r{number}" for number in range(state.size)):
-        lines += (f"backend {backend}", _REPEAT_ONLY_READS)
+        lines.append(f"backend {backend}")
         lines += (f"  server {at} {at} {SERVER_OPTIONS}" for at in state.servers.get(backend, ()))
     texts = {
         CONFIG: lines,

@@ -188,7 +188,7 @@ class NodeProxy:
         state, token = plan.first_state(wanted), os.urandom(8).hex()
         await self._set_worker(None)
         installed = await asyncio.to_thread(container.installed)
-        files = haproxy_config.files(state, wanted.certificates, token)
+        files = haproxy_config.files(state, wanted.certificates, token, ipv6=container.has_ipv6())
         await asyncio.to_thread(self.control.write, files)
         try:
             await begin()

@@ -1,0 +1,59 @@
+"""Waits until the routes of a stack answer, and says so."""
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError
+from cli.output import format as fmt
+from common.model.routes import NO_TASK, PROXY
+
+WAIT_S = 60.0  # without a health check, a task runs before its program listens
+POLL_S = 0.25
+_SCHEMES = ("http", "https")
+
+Shown = dict[str, Any]
+
+
+def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
+    """Return the stack's routes when all that have tasks answer. Raises CliError.
+
+    Waits `timeout_s` seconds, but at most `WAIT_S`.
+    """
+    until = time.monotonic() + min(timeout_s, WAIT_S)
+    answered: dict[str, Shown] = {}  # the leader may have no time to try all of them each time
+    while True:
+        found: list[Shown] = client.get("/shoal/routes", stack=stack, **{"try": True})
+        answered |= {one["Name"]: one for one in found if one["Answer"] in _SCHEMES}
+        silent = [one for one in found if one["Tasks"] and one["Name"] not in answered]
+        is_late = time.monotonic() >= until
+        failed = [one for one in silent if not one["Proxies"] or one["Answer"] == NO_TASK]
+        if is_late and failed:
+            raise CliError(f"route {failed[0]['Name']} does not answer: {_reason(failed[0])}")
+        if is_late or not silent:
+            return [answered.get(one["Name"], one) for one in found]
+        time.sleep(POLL_S)
+
+
+def _reason(route: Shown) -> str:
+    if not route["Proxies"]:
+        return f"no proxy runs; see: shoal why {PROXY}"
+    return (
+        f"the proxy cannot connect to port {route['Port']} of the tasks; see: shoal why "
+        f"{route['Service']}"
+    )
+
+
+def show_routes(routes: list[Shown], certificates: Mapping[str, str]) -> None:
+    """Print a line for each route. `certificates` describes the usable ones, by host."""
+    for route in routes:
+        certificate = certificates.get(route["Host"])
+        scheme = "https" if certificate else route["Answer"]
+        text = f"{scheme}://{route['Name']} answers"
+        if route["Answer"] not in _SCHEMES:
+            state = "gave no answer in time" if route["Tasks"] else "has no tasks"
+            text = f"{route['Name']} {state}"
+        click.echo(fmt.printable(text + (f"; certificate {certificate}" if certificate else "")))
