@@ -23,6 +23,7 @@ from cli.output.command import for_each, list_options, pass_client
 from cli.output.homes import show_homes
 from cli.output.logs import log_options
 from cli.output.plan import show_plan
+from cli.output.routes import WAIT_S, show_routes, wait_answering
 from cli.output.service_logs import LogQuery, Names, show_logs
 from cli.output.stack_progress import check, wait_deployed
 from cli.output.tasks import show_tasks, task_list_options
@@ -173,8 +174,10 @@ def deploy(
             check(found)
             if not quiet and any(map(_has_mounts, spec["Services"])):
                 show_homes(client, services)
-            if not quiet and any(map(_has_routes, spec["Services"])):
-                after_deployment(client, services.values())
+            if any(map(_has_routes, spec["Services"])):
+                routes = wait_answering(client, spec["Name"], timeout / fmt.SECOND_NS or WAIT_S)
+                if not quiet:
+                    show_routes(routes, after_deployment(client, services.values()))
         except CliError as caught:
             error = caught
     if as_json:

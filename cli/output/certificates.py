@@ -33,8 +33,8 @@ def accepts_terms(directory: str) -> bool:
     return click.confirm("Do you accept its terms of service?", err=True)
 
 
-def after_deployment(client: Client, services: Collection[str]) -> None:
-    """Say whether the routes of `services` have certificates. The first time, offer to get them.
+def after_deployment(client: Client, services: Collection[str]) -> dict[str, str]:
+    """Describe the certificates for the routes of `services`, by host. Offer to get the first.
 
     A missing certificate is only a warning: the services run, and DNS records may come later.
     """
@@ -44,16 +44,18 @@ def after_deployment(client: Client, services: Collection[str]) -> None:
 
     if any(one["State"] == "off" for one in filter(is_ours, client.get("/shoal/certificates"))):
         if client.get("/shoal/acme")["State"] == "off":
-            return
+            return {}
         if accepts_terms(LETS_ENCRYPT):
             client.post("/shoal/acme/enable", {"Directory": LETS_ENCRYPT, "AcceptTerms": True})
+    usable = {}
     for one in wait_settled(client, lambda one: is_ours(one) and not one["NotAfter"], is_ours):
         if one["State"] in ("valid", "own") or (one["State"] == "ordering" and one["NotAfter"]):
-            click.echo(fmt.printable(f"https://{one['Host']}: certificate {described(one)}"))
+            usable[one["Host"]] = described(one)
         else:
             hint = "run: shoal certificate enable" if one["State"] == "off" else "see: shoal why"
             text = f"WARNING: certificate of {one['Host']}: {described(one)}; {hint}"
             click.echo(fmt.printable(text), err=True)
+    return usable
 
 
 def wait_settled(

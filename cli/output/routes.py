@@ -12,6 +12,7 @@ from cli.output import format as fmt
 from common.model.routes import NO_TASK, PROXY
 
 WAIT_S = 60.0  # without a health check, a task runs before its program listens
+SILENCE_S = 10.0  # no answer at all is no error: the leader may not be able to reach a proxy
 POLL_S = 0.25
 _SCHEMES = ("http", "https")
 
@@ -23,14 +24,14 @@ def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
 
     Waits `timeout_s` seconds, but at most `WAIT_S`.
     """
-    until = time.monotonic() + min(timeout_s, WAIT_S)
+    start = time.monotonic()
     answered: dict[str, Shown] = {}  # the leader may have no time to try all of them each time
     while True:
         found: list[Shown] = client.get("/shoal/routes", stack=stack, **{"try": True})
         answered |= {one["Name"]: one for one in found if one["Answer"] in _SCHEMES}
         silent = [one for one in found if one["Tasks"] and one["Name"] not in answered]
-        is_late = time.monotonic() >= until
         failed = [one for one in silent if not one["Proxies"] or one["Answer"] == NO_TASK]
+        is_late = time.monotonic() - start >= min(timeout_s, WAIT_S if failed else SILENCE_S)
         if is_late and failed:
             raise CliError(f"route {failed[0]['Name']} does not answer: {_reason(failed[0])}")
         if is_late or not silent:

@@ -10,8 +10,15 @@ from common.model.service import Service
 from manager.diagnosis.advice import command, listed, update
 from manager.diagnosis.problems import Problem
 from manager.routes import proxy_service
-from manager.routes.status import RouteStatus
+from manager.routes.listing import all_routes, routes_of
+from manager.routes.status import RouteStatus, statuses, tried
 from manager.store.view import View
+
+
+async def tried_routes(view: View, only: Service | None, own_id: str) -> list[Problem]:
+    """Send a request to each route, or to those of `only`, and return the problems."""
+    found = statuses(view, all_routes(view) if only is None else routes_of(only))
+    return list(route_problems(view, await tried(view, found, own_id)))
 
 
 def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import random
 import re
 import ssl
 from collections.abc import Iterable, Sequence
@@ -17,7 +18,7 @@ from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute
 from manager.store.view import View
 
-TRY_S = 3.0  # for all requests together
+TRY_S = 5.0  # for all requests together; the proxy itself tries a closed port for 3 s
 _AT_ONCE = 16
 _MARK = re.compile(rf"(?im)^{routes.MARK}: *([a-z-]+)".encode())
 
@@ -86,7 +87,8 @@ async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[R
         return list(found)
     address = max(nodes, key=lambda node: node.id == own_id).status.addr
     answers: dict[str, str] = {}
-    waiting = (route for route in found if route.tasks)
+    # In random order, so that repeated calls reach all routes, even if there are thousands.
+    waiting = (route for route in random.sample(found, len(found)) if route.tasks)
 
     async def work() -> None:
         for route in waiting:

@@ -71,6 +71,7 @@ def lab(cluster: Cluster) -> Cluster:
     cluster.machines[0].api.post("/secrets/create", data(FIRST))
     done = deploy(cluster, "chat", room=service("chat.safe.test:8000", cert="tls"))
     assert done.returncode == 0, done.stderr
+    assert "https://chat.safe.test answers; certificate valid until" in done.stdout
     done = deploy(cluster, "shop", **shop(1))
     assert done.returncode == 0, done.stderr
     for name in ("shop.test", "shop.test/api"):
@@ -96,6 +97,23 @@ def test_host_and_path_choose_the_service(lab: Cluster) -> None:
     assert {name: version(name) for name in expected} == expected
     assert clients(lab)[0].get("chat.safe.test/a?b").location == "https://chat.safe.test/a?b"
     assert clients(lab)[0].shown_certificate("shop.test") == b""
+
+
+def test_users_see_the_routes_and_why_one_does_not_answer(lab: Cluster) -> None:
+    def is_counted() -> bool:
+        start = 'shoal_route_errors_total{route="dead.test",service="shop_api"} '
+        lines = lab.machines[0].api.get("/metrics").splitlines()
+        return any(line.startswith(start) and line != f"{start}0" for line in lines)
+
+    def is_explained() -> bool:
+        found = lab.machines[0].api.get("/shoal/problems", service="shop_api")
+        return any("cannot connect to their port 9" in str(one["Reasons"]) for one in found)
+
+    label(lab, "shop_api", {"shoal.route": "shop.test/api:9000,dead.test:9"})
+    wait_until(is_explained, "the wrong port is explained", 90)
+    wait_until(is_counted, "the error is counted", 90, 0.2)
+    rows = [line.split()[:6] for line in shoal(lab, "route", "ls").stdout.splitlines()]
+    assert ["chat.safe.test", "chat_room", "8000", "1", "valid", "until"] in rows
 
 
 def test_only_named_addresses_may_forward(lab: Cluster) -> None:

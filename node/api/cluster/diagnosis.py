@@ -45,6 +45,7 @@ class DiagnosisRoutes:
         from manager.diagnosis.certificate_problems import certificate_problems
         from manager.diagnosis.path_problems import concerns
         from manager.diagnosis.problems import all_problems
+        from manager.diagnosis.route_problems import tried_routes
 
         manager = leading_manager(self._daemon)
         service = request.query.get("service", "")
@@ -56,6 +57,7 @@ class DiagnosisRoutes:
             lambda: all_problems(view, managers, history, wanted),
         )
         found += certificate_problems(view, self._daemon.clock.now())
+        found += await tried_routes(view, wanted, self._daemon.swarm.node_id)
         found.sort(key=lambda problem: problem.severity)
         if wanted is not None:
             found = [
