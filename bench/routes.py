@@ -1,8 +1,9 @@
-"""Measures routes on three lab machines: `python -m bench.routes [speed] [updates] [many]`.
+"""Measures routes on three lab machines: `python -m bench.routes [PART]...`.
 
 speed    requests a second of a route, beside the same HAProxy configured by hand; needs wrk
 updates  lost requests and WebSockets through updates, a renewal and a change of leader
 many     the time until one of 1,000 routes has changed, and the proxy's memory
+idle     the memory that the code for routes costs a node without routes
 """
 
 import argparse
@@ -182,8 +183,25 @@ def many(cluster: Cluster) -> bool:
     return statistics.median(times) < 100
 
 
+def idle(_: Cluster) -> bool:
+    """Run the modules that a worker loads for routes a second time, and count what they keep."""
+    script = """
+import importlib, sys, tracemalloc, node.daemon, node.make_agent
+own = [n for n in sys.modules if n.startswith("worker.proxy") or n in sys.argv]
+for name in own: del sys.modules[name]
+tracemalloc.start()
+for name in own: importlib.import_module(name)
+print(tracemalloc.get_traced_memory()[0])
+"""
+    names = "haproxy", "server_certificate", "model.routes", "model.certificates", "protocol.routes"
+    more = ["csv", "node.metrics.route_metrics", *(f"common.{name}" for name in names)]
+    size = int(subprocess.check_output([sys.executable, "-c", script, *more]))
+    print(f"a worker without routes holds {size >> 10} KiB for them")
+    return size < 1 << 20
+
+
 def main() -> int:
-    parts = {"speed": speed, "updates": updates, "many": many}
+    parts = {"speed": speed, "updates": updates, "many": many, "idle": idle}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -23,6 +23,7 @@ KEEP_ALIVE_S = 75  # longer than the 60 s after which most load balancers close 
 _FIXED = f"""\
   stats socket {DIRECTORY}/sockets/admin mode 600 level admin
   fd-hard-limit 131072
+  ssl-load-extra-files none
   log stdout format raw local0 info
 
 defaults

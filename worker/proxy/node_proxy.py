@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from common.backoff import Backoff
 from common.errors import Unavailable
+from common.model.routes import PROXY
 from common.protocol.routes import RouteChange
 from worker.proxy import container, haproxy_config, plan, statistics
 from worker.proxy.control import Control, NotRunning
@@ -176,7 +177,9 @@ class NodeProxy:
                     self._retired.append(_Retired(changed, until))
 
     async def _reload(self) -> None:
-        await self.control.ask("reload", "master")
+        # Depending on its version, HAProxy closes the connection, or answers only when it is done.
+        with contextlib.suppress(Unavailable):
+            await self.control.ask("reload", "master")
 
     async def _load(
         self,
@@ -200,21 +203,20 @@ class NodeProxy:
 
     async def _pid_of(self, token: str, runs: Callable[[], bool] | None) -> str:
         """Wait for the worker with `token`. Return "" if the container has ended before."""
-        until = asyncio.get_running_loop().time() + LOAD_S
+        now = asyncio.get_running_loop().time
+        start = now()
         while runs is None or runs():
             try:
                 info = await self.control.info()
                 if info.get("description") == token:
                     return info["pid"]
             except NotRunning:
-                if runs is None:  # the socket stays open during a reload
+                if runs is None and now() > start + SETTLE_S:  # it has ended instead of reloading
                     raise
             except Unavailable:
                 pass
-            if asyncio.get_running_loop().time() > until:
-                raise Unavailable(
-                    "HAProxy has not loaded its files: shoal service logs shoal-proxy"
-                )
+            if now() > start + LOAD_S:
+                raise Unavailable(f"HAProxy has not loaded its files: shoal service logs {PROXY}")
             await asyncio.sleep(_POLL_S)
         return ""
 
