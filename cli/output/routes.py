@@ -35,8 +35,17 @@ def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
         if is_late and failed:
             raise CliError(f"route {failed[0]['Name']} does not answer: {_reason(failed[0])}")
         if is_late or not silent:
+            _warn_of_failed_proxies(client)
             return [answered.get(one["Name"], one) for one in found]
         time.sleep(POLL_S)
+
+
+def _warn_of_failed_proxies(client: Client) -> None:
+    for problem in client.get("/shoal/problems", service=PROXY):
+        if problem["Name"] == PROXY and problem["Tried"]:  # without failures, they are starting
+            reasons = "; ".join(problem["Reasons"])
+            text = f"WARNING: not all nodes serve routes: {reasons}; see: shoal why {PROXY}"
+            click.echo(fmt.printable(text), err=True)
 
 
 def _reason(route: Shown) -> str:
