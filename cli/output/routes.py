@@ -25,18 +25,19 @@ def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
     Waits `timeout_s` seconds, but at most `WAIT_S`.
     """
     start = time.monotonic()
-    answered: dict[str, Shown] = {}  # the leader may have no time to try all of them each time
+    answers: dict[str, str] = {}  # the leader may have no time to try all routes each time
     while True:
         found: list[Shown] = client.get("/shoal/routes", stack=stack, **{"try": True})
-        answered |= {one["Name"]: one for one in found if one["Answer"] in _SCHEMES}
-        silent = [one for one in found if one["Tasks"] and one["Name"] not in answered]
+        answers |= {one["Name"]: one["Answer"] for one in found if one["Answer"]}
+        found = [one | {"Answer": answers.get(one["Name"], "")} for one in found]
+        silent = [one for one in found if one["Tasks"] and one["Answer"] not in _SCHEMES]
         failed = [one for one in silent if not one["Proxies"] or one["Answer"] == NO_TASK]
         is_late = time.monotonic() - start >= min(timeout_s, WAIT_S if failed else SILENCE_S)
         if is_late and failed:
             raise CliError(f"route {failed[0]['Name']} does not answer: {_reason(failed[0])}")
         if is_late or not silent:
             _warn_of_failed_proxies(client)
-            return [answered.get(one["Name"], one) for one in found]
+            return found
         time.sleep(POLL_S)
 
 

@@ -16,9 +16,10 @@ from manager.store.view import View
 
 
 async def tried_routes(view: View, only: Service | None, own_id: str) -> list[Problem]:
-    """Send a request to each route, or to those of `only`, and return the problems."""
+    """Try one route for each port of each service, or only of `only`. Return the problems."""
     found = statuses(view, all_routes(view) if only is None else routes_of(only))
-    return list(route_problems(view, await tried(view, found, own_id)))
+    some = {(route.service_id, route.port): route for route in reversed(found)}
+    return list(route_problems(view, await tried(view, [*some.values()], own_id)))
 
 
 def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem]:
