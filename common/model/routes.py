@@ -7,7 +7,7 @@ if TYPE_CHECKING:  # daemons outside a cluster load this module, but no model of
 
 PROXY = "shoal-proxy"  # name of the global service that runs HAProxy
 PORTS = (80, 443)
-NODE_HAPROXY = "shoal.invalid/node-haproxy:1"  # an empty image; the node's own program is mounted
+NODE_HAPROXY = "node.invalid/haproxy:1"  # an empty image; the node's own program is mounted
 NETWORK_NAME = "shoal-routes"
 NETWORK_ID = "shoalroutes00000000000000"  # fixed, so that each part knows the network by its id
 # On that network, only the MAC addresses of proxies begin like this. Tasks accept no other sender.
