@@ -214,7 +214,7 @@ def main() -> int:
     try:
         cluster.up(3)
         routes.load_image(cluster)
-        results = [parts[name](cluster) for name in names]  # type: ignore[operator]
+        results = [parts[name](cluster) for name in names]
         for machine in cluster.machines:
             for line in machine.log.read_text().splitlines():
                 if "level=warning" in line or "level=error" in line:
