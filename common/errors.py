@@ -123,7 +123,7 @@ class NoLeader(Unavailable):
         # Docker's message, which clients search for, and then the remedy.
         message: str = "The swarm does not have a leader. It's possible that too few managers are "
         "online. Make sure more than half of the managers are online. What is stored can still be "
-        "listed; if the others are lost for good, see: shoal swarm init --force-new-cluster "
+        "listed; if the others are permanently lost, see: shoal swarm init --force-new-cluster "
         "--dry-run",
     ) -> None:
         super().__init__(message)

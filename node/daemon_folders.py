@@ -30,7 +30,7 @@ def make_folders(config: DaemonConfig) -> None:
         try:
             folder.mkdir(mode=0o711, parents=True, exist_ok=True)
         except OSError as error:
-            raise Invalid(f"cannot create the folder {folder}: {error.strerror}") from error
+            raise Invalid(f"cannot create the directory {folder}: {error.strerror}") from error
     state = config.state_dir.resolve()
     sockets = [host.removeprefix(UNIX) for host in config.api_hosts if host.startswith(UNIX)]
     has_socket = any(Path(path).resolve().is_relative_to(state) for path in sockets)

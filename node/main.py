@@ -85,13 +85,13 @@ def _options() -> argparse.ArgumentParser:
     add(
         "--state-dir",
         type=Path,
-        metavar="FOLDER",
+        metavar="DIRECTORY",
         help="directory for data that must survive a reboot (default: /var/lib/shoal)",
     )
     add(
         "--run-dir",
         type=Path,
-        metavar="FOLDER",
+        metavar="DIRECTORY",
         help="directory for sockets and other data until the next reboot (default: /run/shoal)",
     )
     add(

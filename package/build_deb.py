@@ -72,9 +72,9 @@ def main() -> None:
     add(
         "--output",
         type=Path,
-        metavar="FOLDER",
+        metavar="DIRECTORY",
         default=PROJECT / "dist",
-        help="folder for the package (default: dist)",
+        help="directory for the package (default: dist)",
     )
     add("--fast", action="store_true", help="compress less, and without dpkg-deb")
     given = parser.parse_args()

@@ -109,14 +109,14 @@ def _limit_options(command: F) -> F:
 @click.option(
     "--cache-from",
     multiple=True,
-    metavar="IMAGE|type=local,src=FOLDER",
-    help="Reuse unchanged steps of this image, or of a cache in a folder.",
+    metavar="IMAGE|type=local,src=DIRECTORY",
+    help="Reuse unchanged steps of this image, or of a cache in a directory.",
 )
 @click.option(
     "--cache-to",
     multiple=True,
-    metavar="type=registry,ref=IMAGE|type=local,dest=FOLDER",
-    help="Save the results of steps for --cache-from; with mode=max, a folder gets all stages.",
+    metavar="type=registry,ref=IMAGE|type=local,dest=DIRECTORY",
+    help="Save the results of steps for --cache-from; with mode=max, a directory gets all stages.",
 )
 @option_group(
     "RUN commands",

@@ -50,7 +50,7 @@ def _one(text: str, option: str) -> Cache:
     if not known or options or mode not in ("min", "max"):
         place = "src" if option == "--cache-from" else "dest"
         raise CliError(
-            f"{option} {text}: write type=registry,ref=IMAGE or type=local,{place}=FOLDER"
+            f"{option} {text}: write type=registry,ref=IMAGE or type=local,{place}=DIRECTORY"
         )
     if mode == "max" and kind != "local":
         raise CliError(f"{option} {text}: mode=max is for type=local only; leave it out")

@@ -40,8 +40,8 @@ def from_folder(folder: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
     """
     if not folder.is_dir():
         raise CliError(
-            f"{folder} is not a folder: name the folder with the files for the build (for a Git "
-            "repository, clone it first)"
+            f"{folder} is not a directory: name the directory with the files for the build (for a "
+            "Git repository, clone it first)"
         )
     extra, name, listing = b"", "Dockerfile", None
     if dockerfile == "-":

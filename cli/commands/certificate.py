@@ -73,7 +73,7 @@ def enable(
 def disable(client: Client) -> None:
     """Order and renew no more certificates.
 
-    The proxies go on using those that they have.
+    The proxies keep using those that they have.
     """
     client.post("/shoal/acme/disable")
 

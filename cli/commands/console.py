@@ -37,8 +37,8 @@ def console(client: Client, port: int, open_it: bool) -> None:
     """Show the cluster in your web browser.
 
     Prints a link that works once, and serves the page until you press Ctrl-C. The page uses the
-    same connection to the daemon as the command line, and has the same rights. Only this machine
-    can open the page. For a cluster elsewhere, run it on your own computer:
+    same connection to the daemon as the command line, and has the same privileges. Only this
+    machine can open the page. For a cluster elsewhere, run it on your own computer:
 
     shoal -H ssh://USER@MANAGER console
     """

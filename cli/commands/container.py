@@ -157,7 +157,7 @@ def _is_service(client: Client, ref: str) -> bool:
     help="Read environment variables from FILE, one NAME=VALUE on each line.",
 )
 @click.option(
-    "--privileged", is_flag=True, help="Give the command all rights of root on this machine."
+    "--privileged", is_flag=True, help="Give the command all privileges of root on this machine."
 )
 @detach_option
 @click.argument("ref", type=CONTAINER, metavar="CONTAINER")

@@ -99,16 +99,16 @@ def _copy_out(client: Client, ref: str, path: str, target: str, how: How) -> Non
         return
     is_folder = bool(_told(response)["mode"] & _GO_DIRECTORY)
     if target.endswith("/") and not here.is_dir() and not is_folder:
-        raise CliError(f"cannot copy to {target}: there is no such folder; create it first")
+        raise CliError(f"cannot copy to {target}: there is no such directory; create it first")
     if here.is_dir():
         parent, name = here, PurePosixPath(path).name
         name = "" if path.endswith("/.") else name
     else:
         parent, name = here.parent, here.name
     if not parent.is_dir():
-        raise CliError(f"cannot copy to {target}: there is no folder {parent}; create it first")
+        raise CliError(f"cannot copy to {target}: there is no directory {parent}; create it first")
     if is_folder and here.exists() and not here.is_dir():
-        raise CliError(f"cannot copy the folder {path} over the file {target}; name a folder")
+        raise CliError(f"cannot copy the directory {path} over the file {target}; name a directory")
     with tarfile.open(fileobj=response, mode="r|") as archive:
         unpack(archive, parent, name, owners=how.owners)
 
@@ -121,7 +121,7 @@ def _copy_in(client: Client, source: str, ref: str, path: str, how: How) -> None
         return
     here = Path(source)
     if not here.exists() and not (here.is_symlink() and not how.follow):
-        raise CliError(f"{source}: there is no such file or folder")
+        raise CliError(f"{source}: there is no such file or directory")
     folder, name = _destination(client, here, source, ref, path)
     if how.follow or source.endswith(("/", "/.")):
         here = here.resolve()
@@ -146,13 +146,15 @@ def _destination(client: Client, here: Path, source: str, ref: str, path: str) -
         if error.status == 404:
             raise
         folder = path if path.endswith(("/", "/.")) else PurePosixPath(path).parent
-        raise CliError(f"container {ref}: there is no folder {folder}; create it first") from error
+        raise CliError(
+            f"container {ref}: there is no directory {folder}; create it first"
+        ) from error
     if found is None and path.endswith("/") and not here.is_dir():
-        raise CliError(f"container {ref}: there is no folder {path}; create it first")
+        raise CliError(f"container {ref}: there is no directory {path}; create it first")
     if found is not None and found["mode"] & _GO_DIRECTORY:
         return there, "." if source.endswith("/.") else os.path.basename(os.path.abspath(source))
     if found is not None and here.is_dir():
-        raise CliError(f"cannot copy the folder {source} over the file {path}; name a folder")
+        raise CliError(f"cannot copy the directory {source} over the file {path}; name a directory")
     whole = PurePosixPath("/", there)
     return str(whole.parent), whole.name
 

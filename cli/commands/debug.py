@@ -51,7 +51,7 @@ def debug(client: Client, image: str, user: str, ref: str, command: tuple[str, .
     """Run a shell with tools beside a running container.
 
     The shell, or COMMAND, shares the container's processes and network; the files of the
-    container are below /target.
+    container are under /target.
     """
     target = client.get(f"/containers/{ref}/json")
     if not target["State"]["Running"]:

@@ -27,7 +27,7 @@ def info(client: Client, output: str) -> None:
         ("Version", release_of(found["ServerVersion"])),
         ("Containers", f"{found['Containers']} ({found['ContainersRunning']} running)"),
         ("Images", found["Images"]),
-        ("State folder", found["DockerRootDir"]),
+        ("State directory", found["DockerRootDir"]),
         ("Kernel", found["KernelVersion"]),
         ("System", f"{found['OperatingSystem']} ({found['Architecture']})"),
         ("Cgroups", f"v{found['CgroupVersion']}"),

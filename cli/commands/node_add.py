@@ -58,7 +58,7 @@ def add(
 
     USER is root, or may use sudo. All machines are examined before one is changed. The command
     succeeds only if full-size packets pass the overlay between each machine and all other nodes.
-    After an error or Ctrl-C, run it again to go on.
+    After an error or Ctrl-C, run it again to continue.
     """
     # Imported here, because the other commands of `shoal node` should start quickly.
     from cli.daemon.ssh import parse
@@ -94,10 +94,10 @@ def add(
             adding.carry_out()
         except CliError as error:
             raise CliError(
-                f"{error}\nThen run this command again; it goes on from here."
+                f"{error}\nThen run this command again; it continues from here."
             ) from error
         except KeyboardInterrupt:
-            click.echo("\nInterrupted. Run this command again to go on.", err=True)
+            click.echo("\nInterrupted. Run this command again to continue.", err=True)
             raise
     if new_cluster:
         click.echo(f"\nTo use the cluster: export SHOAL_HOST=ssh://{names[0]}")

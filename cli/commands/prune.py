@@ -56,7 +56,7 @@ def _tell(found: list[_Gone]) -> None:
         for name in names:
             click.echo(name)
     if any(freed >= 0 for _, freed in found):
-        click.echo(f"Space made: {fmt.size(sum(max(freed, 0) for _, freed in found))}")
+        click.echo(f"Total reclaimed space: {fmt.size(sum(max(freed, 0) for _, freed in found))}")
 
 
 def _command(kind: str, what: str) -> click.Command:
@@ -120,7 +120,7 @@ def system(
     """Remove unused containers, networks, images and build cache.
 
     Stopped containers count as unused. Without --all, images with a name stay, and so do the
-    folders of RUN --mount=type=cache, and the results of builds that are a part of an image.
+    directories of RUN --mount=type=cache, and the results of builds that are a part of an image.
     """
     kinds = ["containers", "networks", "images"] + (["volumes"] if with_volumes else [])
     chosen = types.filters(wanted) or {}

@@ -30,8 +30,8 @@ def login(
 ) -> None:
     """Log in to a registry.
 
-    Later pulls and pushes use this login. So do services with --with-registry-auth. Without SERVER,
-    the login is for Docker Hub.
+    Later pulls and pushes use these credentials. So do services with --with-registry-auth. Without
+    SERVER, they are for Docker Hub.
     """
     if password_stdin:
         if not username:
@@ -55,7 +55,7 @@ def logout(server: str) -> None:
     """Log out from a registry (default: Docker Hub)."""
     host = registry_of(server)
     forget_login(host)
-    click.echo(f"Removed the login to {host}")
+    click.echo(f"Removed the credentials for {host}")
 
 
 @click.command()

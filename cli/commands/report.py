@@ -58,7 +58,7 @@ _TASK = (
     "-o",
     "--output",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="File to write (default: shoal-report-DATE.tar.gz in the current folder).",
+    help="File to write (default: shoal-report-DATE.tar.gz in the current directory).",
 )
 @pass_client
 def report(client: Client, output: Path | None) -> None:

@@ -54,7 +54,7 @@ def sending_options(command: F) -> F:
         click.option(
             "--with-registry-auth",
             is_flag=True,
-            help="Let the nodes use your registry login to pull the image.",
+            help="Let the nodes use your registry credentials to pull the image.",
         ),
         no_resolve_option,
         no_wait_option,
@@ -147,7 +147,7 @@ def update(ctx: click.Context, /, **_: Any) -> None:
 def history(client: Client, quiet: bool, output: str, ref: str) -> None:
     """List the revisions of a service.
 
-    Shows when and why the service's settings changed, and which settings.
+    Shows when and why the service's spec changed, and which fields.
     """
     show_history(client, ref, quiet=quiet, output=output)
 
@@ -167,7 +167,7 @@ def history(client: Client, quiet: bool, output: str, ref: str) -> None:
 def rollback(
     client: Client, to: int | None, detach: bool, quiet: bool, dry_run: str | None, ref: str
 ) -> None:
-    """Return a service to the settings before its last update."""
+    """Return a service to the spec before its last update."""
     found = client.get(f"/services/{ref}")
     if to is None:
         _send(client, found, found["Spec"], dry_run, rollback="previous")

@@ -112,7 +112,7 @@ _build_option = click.option(
 @click.option(
     "--with-registry-auth",
     is_flag=True,
-    help="Let the nodes use your registry logins to pull the images.",
+    help="Let the nodes use your registry credentials to pull the images.",
 )
 @resolve_option
 @click.option(

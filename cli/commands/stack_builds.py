@@ -100,7 +100,7 @@ def _context(build: Build) -> build_context.Context:
     names = [build.dockerfile] if build.dockerfile else ["Dockerfile", "dockerfile"]
     if not any((build.context / name).is_file() for name in names):
         raise CliError(
-            f"there is no {build.context / names[0]}; correct context: or dockerfile: below build:"
+            f"there is no {build.context / names[0]}; correct context: or dockerfile: under build:"
         )
     return build_context.from_folder(build.context, build.dockerfile, io.BytesIO())
 

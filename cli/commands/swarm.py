@@ -64,7 +64,7 @@ swarm.add_command(restore)
     is_flag=True,
     help=(
         "Continue the cluster with this node as its only manager, because the others "
-        "are lost forever."
+        "are permanently lost."
     ),
 )
 @click.option(
@@ -143,7 +143,7 @@ def init(
         },
     )
     if force_new_cluster:
-        click.echo(f"This node ({node_id}) goes on as the only manager, with all that it had.\n")
+        click.echo(f"This node ({node_id}) continues as the only manager, with all that it had.\n")
     else:
         click.echo(f"Swarm initialized: current node ({node_id}) is now a manager.\n")
     click.echo("To add a worker to this swarm, run the following command on it:\n")

@@ -55,8 +55,8 @@ def uninstall(
     """Delete all data of Shoal on this machine.
 
     Stop shoald first. This deletes containers, images, volumes and this machine's part of a
-    cluster, but not the program. If a volume only mounts an existing folder, of this machine or of
-    an NFS server, this folder is kept.
+    cluster, but not the program. If a volume only mounts an existing directory, of this machine or
+    of an NFS server, this directory is kept.
 
     With --keep-data, you can start shoald again later, and it continues with its old data.
     """
@@ -171,7 +171,7 @@ def _clean_up(settings: DaemonConfig, config: Path | None, keep_data: bool) -> N
             _remove_containers(shoal)
     if _has_containers(settings) or _has_links(settings):
         raise CliError(
-            "some containers or network interfaces cannot be removed, so no folder was deleted; "
+            "some containers or network interfaces cannot be removed, so no directory was deleted; "
             "restart the machine without shoald, and run this again"
         )
 
@@ -226,7 +226,7 @@ def _run(host: str, *command: str) -> str:
     done = subprocess.run(line, env=environment, capture_output=True, text=True, check=False)
     if done.returncode:
         why = done.stderr.strip().removeprefix("Error: ")
-        raise CliError(f"`shoal {command[0]}`: {why}; no folder was deleted")
+        raise CliError(f"`shoal {command[0]}`: {why}; no directory was deleted")
     return done.stdout.strip()
 
 

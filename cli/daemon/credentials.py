@@ -61,7 +61,9 @@ def _found(host: str) -> dict[str, str]:
     try:
         return _known(_read(), host)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise CliError(f"the login to {host} in {_file()} is damaged: log in again") from error
+        raise CliError(
+            f"the credentials for {host} in {_file()} are damaged: log in again"
+        ) from error
 
 
 def _known(config: dict[str, Any], host: str) -> dict[str, str]:
@@ -145,13 +147,13 @@ def _ask(helper: str, verb: str, text: str) -> str:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise CliError(
-            f"cannot run {program}, which stores logins: {error}; install it, or remove "
+            f"cannot run {program}, which stores credentials: {error}; install it, or remove "
             f"{helper!r} from {_file()}"
         ) from error
     if done.returncode == 0:
         return done.stdout
     if verb == "store":
-        raise CliError(f"{program} could not store the login: {done.stdout.strip()}")
+        raise CliError(f"{program} could not store the credentials: {done.stdout.strip()}")
     # Helpers say "credentials not found …" if they have no login for this server.
     why = done.stdout.strip() or done.stderr.strip()
     if "credentials not found" not in why:
@@ -177,8 +179,8 @@ def _read() -> dict[str, Any]:
         return {}
     except (OSError, ValueError) as error:
         raise CliError(
-            f"cannot read the logins in {_file()}: {error}; correct the file, or move it away and "
-            "log in again"
+            f"cannot read the credentials in {_file()}: {error}; correct the file, or move it away "
+            "and log in again"
         ) from error
     return {name: value for name, value in found.items() if value is not None}
 

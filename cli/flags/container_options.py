@@ -222,11 +222,11 @@ _COMMAND = option_group(
     click.option("--read-only", is_flag=True, help="Forbid writes to the image's files."),
 )
 _RIGHTS_AND_DEVICES = option_group(
-    "Rights and devices",
+    "Privileges and devices",
     click.option(
         "--privileged",
         is_flag=True,
-        help="Give the container all rights of root on this machine.",
+        help="Give the container all privileges of root on this machine.",
     ),
     click.option(
         "--cap-add",

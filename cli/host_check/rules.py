@@ -77,7 +77,7 @@ def _kernel(facts: Facts) -> Iterator[Problem]:
     if needed := [name for name in lost if name not in _OPTIONAL]:
         yield (
             "error",
-            f"the kernel lacks {', '.join(needed)}: containers or their networks cannot be made; "
+            f"the kernel lacks {', '.join(needed)}: cannot create containers or their networks; "
             "if the kernel was upgraded since the last start, reboot first",
             _more_modules(facts),
         )

@@ -9,7 +9,7 @@ def contents(found: dict[str, Any]) -> list[str]:
     entry = f"entry {found['Index']} of the Raft log"
     lines = [
         f"cluster   {found['ClusterID']}",
-        f"made      {found['MadeAt']} by manager {machine}, release {found['Release']}",
+        f"created   {found['MadeAt']} by manager {machine}, release {found['Release']}",
         f"contains  everything up to {entry}: {counted(found['Objects'])}",
     ]
     if not found["IsCurrent"]:
@@ -24,14 +24,14 @@ def plan(found: dict[str, Any]) -> str:
         "Nothing was changed. A restore makes this node the only manager of the cluster.",
         "",
         *contents(found["Backup"]),
-        f"manager   {found['Address'] or 'unknown address'}; goes on at entry {found['Index']}",
+        f"manager   {found['Address'] or 'unknown address'}; continues at entry {found['Index']}",
         f"lost      as managers: {lost}",
         "          Their nodes become workers, and all changes since the backup are missing",
     ]
     if found["IsLocked"]:
         lines.append("locked    The manager needs the cluster's unlock key after each restart")
-    against = found["Against"] or ["nothing"]
-    lines += [f"{'' if number else 'against':<10}{text}" for number, text in enumerate(against)]
+    against = found["Against"] or ["none"]
+    lines += [f"{'' if number else 'problems':<10}{text}" for number, text in enumerate(against)]
     return "\n".join(lines)
 
 

@@ -179,7 +179,10 @@ def list_options(command: F) -> F:
 def no_wait_option(command: F) -> F:
     """Add -d, --detach to a command that changes services."""
     return click.option(
-        "-d", "--detach", is_flag=True, help="Return at once, without waiting until the tasks run."
+        "-d",
+        "--detach",
+        is_flag=True,
+        help="Return at once, without waiting until the tasks are running.",
     )(command)
 
 

@@ -7,7 +7,7 @@ def text(found: dict[str, Any]) -> str:
     """Return a text that lists the data and managers that would be kept or lost."""
     last = f"entry {found['LastIndex']} of term {found['LastTerm']}"
     lines = [
-        "Nothing was changed. With --force-new-cluster this manager would go on alone.",
+        "Nothing was changed. With --force-new-cluster this manager would continue alone.",
         "",
         f"kept     {_counted(found['Objects'])}; certificates and join tokens",
         f"         its log up to {last}, of which all up to {found['CommittedIndex']} is",

@@ -47,5 +47,5 @@ def _is_device(path: Path) -> bool:
     except FileNotFoundError:
         return False
     if stat.S_ISDIR(mode):
-        raise IsADirectoryError(None, "it is a folder")
+        raise IsADirectoryError(None, "it is a directory")
     return not stat.S_ISREG(mode)

@@ -122,7 +122,7 @@ class Watch:
             return _converged(running, wanted, status)
         self._running = None
         if gone and running + len(gone) >= wanted and not is_updating(service):
-            text = f"{running} of {wanted} tasks running, {len(gone)} ended for good"
+            text = f"{running} of {wanted} tasks running, {len(gone)} will not be restarted"
             return Progress(text, over=True, failure=_failure(gone))
         return Progress(text)
 
@@ -298,7 +298,7 @@ def _failure(over: list[dict[str, Any]]) -> TasksFailed | None:
     if not failed:
         return None
     count = fmt.counted(len(failed), "task")
-    text = f"{count} failed for good: {_trouble(failed)}"
+    text = f"{count} failed and will not be restarted: {_trouble(failed)}"
     return TasksFailed(text.rstrip(": "), _troubled(failed))
 
 

@@ -66,7 +66,7 @@ def wait_deployed(
                 states = [f"{name} ({found[name].text})" for name in _left(found)]
                 raise DeployTimeout(
                     f"not done after {timeout_s:g} s: {named(states or list(services.values()))}; "
-                    "the cluster goes on with it; to see what is in the way, run: shoal why"
+                    "the deployment continues; to see what is in the way, run: shoal why"
                 )
             pause(POLL_S * (1 + len(services) // _PER_POLL))
     failed = [(id, name, why) for id, name in services.items() if (why := found[name].failure)]

@@ -32,7 +32,9 @@ def unpack(archive: tarfile.TarFile, folder: Path, name: str, *, owners: bool = 
     for member in archive:
         inner = writer.path(member.name)
         if ".." in inner.parts or inner.is_absolute():
-            raise CliError(f"the archive names {member.name}, which is outside the copied folder")
+            raise CliError(
+                f"the archive names {member.name}, which is outside the copied directory"
+            )
         if not (member.isfile() or member.isdir() or member.issym() or member.islnk()):
             raise CliError(
                 f"cannot write {inner}: it is a device or a pipe; write - as the target to get a "
@@ -122,7 +124,7 @@ class _Writer:
         try:
             for part in inner.parts[:-1]:
                 if (kind := _kind(fd, part)) == stat.S_IFLNK:
-                    raise OSError(errno.ELOOP, "a link leads elsewhere; copy to an empty folder")
+                    raise OSError(errno.ELOOP, "a link leads elsewhere; copy to an empty directory")
                 if not kind:
                     os.mkdir(part, 0o755, dir_fd=fd)
                 fd, above = os.open(part, _PASS | os.O_NOFOLLOW, dir_fd=fd), fd

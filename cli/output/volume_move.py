@@ -12,7 +12,7 @@ from cli.output.live_line import LiveLine
 
 _LOST = (
     "the connection to the leader is lost. If the volume was not copied yet, its service starts "
-    "again where it was; repeat the command to see, or to go on"
+    "again where it was; repeat the command to see, or to continue"
 )
 _STOPPED = (
     "Stopped. If the new volume was not complete yet, nothing is changed, and the service starts "

@@ -80,7 +80,7 @@ def read(service: Section, variables: Mapping[str, str], secrets: Mapping[str, b
         section.bad("context", f"{context!r} is not a directory; clone or download it first")
     used = secret_keys(service)
     for key in sorted(set(used.values()) - secrets.keys()):
-        why = "has to be defined below secrets:, with file: or environment:"
+        why = "has to be defined under secrets:, with file: or environment:"
         section.bad("secrets", f"{key or '(empty)'} {why}")
     platforms, own = section.texts("platforms"), service.text("platform")
     if own and platforms and own not in platforms:

@@ -137,7 +137,7 @@ def mounts(section: Section, volumes: Mapping[str, Spec | None]) -> list[Spec]:
             mount["Source"] = named.get("Source", mount.get("Source"))
         elif mount["Type"] == "volume" and (name := mount.get("Source")):
             if name not in volumes:
-                section.problems.add(keys, f"volume {name} is not defined: add it below volumes:")
+                section.problems.add(keys, f"volume {name} is not defined: add it under volumes:")
                 continue
             named = volumes[name] or {}
             own = mount.get("VolumeOptions", {})

@@ -83,7 +83,7 @@ def read(text: str, file: str, problems: Problems) -> list[dict[str, Any]]:
                 line = text.count("\n", 0, place) + 1
                 odd = f"; {name} stands on line {line}" if name else ""
                 raise Invalid(
-                    f"{file}: is no compose file: write services: and what they are below it{odd}"
+                    f"{file}: is not a compose file: define the services under services:{odd}"
                 )
             for keys in walk.twice:
                 problems.add(keys, "is given twice; keep one")

@@ -22,7 +22,7 @@ _PULLED = "a deployment takes the image that the tag names then"
 # Keys that are ignored with a note, as `docker stack deploy` does.
 _LEFT_OUT = {
     "container_name": "the cluster names containers, as there may be several",
-    "shm_size": "to have it, mount a tmpfs with a size on /dev/shm, below volumes:",
+    "shm_size": "to have it, mount a tmpfs with a size on /dev/shm, under volumes:",
     "external_links": "put both services on one external network",
     "mac_address": "the cluster gives addresses",
     "domainname": "write the whole name as hostname:",
@@ -38,7 +38,7 @@ _LEFT_OUT = {
 }
 _REFUSED = {
     "volumes_from": "name the volume in both services",
-    "volume_driver": "write driver: below the volume, in volumes: of the file",
+    "volume_driver": "write driver: under the volume, in volumes: of the file",
     "label_file": "write the labels as labels:",
     "cpu_shares": "use deploy.resources.reservations.cpus",
     "cpu_quota": "use cpus",
@@ -57,7 +57,7 @@ _REFUSED = {
     "pre_stop": "do it when the process gets its stop signal",
     "provider": _TAKE_OUT,
     "models": _TAKE_OUT,
-    "use_api_socket": "bind the socket below volumes:, and keep the service on managers",
+    "use_api_socket": "bind the socket under volumes:, and keep the service on managers",
     "annotations": _TAKE_OUT,
 } | dict.fromkeys(("device_cgroup_rules", "uts", "blkio_config", "storage_opt"), _ON_A_NODE)
 
@@ -112,7 +112,7 @@ def service(
     if not section.text("image") and "build" not in section:
         why = "is missing; name an image, or the directory of a Dockerfile as build:"
         if section.keys[-1:] and str(section.keys[-1]).startswith("x-"):
-            why = "is missing; an extension that is no service belongs to the top of the file"
+            why = "is missing; an extension that is not a service belongs to the top of the file"
         section.bad("image", why)
     deploy.report_unknown_keys()
     section.report_unknown_keys()

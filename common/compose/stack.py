@@ -235,7 +235,7 @@ class _Stack:
             wish.report_unknown_keys()
             if key != "default" and key not in self._networks:
                 wish.problems.add(
-                    wish.keys, f"network {key or '(empty)'} is not defined: add it below networks:"
+                    wish.keys, f"network {key or '(empty)'} is not defined: add it under networks:"
                 )
                 continue
             self._used[key] = None
@@ -406,7 +406,7 @@ def _references(
         }
         one.report_unknown_keys()
         if source not in files:
-            why = f"{source or '(empty)'} is not defined: add it below {kind}:"
+            why = f"{source or '(empty)'} is not defined: add it under {kind}:"
             section.problems.add(keys, why + unset_variable(item))
             continue
         found.append({f"{title}ID": "", f"{title}Name": files[source][0], "File": file})

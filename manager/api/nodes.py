@@ -113,8 +113,8 @@ class Nodes:
             return []
         return [
             f"node {node.description.hostname or node.id} was a manager, so it may still have the "
-            "key of the cluster's root certificate and the join tokens. To lock it out for good, "
-            "run: shoal swarm ca --rotate"
+            "key of the cluster's root certificate and the join tokens. To lock it out "
+            "permanently, run: shoal swarm ca --rotate"
         ]
 
     def _shown(self, node: Node) -> Node:

@@ -73,8 +73,8 @@ class Rebalancing:
                 else "volumes"
             )
             raise Conflict(
-                f"service {name} must not be moved ({why}): data in its volumes and folders of a "
-                "node would stay there; use --force if that does not matter"
+                f"service {name} must not be moved ({why}): data in its volumes and directories of "
+                "a node would stay there; use --force if that does not matter"
             )
         return await self._spread([service], None, dry=dry)
 

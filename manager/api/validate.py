@@ -335,7 +335,7 @@ def _port(port: PortConfig) -> None:
     if port.host_ip and port.publish_mode != "host":
         raise Invalid(
             f"port {port.target_port}: host_ip {port.host_ip} works only with publish mode host; "
-            "with ingress, every node answers at all its addresses"
+            "with ingress, every node listens on all its addresses"
         )
     if port.host_ip and not _is_ipv4(port.host_ip):
         raise Invalid(f"port {port.target_port}: host_ip {port.host_ip!r} is not an IPv4 address")

@@ -144,7 +144,7 @@ def _resolved(view: View, volume: ClusterVolume) -> ClusterVolume:
         there = f"there are {', '.join(sorted(known))}" if known else "there are none"
         raise NotFound(
             f"storage plugin {volume.driver[:80]!r} does not run on any node ({there}): start "
-            "it, with its socket at csi/NAME.sock in the daemon's run folder"
+            "it, with its socket at csi/NAME.sock in the daemon's run directory"
         )
     secrets = tuple(_named(view, secret) for secret in volume.spec.secrets)
     return replace(volume, spec=replace(_plain(volume.spec), secrets=secrets))

@@ -142,7 +142,7 @@ def _directory(url: str) -> str:
     if not is_valid or "@" in url or not re.fullmatch(f"[!-~]{{1,{_URL_MAX}}}", url):
         raise Invalid(
             f"Directory {url[:_URL_MAX]!r} is not the URL of an ACME directory; write it as "
-            f"https://HOST/PATH, without a login, in at most {_URL_MAX} characters"
+            f"https://HOST/PATH, without credentials, in at most {_URL_MAX} characters"
         )
     return url
 

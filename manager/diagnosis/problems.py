@@ -85,7 +85,7 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
             name="managers",
             text="there is no leader; nothing in the cluster can be changed",
             reasons=(f"a leader needs {quorum} of the {len(voters)} managers",),
-            remedy="start the other managers. If they are lost for good, see what one of the "
+            remedy="start the other managers. If they are permanently lost, see what one of the "
             "remaining managers has: shoal swarm init --force-new-cluster --dry-run",
         )
         return
@@ -145,7 +145,7 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             reasons=tuple(filter(None, (node.status.message, volumes))),
             tried="its tasks run on other nodes, where the services allow that",
             remedy="on that machine, see: systemctl status shoald; journalctl -u shoald. If it is "
-            f"gone for good: {_KEEP if kept else _removal(node)}",
+            f"permanently gone: {_KEEP if kept else _removal(node)}",
         )
     elif node.description.warnings:
         warnings = node.description.warnings[:REASONS_MAX]
@@ -267,7 +267,7 @@ def _too_few(
     """Return a problem that explains why fewer tasks run than the service should have."""
     failures = [one for one in history if one.id == service.id and one.node_id]
     times = [one.first_at for one in failures] or [t.created_at for t in tasks if waits(t)]
-    text = f"{status.running_tasks} of {counted(status.desired_tasks, 'task')} run"
+    text = f"{status.running_tasks} of {counted(status.desired_tasks, 'task')} running"
     found = _advised(service, text, advice_for(survey, service, tasks), min(times, default=None))
     if not (count := sum(one.count for one in failures)):
         return found

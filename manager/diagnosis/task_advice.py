@@ -78,7 +78,7 @@ def _before_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     task, move = tasks[0], service.volume_move
     if move is not None and task.status.err == move.waiting_reason:
         if move.error:
-            return Advice((), ("correct the cause of this error; the move then goes on",))
+            return Advice((), ("correct the cause of this error; the move then continues",))
         return Advice((), ("wait: the tasks start when the volume is ready",), passes=True)
     if task.waits_for:
         return for_dependencies(survey.view, service)

@@ -199,7 +199,9 @@ class ExecRelay:
         """End the connection to all processes of a node whose session has ended."""
         for id, entry in self._execs.items():
             if entry.node_id == node_id and entry.started and not entry.ended.is_set():
-                error = f"the connection to node {node_id} is lost; the process may go on"
+                error = (
+                    f"the connection to node {node_id} is lost; the process may still be running"
+                )
                 entry.finish(ExecEnd(request_id=id, error=error))
 
     def _drop_old(self) -> None:

@@ -210,7 +210,7 @@ def spec_changes(old: Service, new: Service) -> list[str]:
         said.append(f"scaled from {before} to {after} replicas")
     if not said:
         cause = present(new).cause
-        said.append("settings changed" + (f" by a {cause}" if cause == "rollback" else ""))
+        said.append("spec changed" + (f" by a {cause}" if cause == "rollback" else ""))
     return said
 
 

@@ -7,8 +7,8 @@ from common.errors import ShoalError
 _VERSIONED = re.compile(rb"(SHOAL[A-Z]+ )([1-9][0-9]{0,3})\n")
 
 _COPY = (
-    "If a majority of the other managers runs, stop this daemon, move that folder away and start "
-    "it again: it gets a new copy from them. If not, see docs/recovery.md"
+    "If a majority of the other managers runs, stop this daemon, move that directory away and "
+    "start it again: it gets a new copy from them. If not, see docs/recovery.md"
 )
 
 
@@ -33,7 +33,7 @@ class KeyMissing(ShoalError):
         super().__init__(
             f"the Raft log cannot be opened: {path} is encrypted with data key {key_id}, which is "
             f"not in {keyring}. The file is not damaged and nothing was changed. Put back the "
-            f"keyring that belongs to this folder (from the same backup). {_COPY}"
+            f"keyring that belongs to this directory (from the same backup). {_COPY}"
         )
 
 

@@ -104,19 +104,19 @@ def _check(attrs: Mapping[str, str]) -> None:
             if "context" not in attrs:
                 continue
             raise NotSupported(
-                "the build context is not a folder of the client, so the Dockerfile must be a part "
-                "of it: give its path there with -f"
+                "the build context is not a directory of the client, so the Dockerfile must be a "
+                "part of it: give its path there with -f"
             )
         if name == "context":
             if is_remote(value):
                 continue
-            raise NotSupported(f"context {value[:200]!r} is not supported: send a folder")
+            raise NotSupported(f"context {value[:200]!r} is not supported: send a directory")
         if name.startswith(_CONTEXT):
             if value.startswith((_IMAGE, _FOLDER)) or is_remote(value):
                 continue
             raise NotSupported(
                 f"--build-context {name.removeprefix(_CONTEXT)}={value[:200]} is not supported: "
-                "use a folder, a repository or docker-image://NAME"
+                "use a directory, a repository or docker-image://NAME"
             )
         if name not in _KNOWN:
             raise NotSupported(f"{name} = {value[:80]!r} is not supported for builds")

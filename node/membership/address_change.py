@@ -111,7 +111,7 @@ def missing(state: NodeIdentity, interfaces: Sequence[Interface]) -> list[str]:
             settings.setdefault(address, []).append(setting)
     return [
         f"this node waits for its address {address}, which the machine does not have; if it is "
-        f"gone for good, set {' and '.join(names)} for the daemon, then: systemctl reload shoald"
+        f"permanently gone, set {' and '.join(names)} for the daemon, then: systemctl reload shoald"
         for address, names in settings.items()
     ]
 

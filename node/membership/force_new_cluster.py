@@ -110,7 +110,7 @@ async def continue_with_rest(files: IdentityFiles, state: NodeIdentity, clock: C
         await fresh.close()
 
     def exchange() -> None:
-        remedy = f"This manager goes on with what could be read, up to entry {last}."
+        remedy = f"This manager continues with what could be read, up to entry {last}."
         stored.put_aside(folder, "see the error before", remedy)
         new.rename(folder)
         sync_folder(folder.parent)

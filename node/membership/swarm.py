@@ -215,7 +215,7 @@ class Swarm(LocalNodeState):
             if all(one.node_id == state.node_id for one in state.managers):
                 raise Invalid(
                     f"the Raft log in {self._deps.files.raft_folder} is missing, and this node "
-                    "knows no other manager that has it. Put that folder back, from a backup or "
+                    "knows no other manager that has it. Put that directory back, from a backup or "
                     "from where it was moved to, and restart shoald"
                 )
             # Without its log, the manager has forgotten its votes. It needs a new Raft id, because
@@ -639,7 +639,7 @@ class Swarm(LocalNodeState):
         if await asyncio.to_thread(files.has_log):
             raise Unavailable(
                 f"This node is a manager that does not run, and {files.raft_folder} may hold the "
-                "last copy of the cluster's state. Copy that folder, or see that other managers "
+                "last copy of the cluster's state. Copy that directory, or see that other managers "
                 "run; then use `--force` to remove it and leave."
             )
 

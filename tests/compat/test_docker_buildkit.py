@@ -270,7 +270,7 @@ def test_build_contexts_can_be_named_images_and_folders(
     docker(*line, str(tmp_path / "empty"))
     assert docker("run", "--rm", "named:1", "cat", "/both") == "a\na"
     (tmp_path / "Named").write_text("FROM more\nRUN x")
-    assert "it is a folder" in docker.refused(*line, str(tmp_path / "empty"))
+    assert "it is a directory" in docker.refused(*line, str(tmp_path / "empty"))
 
 
 def test_the_machines_network_needs_an_entitlement(build: Builder, tmp_path: Path) -> None:

@@ -412,7 +412,7 @@ def test_shoal_container_commands_work_on_containers_of_docker(docker: Docker) -
     assert shoal("wait", "own") == "137"
     shoal("start", "own")
     shoal("kill", "-s", "KILL", "own")
-    assert "Space made" in shoal("prune", "--force")
+    assert "Total reclaimed space" in shoal("prune", "--force")
     assert docker("ps", "-aq") == ""
     docker("rmi", "ours:1")
 

@@ -228,7 +228,7 @@ def test_cp_copies_files_into_and_out_of_a_container(
     shoal(*cp, f"{box}:/tmp/here/sub/f", str(tmp_path / "one"))
     assert (tmp_path / "one").read_text() == "sent"
     assert "nosuch" in shoal.refused(*cp, f"{box}:/nosuch", str(tmp_path))
-    assert "no folder" in shoal.refused(*cp, str(tmp_path / "one"), f"{box}:/no/")
+    assert "no directory" in shoal.refused(*cp, str(tmp_path / "one"), f"{box}:/no/")
     assert "A /tmp/new/sub/f" in shoal("container", "diff", box)
     shoal("container", "export", "-o", str(tmp_path / "all.tar"), box)
     with tarfile.open(tmp_path / "all.tar") as tar:
@@ -255,7 +255,7 @@ def test_cp_copies_links_or_with_follow_link_their_targets(
         "/tmp/old",
         "sent",
     ]
-    assert "needs a folder" in shoal.refused("cp", f"{box}:/tmp/old/.", str(tmp_path))
+    assert "needs a directory" in shoal.refused("cp", f"{box}:/tmp/old/.", str(tmp_path))
 
 
 def test_limits_above_the_machines_cpus_are_refused(shoal: Docker, box: str) -> None:
@@ -308,5 +308,5 @@ def test_prune_removes_unused_containers_volumes_and_images(shoal: Docker) -> No
     assert shoal("container", "ls", "-a", "-q") == ""
     assert shoal("volume", "inspect", "kept")
     assert "kept" in shoal("volume", "prune", "-a", "-f")
-    assert "Space made" in shoal("image", "prune", "-f")
+    assert "Total reclaimed space" in shoal("image", "prune", "-f")
     assert shoal("volume", "ls", "-q") == ""

@@ -146,7 +146,9 @@ async def test_stat_returns_name_size_mode_and_link_target(engine: Engine) -> No
     assert (found.name, found.size, found.mode) == ("f", 6, 0o644)
     assert (await engine.files.stat(ref, "/d")).mode >> 31 == 1
     assert (await engine.files.stat(ref, "/")).name == "/"
-    with pytest.raises(Invalid, match=r"/d/f/\.: there is a file where this path needs a folder"):
+    with pytest.raises(
+        Invalid, match=r"/d/f/\.: there is a file where this path needs a directory"
+    ):
         await engine.files.stat(ref, "/d/f/.")
     missing = f"Could not find the file /d/g in container {engine.find(ref).name}"
     with pytest.raises(NotFound, match=missing):
@@ -437,7 +439,7 @@ async def test_the_log_says_why_an_export_broke_off(
     ref = await container(engine, script, run=False)
     chunks = engine.files.export(ref)
     assert await anext(chunks)
-    with pytest.raises(Invalid, match="folders deep"):
+    with pytest.raises(Invalid, match="directories deep"):
         [_ async for _ in chunks]
     name = engine.find(ref).name
     assert f"cannot export container {name}: /tmp/d/d" in caplog.text

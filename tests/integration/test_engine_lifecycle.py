@@ -98,7 +98,7 @@ async def test_a_command_that_cannot_be_executed_sets_the_exit_code(
 @pytest.mark.parametrize(
     ("host", "text"),
     [
-        ({"binds": ("{}:/etc/passwd",)}, "{} at /etc/passwd: the source is a folder, but"),
+        ({"binds": ("{}:/etc/passwd",)}, "{} at /etc/passwd: the source is a directory, but"),
         ({"binds": ("{}/file:/etc",)}, "{}/file at /etc: the source is a file, but"),
         ({"ulimits": (Ulimit(name="nofile", soft=1, hard=1 << 40),)}, "RLIMIT_NOFILE = 1:109951"),
     ],
@@ -329,7 +329,7 @@ async def test_a_start_that_the_keeper_answers_too_late_is_undone(
     async def late(op: str, *arguments: Any, **fields: Any) -> dict[str, Any]:
         answer = await ask(op, *arguments, **fields)
         if op == "start":
-            raise Unavailable("the container keeper did not answer start in 30 s")
+            raise Unavailable("the container shim did not answer start in 30 s")
         return answer
 
     with monkeypatch.context() as patch:

@@ -78,7 +78,7 @@ async def test_a_remote_exec_is_closed_when_its_client_or_node_disconnects(
         await entry.read()
         world.machines[0].cut()
         assert await output(entry) == b""
-        assert "is lost; the process may go on" in entry.error
+        assert "is lost; the process may still be running" in entry.error
         await world.until(lambda: engine.process.closed)
 
 

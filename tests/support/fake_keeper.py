@@ -89,7 +89,7 @@ class FakeKeeper:
             entry = self._kept.start(container)
             await asyncio.sleep(min(self._kept.answer_s, timeout))
             if self._kept.answer_s > timeout:
-                raise Unavailable(f"the container keeper did not answer start in {timeout:g} s")
+                raise Unavailable(f"the container shim did not answer start in {timeout:g} s")
             return entry
         if op == "exec":
             return {"pid": 999}

@@ -238,7 +238,7 @@ class EngineExecutor:
                     "rights": ",".join(sorted(rights)),
                     "image": plan.body.image,
                 }
-                log.info("created a container with special rights for a service", extra=told)
+                log.info("created a container with special privileges for a service", extra=told)
 
     async def try_start(self, task: Task) -> None:
         # A trial costs a process. Once is enough for all replicas, and restarts need none.

@@ -399,7 +399,7 @@ def _check_names(request: Request, dockerfile: Dockerfile, todo: Plan) -> None:
     for planned in todo.stages:
         if planned.base.lower() in request.folders:
             raise NotSupported(
-                f"FROM {planned.base} is not supported, because it is a folder: use COPY --from"
+                f"FROM {planned.base} is not supported, because it is a directory: use COPY --from"
             )
 
 

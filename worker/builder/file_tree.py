@@ -122,7 +122,7 @@ def walk(top: Entry, visit: Callable[[str], bool] = lambda path: True) -> Iterat
 
 def _below(folder: Entry, visit: Callable[[str], bool], depth: int) -> Iterator[Entry]:
     if depth > _MAX_DEPTH:
-        raise Invalid(f"{folder.path[:80]}… is more than {_MAX_DEPTH} folders deep")
+        raise Invalid(f"{folder.path[:80]}… is more than {_MAX_DEPTH} directories deep")
     listing = os.open(".", FOLDER | os.O_CLOEXEC, dir_fd=folder.fd)
     try:
         for name in sorted(os.listdir(listing)):

@@ -242,5 +242,5 @@ def _part(whole: Path, folder: str, keep_git: bool) -> Path:
         shutil.rmtree(whole / ".git")
     part = (whole / folder.strip("/")).resolve()
     if not part.is_relative_to(whole.resolve()) or not part.is_dir():
-        raise Invalid(f"{folder[:200]!r} is not a folder of the repository")
+        raise Invalid(f"{folder[:200]!r} is not a directory of the repository")
     return part

@@ -237,7 +237,7 @@ class LayerWriter:
                 continue
             here = f"{place}/{name}".lstrip("/")
             if here.count("/") >= MAX_DEPTH:
-                raise Invalid(f"{path[:80]!r}… is more than {MAX_DEPTH} folders deep")
+                raise Invalid(f"{path[:80]!r}… is more than {MAX_DEPTH} directories deep")
             if here in self._folders or not (parts or follow_last):
                 place = here
             elif target := self._link(place, name):

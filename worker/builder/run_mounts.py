@@ -138,7 +138,7 @@ def _make(path: Path, options: dict[str, str], content: Callable[[], Path] | Non
         new.parent.mkdir(parents=True, exist_ok=True)
         source = content()
         if not source.is_dir():
-            raise Invalid(f"mount of type cache: {options.get('source')} is not a folder")
+            raise Invalid(f"mount of type cache: {options.get('source')} is not a directory")
         shutil.move(source, new)
     try:
         os.chown(new, int(options.get("uid") or -1), int(options.get("gid") or -1))

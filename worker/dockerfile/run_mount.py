@@ -113,7 +113,7 @@ def complete(
     if mount.kind not in ("secret", "ssh") or "target" in given:
         found["target"] = directory(given.get("target", ""))
         if found["target"] == "/":
-            raise ValueError("invalid mount target '/': name a folder below it")
+            raise ValueError("invalid mount target '/': name a directory under it")
     if mount.kind == "cache":
         found["id"] = given.get("id") or posixpath.normpath(given.get("target", ""))
     read_only = found.get("readonly", "true" if mount.kind == "bind" else "false")

@@ -361,7 +361,7 @@ def _check_source(point: MountPoint, make: bool) -> None:
     try:
         if point.destination == mount_points.DEV and not (source / "null").exists():
             raise Invalid(
-                f"bind {source}: only a folder with devices can replace /dev: use /dev itself"
+                f"bind {source}: only a directory with devices can replace /dev: use /dev itself"
             )
         if source.exists():
             return
@@ -382,9 +382,9 @@ def _path_hint(source: str) -> str:
     """Return a hint with Shoal's own path if `source` is a path of Docker; otherwise ""."""
     if source in ("/var/run/docker.sock", "/run/docker.sock"):
         return (
-            "; Shoal's API answers at /run/shoal/shoal.sock: mount that one, or add "
+            "; Shoal's API listens on /run/shoal/shoal.sock: mount that one, or add "
             f"unix://{source} to `hosts` in shoald.toml"
         )
     if source.startswith("/var/lib/docker"):
-        return "; Shoal keeps its data, with the folder volumes, in /var/lib/shoal"
+        return "; Shoal keeps its data, including volumes, in /var/lib/shoal"
     return ""

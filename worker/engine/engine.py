@@ -861,7 +861,7 @@ class Engine:
 
     def _on_keeper_lost(self) -> None:
         if not self._closing:
-            self._background.start(self._recovery.after_loss(), "keeper recovery")
+            self._background.start(self._recovery.after_loss(), "shim recovery")
             for entry in self._execs.running():
                 self._background.start(self._execs.watch_orphan(entry), f"exec {entry.id[:12]}")
 

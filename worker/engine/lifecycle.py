@@ -428,7 +428,7 @@ class Lifecycle:
         current.exit_code = _STRAY_CODE if code is None else code
         if code is None:
             current.error = (
-                "it is unknown how the container ended, because the keeper or the machine stopped"
+                "it is unknown how the container ended, because the shim or the machine stopped"
             )
         current.oom_killed = bool(event.get("oom"))
         if current.oom_killed and current.exit_code and not current.error:

@@ -136,7 +136,7 @@ class Recovery:
             self._recovering = False
 
     async def _recover(self) -> None:
-        _log.warning("the container keeper ended; starting another")
+        _log.warning("the container shim ended; starting another")
         while True:
             try:
                 await self._keeper.open()

@@ -84,4 +84,4 @@ def check_realm(realm: str, registry: str, insecure: bool) -> None:
             and (parts.scheme == "https" or (parts.scheme == "http" and insecure))
         ):
             return
-    raise Forbidden(f"registry {registry} wants a login at {realm!r}, which does not use https")
+    raise Forbidden(f"registry {registry} wants credentials at {realm!r}, which does not use https")

@@ -429,7 +429,7 @@ def refusal_of_other(registry: str, server: str, status: int, message: str) -> F
     return Forbidden(
         f"registry {registry} redirects to {server}, which refuses with status {status}"
         f"{f' ({message})' if message else ''}: allow {server} in firewalls and proxies; if it is "
-        "a registry that needs a login, pull from there"
+        "a registry that needs credentials, pull from there"
     )
 
 

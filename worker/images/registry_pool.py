@@ -79,7 +79,7 @@ class Registries:
     ) -> Connection:
         if host.lower().partition(":")[0] == SHARED_HOST:
             raise Invalid(
-                f"{host} is no registry; use the whole name that `shoal image share` prints"
+                f"{host} is not a registry; use the whole name that `shoal image share` prints"
             )
         found = await asyncio.to_thread(self._hosts.host, host)
         return Connection(self._web, found, scopes, auth, self._hosts.host)

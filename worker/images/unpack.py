@@ -418,7 +418,7 @@ def _clean(name: str) -> str:
     if ".." in parts:
         raise Invalid(f"layer member {name!r} leads out of the layer")
     if len(parts) > MAX_DEPTH:
-        raise Invalid(f"layer member {name[:40]!r}… is more than {MAX_DEPTH} folders deep")
+        raise Invalid(f"layer member {name[:40]!r}… is more than {MAX_DEPTH} directories deep")
     return "/".join(parts)
 
 

@@ -260,7 +260,7 @@ def _infinite(value: int) -> int:
 def _relative(path: str) -> str:
     parts = [part for part in path.split("/") if part]
     if not parts or ".." in parts:
-        raise PlanError(f"linux.cgroupsPath: {path!r} must name a cgroup below the mount point")
+        raise PlanError(f"linux.cgroupsPath: {path!r} must name a cgroup under the mount point")
     return "/".join(parts)
 
 

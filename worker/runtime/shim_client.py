@@ -32,7 +32,7 @@ _AT_ONCE = 64  # read at most this many messages before the event loop does othe
 # Wait this many seconds until a keeper process without containers exits. If it does not exit, it is
 # used again.
 _END_S = 5.0
-_GONE = "the container keeper is gone; it is being started again"
+_GONE = "the container shim is gone; it is being started again"
 _log = logging.getLogger(__name__)
 
 
@@ -143,9 +143,9 @@ class KeeperClient:
         if plan is shim_version.Plan.RENEW and await self._renew():
             hello = await self._greet()
             plan = shim_version.plan(hello.get("code"), self._code)
-            _log.info("the container keeper now runs the installed code: %s", hello.get("code"))
+            _log.info("the container shim now runs the installed code: %s", hello.get("code"))
         if self._connection is None:
-            raise Unavailable("the container keeper ended right after its start; try again")
+            raise Unavailable("the container shim ended right after its start; try again")
         self.keeper_pid = hello["pid"]
         return Event.CURRENT if plan is shim_version.Plan.KEEP else Event.OLD
 
@@ -161,7 +161,7 @@ class KeeperClient:
         try:
             self._connection = await asyncio.shield(connecting)
         except (OSError, subprocess.SubprocessError) as error:
-            raise Unavailable(f"cannot start the container keeper: {error}") from error
+            raise Unavailable(f"cannot start the container shim: {error}") from error
         except asyncio.CancelledError:
             connecting.add_done_callback(_close_result)
             raise
@@ -186,7 +186,7 @@ class KeeperClient:
         finally:
             os.close(binary)
         _log.warning(
-            "the container keeper goes on with its earlier code until no container runs: %s", reason
+            "the container shim continues with its earlier code until no container runs: %s", reason
         )
         return False
 
@@ -207,7 +207,7 @@ class KeeperClient:
                 try:
                     await self._replace_if_empty()
                 except (KeeperError, Unavailable) as error:
-                    _log.warning("cannot replace the container keeper: %s", error)
+                    _log.warning("cannot replace the container shim: %s", error)
 
     async def _replace_if_empty(self) -> None:
         self._on(Event.QUIET)
@@ -290,7 +290,9 @@ class KeeperClient:
             raise OSError(f"it was not ready after {_START_S:g} s")
         answer = os.read(ready, 1000)
         if answer != b"ready" and b"another keeper" not in answer:
-            text = answer.decode(errors="replace") or "it ended; see keeper.log in the run folder"
+            text = (
+                answer.decode(errors="replace") or "it ended; see keeper.log in the run directory"
+            )
             raise OSError(text)
 
     async def request(
@@ -330,9 +332,7 @@ class KeeperClient:
                 self._pending[number] = asyncio.get_running_loop().create_future()
                 return await self._pending[number]
         except TimeoutError:
-            raise Unavailable(
-                f"the container keeper did not answer {op} in {timeout:g} s"
-            ) from None
+            raise Unavailable(f"the container shim did not answer {op} in {timeout:g} s") from None
         finally:
             self._pending.pop(number, None)
 
@@ -384,7 +384,7 @@ class KeeperClient:
         if "ok" in message:
             future.set_result(message["ok"])
         else:
-            text = message.get("error", "the container keeper gave no reason")
+            text = message.get("error", "the container shim gave no reason")
             future.set_exception(KeeperError(text, message.get("code", 0)))
 
     def _handle_event(self, event: dict[str, Any]) -> None:
@@ -410,7 +410,7 @@ class KeeperClient:
         self._connection = None
         for future in self._pending.values():
             if not future.done():
-                future.set_exception(Unavailable("the container keeper ended; try again"))
+                future.set_exception(Unavailable("the container shim ended; try again"))
 
     async def close(self) -> None:
         """Close the connection. The keeper process continues as long as a container runs."""

@@ -218,7 +218,9 @@ def openat2(directory: int, path: str, flags: int, resolve: int, mode: int = 0) 
         # be sure that a `..` stays inside the root.
         with contextlib.suppress(BlockingIOError):
             return _call("openat2", _OPENAT2, directory, os.fsencode(path), how, len(how))
-    raise BlockingIOError(errno.EAGAIN, f"folders are renamed all the time on the way to {path}")
+    raise BlockingIOError(
+        errno.EAGAIN, f"directories are renamed all the time on the way to {path}"
+    )
 
 
 def open_tree(directory: int, path: str, flags: int) -> int:

@@ -345,7 +345,7 @@ def _leftovers(folder: Path) -> dict[str, _Meta]:
         except FileNotFoundError:
             continue  # the volume was not mounted yet, or is already unmounted
         except stored.Damaged as error:
-            remedy = f"The volume stays mounted below {each} until a manager names it again."
+            remedy = f"The volume stays mounted under {each} until a manager names it again."
             for damaged in (path, each / f"{_META}{stored.COPY}"):
                 if damaged.exists():
                     stored.put_aside(damaged, error, remedy)

@@ -274,7 +274,7 @@ def _read(folder: Path) -> Volume:
         _log.error("cannot read %s, so its copy is used: %s", path, error)
     if volume.name == folder.name:
         return volume
-    _log.warning("%s is for volume %s; the folder's name counts", path, volume.name)
+    _log.warning("%s is for volume %s; the directory's name counts", path, volume.name)
     volume = msgspec.structs.replace(volume, name=folder.name)
     _write(folder, volume)
     return volume

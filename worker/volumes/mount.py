@@ -128,7 +128,7 @@ def attach_folder(folder: str, target: str, ours: list[str]) -> Failure | None:
 
 def _bind(wanted: Source) -> int:
     if not stat.S_ISDIR(os.stat(wanted.device).st_mode):
-        raise NotADirectoryError(errno.ENOTDIR, "not a folder")
+        raise NotADirectoryError(errno.ENOTDIR, "not a directory")
     return mounts.clone(wanted.device, wanted.attributes, wanted.recursive)
 
 

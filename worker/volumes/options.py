@@ -102,9 +102,9 @@ def _bind(device: str, words: list[str]) -> Source:
 
 def _filesystem(kind: str, device: str, words: list[str]) -> Source:
     if kind == "none":
-        raise Invalid("volume option 'type': none needs o=bind, to mount the folder 'device'")
+        raise Invalid("volume option 'type': none needs o=bind, to mount the directory 'device'")
     if not _TYPE.match(kind):
-        raise Invalid(f"volume option 'type': {kind!r} is no name of a file system")
+        raise Invalid(f"volume option 'type': {kind!r} is not the name of a file system")
     attributes, rest = mount_options.split(words)
     pairs = [word.partition("=") for word in rest]
     data = [(name, value if equals else None) for name, equals, value in pairs]

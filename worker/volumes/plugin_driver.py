@@ -266,7 +266,7 @@ async def _bind(driver: str, said: str, place: Path, ours: Sequence[Path]) -> No
     """
     told = f"volume driver {driver!r} has mounted the volume at {said[:200]!r}"
     if not said.startswith("/") or "\0" in said:
-        raise Unavailable(f"{told}, which is no absolute path")
+        raise Unavailable(f"{told}, which is not an absolute path")
     try:
         failure = await run_in_process(mount.attach_folder, said, str(place), [*map(str, ours)])
     except Unavailable as error:

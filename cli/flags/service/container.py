@@ -45,9 +45,7 @@ GENERAL = Group(
         only_update(
             "--force", is_flag=True, help="Replace all tasks, even if nothing has changed."
         ),
-        only_update(
-            "--rollback", is_flag=True, help="Return to the settings before the last update."
-        ),
+        only_update("--rollback", is_flag=True, help="Return to the spec before the last update."),
         several(
             "label",
             "NAME=VALUE",
@@ -135,7 +133,7 @@ PROCESS = Group(
               help="Give the containers a device of their node, if the node's configuration "
                    "allows it."),
         label("--privileged", extension_labels.PRIVILEGED, type=types.ON_OFF,
-              help="Give the containers all rights of root on their node, if the node's "
+              help="Give the containers all privileges of root on their node, if the node's "
                    "configuration allows it (default: off)."),
     ),
 )  # fmt: skip

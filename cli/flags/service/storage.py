@@ -14,7 +14,7 @@ FILES = Group(
                "Remove the mount at the path TARGET.",
                read=types.mount, names=lambda item: (item["Target"],)),
         several("secret", _REFERENCE, "NAME",
-                "Give the tasks a secret, as a file below /run/secrets or at `target`.",
+                "Give the tasks a secret, as a file under /run/secrets or at `target`.",
                 "Remove a secret from the tasks."),
         several("config", _REFERENCE, "NAME",
                 "Give the tasks a config, as the file /NAME or at `target`.",

@@ -115,7 +115,7 @@ def _path(request: web.Request) -> str:
     """Return the `path` parameter, even if it is not UTF-8. Raises Invalid if it is missing."""
     query = parse_qs(request.rel_url.raw_query_string, errors="surrogateescape")
     if "path" not in query:
-        raise Invalid("path is missing: name a file or folder of the container")
+        raise Invalid("path is missing: name a file or directory of the container")
     return query["path"][0]
 
 

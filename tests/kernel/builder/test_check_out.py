@@ -93,7 +93,7 @@ async def test_the_requested_branch_commit_or_folder_is_checked_out(tmp_path: Pa
         assert [path.name for path in (await got(server.at("main", "part"))).iterdir()] == ["file"]
         assert (await got(server.at(), keep_git=True) / ".git").exists()
         for folder in ("none", "../..", "out", "part/file"):
-            with pytest.raises(Invalid, match="not a folder of the repository"):
+            with pytest.raises(Invalid, match="not a directory of the repository"):
                 await got(server.at("main", folder))
         with pytest.raises(Invalid, match="'nothing' is not a branch, tag or commit"):
             await got(server.at("nothing"))

@@ -107,7 +107,7 @@ def test_standard_input_is_a_tar_or_a_dockerfile() -> None:
 def test_build_without_dockerfile_folder_or_input_is_refused(tmp_path: Path) -> None:
     with pytest.raises(CliError, match=r"there is no .*Dockerfile"):
         build_context.from_folder(tmp_path, "", io.BytesIO())
-    with pytest.raises(CliError, match="is not a folder"):
+    with pytest.raises(CliError, match="is not a directory"):
         build_context.from_folder(tmp_path / "no", "", io.BytesIO())
     with pytest.raises(CliError, match="is empty"):
         build_context.from_stream(io.BytesIO(), "")

@@ -287,5 +287,5 @@ def test_wait_ends_when_all_tasks_have_completed(
 def test_wait_fails_if_a_failed_task_will_not_be_restarted(mode: dict[str, Any]) -> None:
     done = _COMPLETED if mode is _JOB else ("complete", "shutdown")
     client = _UnchangingCluster(mode, "none", [done, ("failed", "shutdown")])
-    with pytest.raises(TasksFailed, match="1 task failed for good: task: failed"):
+    with pytest.raises(TasksFailed, match="1 task failed and will not be restarted: task: failed"):
         wait_converged(client, "s", quiet=True)  # type: ignore[arg-type]

@@ -368,7 +368,7 @@ def test_prune_without_a_terminal_needs_force(monkeypatch: pytest.MonkeyPatch) -
         invoke("volume", "prune", "-a").exception
     )
     assert daemon.asked == []
-    assert invoke("volume", "prune", "-a", "--force").output == "v1\nSpace made: 1.5kB\n"
+    assert invoke("volume", "prune", "-a", "--force").output == "v1\nTotal reclaimed space: 1.5kB\n"
     assert daemon.asked[0][2] == {"filters": {"all": ["true"]}}
 
 
@@ -379,7 +379,7 @@ def test_system_prune_removes_containers_before_images_and_volumes(
     daemon = Daemon(monkeypatch, {f"/{kind}/prune": {} for kind in kinds})
     daemon._answers["/build/prune"] = {"CachesDeleted": ["k1"], "SpaceReclaimed": 1500}
     result = invoke("system", "prune", "-f", "-a", "--volumes")
-    assert result.output == "Build cache: k1\nSpace made: 1.5kB\n"
+    assert result.output == "Build cache: k1\nTotal reclaimed space: 1.5kB\n"
     assert [path for _, path, _ in daemon.asked] == [f"/{kind}/prune" for kind in kinds]
     assert daemon.asked[2][2] == {"filters": {"dangling": ["false"]}}
     assert daemon.asked[4][2] == {"filters": None, "all": True}

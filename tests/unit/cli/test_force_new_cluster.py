@@ -85,4 +85,4 @@ def test_a_damaged_log_does_not_prevent_a_forced_new_cluster(
     monkeypatch.setattr(Client, "post", post)
     result = CliRunner().invoke(shoal, ["swarm", "init", "--force-new-cluster"])
     assert seen == asked
-    assert ("goes on as the only manager" in result.output) == (len(asked) == 2)
+    assert ("continues as the only manager" in result.output) == (len(asked) == 2)

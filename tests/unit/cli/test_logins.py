@@ -98,7 +98,9 @@ def test_error_names_the_registry_of_a_damaged_login(
 ) -> None:
     (tmp_path / "config.json").write_text(f'{{"auths": {{"r.io": {login}}}}}')
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
-    with pytest.raises(CliError, match=r"the login to r\.io in .*config\.json is damaged: log in"):
+    with pytest.raises(
+        CliError, match=r"credentials for r\.io in .*config\.json are damaged: log in"
+    ):
         sent("r.io/x")
 
 

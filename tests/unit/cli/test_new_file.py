@@ -39,7 +39,7 @@ def test_devices_and_pipes_are_not_replaced(tmp_path: Path) -> None:
     assert path.is_fifo()
 
 
-@pytest.mark.parametrize(("name", "why"), [("", "it is a folder"), ("no/file", "No such file")])
+@pytest.mark.parametrize(("name", "why"), [("", "it is a directory"), ("no/file", "No such file")])
 def test_error_names_a_file_that_cannot_be_written(tmp_path: Path, name: str, why: str) -> None:
     path = str(tmp_path / name)
     with pytest.raises(CliError, match=f"cannot write {path}: {why}"), new_file(path):
@@ -49,5 +49,5 @@ def test_error_names_a_file_that_cannot_be_written(tmp_path: Path, name: str, wh
 
 def test_the_current_folder_is_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(CliError, match=r"cannot write \.: it is a folder"), new_file("."):
+    with pytest.raises(CliError, match=r"cannot write \.: it is a directory"), new_file("."):
         pass

@@ -155,7 +155,7 @@ def test_a_task_that_is_not_restarted_fails_at_once(mode, update):
     spec = {"Mode": mode, "TaskTemplate": {"RestartPolicy": {"Condition": "none"}}}
     service = {"Spec": spec, "UpdateStatus": update}
     now = Watch().progress(service, [task(0, "failed", EXIT, "shutdown")], NODES)
-    assert str(now.failure) == f"1 task failed for good: {EXIT}"
+    assert str(now.failure) == f"1 task failed and will not be restarted: {EXIT}"
 
 
 def test_a_single_service_waits_for_a_dependency_without_a_limit():
@@ -174,4 +174,4 @@ def test_a_global_service_has_not_converged_if_it_failed_for_good_on_one_node():
     spec = {"Mode": {"Global": {}}, "TaskTemplate": {"RestartPolicy": {"Condition": "none"}}}
     failed = task(1, "failed", EXIT, "shutdown") | {"Slot": 0, "NodeID": "other"}
     now = Watch().progress({"Spec": spec}, [task(0, "running") | {"Slot": 0}, failed], NODES)
-    assert (now.text, bool(now.failure)) == ("1 of 2 tasks running, 1 ended for good", True)
+    assert (now.text, bool(now.failure)) == ("1 of 2 tasks running, 1 will not be restarted", True)

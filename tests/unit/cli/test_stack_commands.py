@@ -131,7 +131,7 @@ def test_compose_files_can_be_named_in_a_variable(monkeypatch: pytest.MonkeyPatc
 def test_deploy_stops_waiting_after_the_timeout() -> None:
     now = iter(range(100))
     with pytest.raises(
-        DeployTimeout, match=r"after 3 s: s_w \(1 of 2 tasks running\); the cluster goes on"
+        DeployTimeout, match=r"after 3 s: s_w \(1 of 2 tasks running\); the deployment continues"
     ):
         wait_deployed(
             Cluster([service("w", 1)]),  # type: ignore[arg-type]

@@ -135,7 +135,7 @@ def test_enabling_backups_does_not_print_the_backup_key(daemon: Daemon) -> None:
     ("flags", "says"),
     [
         ((), "Swarm initialized: current node (n1)"),
-        (("--force-new-cluster",), "goes on as the only"),
+        (("--force-new-cluster",), "continues as the only"),
     ],
 )
 def test_init_says_whether_the_cluster_is_new_or_continued(

@@ -15,12 +15,12 @@ def _narrow_terminal(monkeypatch):
 def test_a_problem_is_shown_with_its_reason_and_remedy():
     since = (dt.datetime.now(dt.UTC) - dt.timedelta(minutes=12, seconds=30)).isoformat()
     problem = {
-        "Severity": "error", "Kind": "service", "Name": "web", "Text": "1 of 3 tasks run",
+        "Severity": "error", "Kind": "service", "Name": "web", "Text": "1 of 3 tasks running",
         "Since": since, "Reasons": ["no suitable node (\x1b[2Jconstraint x on 2 nodes)"],
         "Tried": "", "Remedy": "label a node so that it fits, or remove the constraint",
     }  # fmt: skip
     assert lines_of(problem) == [
-        "\x1b[31merror\x1b[0m web: 1 of 3 tasks run, for 12 minutes",
+        "\x1b[31merror\x1b[0m web: 1 of 3 tasks running, for 12 minutes",
         "  why:   no suitable node ( [2Jconstraint x on 2 nodes)",
         "  do:    label a node so that it fits, or remove the",
         "         constraint",
@@ -36,7 +36,7 @@ def test_a_repeated_event_is_shown_with_its_count():
 def test_a_problem_of_many_services_is_shown_once():
     def problem(name, reason):
         return {
-            "Severity": "error", "Kind": "service", "Name": name, "Text": "0 of 1 task run",
+            "Severity": "error", "Kind": "service", "Name": name, "Text": "0 of 1 task running",
             "Reasons": [reason], "Tried": "", "Remedy": f"shoal service ps {name}",
         }  # fmt: skip
 

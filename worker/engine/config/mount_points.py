@@ -135,7 +135,9 @@ def _bind(text: str, driver: str) -> MountRequest:
     if bind:
         return MountRequest(point, make_source=True)
     if propagation:
-        raise Invalid(f"invalid mode: {mode} in {text!r}: {propagation} is for folders of the node")
+        raise Invalid(
+            f"invalid mode: {mode} in {text!r}: {propagation} is for directories of the node"
+        )
     return MountRequest(point, driver=driver, copy=copy)
 
 

@@ -88,7 +88,7 @@ class _Scan:
         `image` is a descriptor of the image's folder at the same path, or -1 if there is none.
         """
         if depth > MAX_DEPTH:
-            raise Invalid(f"{path[:80]}… is more than {MAX_DEPTH} folders deep")
+            raise Invalid(f"{path[:80]}… is more than {MAX_DEPTH} directories deep")
         for name in sorted(os.listdir(upper)):
             with contextlib.suppress(FileNotFoundError):  # the file has just been removed
                 entry = os.open(name, _LOOK, dir_fd=upper)

@@ -123,7 +123,7 @@ def open_inside(root: int, path: str, flags: int) -> int:
     try:
         return sc.openat2(root, path, flags, secure_join.INSIDE)
     except BlockingIOError as error:
-        message = f"{path}: the container keeps renaming its folders; try again"
+        message = f"{path}: the container keeps renaming its directories; try again"
         raise Unavailable(message) from error
 
 

@@ -101,7 +101,7 @@ def find(root: int, path: str) -> int:
     except FileNotFoundError:
         raise FileMissing(path) from None
     except NotADirectoryError:
-        raise Invalid(f"{path}: there is a file where this path needs a folder") from None
+        raise Invalid(f"{path}: there is a file where this path needs a directory") from None
     except OSError as error:
         raise Invalid(f"{path}: {os.strerror(error.errno or 0)}") from error
 
@@ -235,7 +235,7 @@ class _Packer:
         `device` is the device number of the folder. Folders in it with another number are mounts.
         """
         if depth > MAX_DEPTH:
-            raise Invalid(f"{path[:80]}… is more than {MAX_DEPTH} folders deep")
+            raise Invalid(f"{path[:80]}… is more than {MAX_DEPTH} directories deep")
         if _is_kernels(fd):
             return
         folder = os.open(".", FOLDER | os.O_CLOEXEC, dir_fd=fd)

@@ -36,7 +36,7 @@ def copy_up(source: int, target: int, depth: int = 0) -> None:
     Sockets, pipes and devices are left out.
     """
     if depth > _MAX_DEPTH:
-        raise OSError(errno.ENAMETOOLONG, f"more than {_MAX_DEPTH} folders in each other")
+        raise OSError(errno.ENAMETOOLONG, f"more than {_MAX_DEPTH} nested directories")
     for name in os.listdir(source):
         info = os.stat(name, dir_fd=source, follow_symlinks=False)
         if stat.S_ISDIR(info.st_mode):

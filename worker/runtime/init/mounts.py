@@ -376,14 +376,14 @@ def place(mount: int, root: int, target: str) -> None:
     except NotADirectoryError as error:
         if not is_folder:
             raise
-        raise OSError(error.errno, "the source is a folder, but the target is a file") from error
+        raise OSError(error.errno, "the source is a directory, but the target is a file") from error
     try:
         _check_links(root, target, fd)
         sc.move_mount(mount, fd)
     except OSError as error:
         if is_folder or error.errno == errno.EPERM or not stat.S_ISDIR(os.fstat(fd).st_mode):
             raise
-        raise OSError(error.errno, "the source is a file, but the target is a folder") from error
+        raise OSError(error.errno, "the source is a file, but the target is a directory") from error
     finally:
         os.close(fd)
 

@@ -185,4 +185,4 @@ def await_network(connected: int) -> None:
     Raises OSError if the pipe closes without a byte, because the daemon has failed or ended.
     """
     if os.read(connected, 1) != b"\1":
-        raise OSError(errno.ECANCELED, "the container's network could not be made")
+        raise OSError(errno.ECANCELED, "the container's network could not be created")

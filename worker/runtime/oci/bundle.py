@@ -46,7 +46,7 @@ def convert(config: dict[str, Any], bundle: str, identity: str, filter_: str) ->
     `filter_` is the path of the file with the compiled seccomp filter.
     """
     if not isinstance(config, dict) or "ociVersion" not in config:
-        raise PlanError("config.json is no OCI configuration: ociVersion is missing")
+        raise PlanError("config.json is not an OCI configuration: ociVersion is missing")
     if not str(config["ociVersion"]).startswith("1."):
         raise PlanError(f"ociVersion {config['ociVersion']!r} is not 1.x")
     linux, process = config.get("linux") or {}, config.get("process") or {}

@@ -40,8 +40,9 @@ def run(arguments: list[str]) -> int:
     try:
         if options.systemd_cgroup:
             raise RuntimeFailure(
-                "--systemd-cgroup is not supported: cgroups are made directly. Set SystemdCgroup = "
-                'false in containerd, or cgroup_manager = "cgroupfs" in podman and CRI-O'
+                "--systemd-cgroup is not supported: cgroups are created directly. Set "
+                'SystemdCgroup = false in containerd, or cgroup_manager = "cgroupfs" in podman '
+                "and CRI-O"
             )
         containers = Containers(options.root, cgroups.detect())
         return int(options.action(containers, options) or 0)

@@ -84,7 +84,7 @@ def read_tree(top: Path) -> Iterator[TreeItem]:
             yield entry
             if entry.kind == "folder":
                 if len(folders) >= DEPTH_MAX:
-                    raise Invalid(f"{shown(path)} lies deeper than {DEPTH_MAX} folders")
+                    raise Invalid(f"{shown(path)} is deeper than {DEPTH_MAX} directories")
                 folders.append(_Folder(_open(folder.descriptor, name, os.O_DIRECTORY), path + b"/"))
     finally:
         for folder in folders:

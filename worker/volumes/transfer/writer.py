@@ -69,7 +69,7 @@ class TreeWriter:
         _check_fields(entry)
         if not self._folders:
             if entry.name or entry.kind != "folder":
-                raise Invalid("the stream does not begin with the top folder")
+                raise Invalid("the stream does not begin with the top directory")
             top = os.open(self._top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             self._folders.append((top, entry))
             return
@@ -81,7 +81,7 @@ class TreeWriter:
             os.ftruncate(self._file[0], entry.size)
         elif entry.kind == "folder":
             if len(self._folders) >= DEPTH_MAX:
-                raise Invalid(f"{shown(name)} lies deeper than {DEPTH_MAX} folders")
+                raise Invalid(f"{shown(name)} is deeper than {DEPTH_MAX} directories")
             os.mkdir(name, 0o700, dir_fd=folder)
             self._folders.append((os.open(name, _FOLDER, dir_fd=folder), entry))
         elif entry.kind == "link":
@@ -101,7 +101,7 @@ class TreeWriter:
         *parents, name = entry.target.split(b"/")
         if name in (b"", b".", b"..") or b".." in parents:
             raise Invalid(
-                f"{shown(entry.name)} is a link to {shown(entry.target)}, which is no file"
+                f"{shown(entry.name)} is a link to {shown(entry.target)}, which is not a file"
             )
         opened: list[int] = []
         try:
@@ -143,10 +143,12 @@ def _check_fields(entry: Entry) -> None:
         if not 0 <= value < 1 << bits:
             raise Invalid(f"{shown(entry.name)} has the {field} {value}, which no file can have")
     if b"\0" in entry.target:
-        raise Invalid(f"{shown(entry.name)} is a link to {shown(entry.target)}, which is no path")
+        raise Invalid(
+            f"{shown(entry.name)} is a link to {shown(entry.target)}, which is not a path"
+        )
     for name, _ in entry.xattrs:
         if b"\0" in name:
-            raise Invalid(f"{shown(entry.name)} has the attribute {name!r}, which is no name")
+            raise Invalid(f"{shown(entry.name)} has the attribute {name!r}, which is not a name")
 
 
 def _write(descriptor: int, item: Data) -> None:

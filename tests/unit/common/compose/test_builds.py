@@ -75,7 +75,7 @@ def test_contexts_start_at_the_file_that_names_them(folder: Folder) -> None:
         ("https://example.org/a.git", "clone or download it first"),
         ("'${UNSET}'", "build.context: is empty"),
         ("[a]", "has to be a mapping"),
-        ("{secrets: [outer]}", "outer has to be defined below secrets:"),
+        ("{secrets: [outer]}", "outer has to be defined under secrets:"),
         ("{platforms: ['linux/amd64,linux/arm64']}", "is not a platform"),
         ("{platforms: [linux/amd64]}, platform: linux/arm64", "lacks linux/arm64"),
     ],

@@ -306,7 +306,7 @@ def test_services_with_a_profile_need_that_profile(folder: Folder) -> None:
     ("text", "says"),
     [
         ("services: {web: [", "c.yaml:1: "),
-        ("- a", "is no compose file"),
+        ("- a", "is not a compose file"),
         ("services: {}", "services: there is none"),
         ("service: {web: {image: a}}", "service: is not known; did you mean services?"),
         ("services: {a: {image: a, image: b}}", "c.yaml:1: services.a.image: is given twice"),

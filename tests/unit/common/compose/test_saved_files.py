@@ -71,7 +71,7 @@ def test_encoding_line_ends_and_comments_do_not_change_the_stack(data: bytes) ->
             "services:\n  web:\n    image:\u00a0a\n    init: yes".encode(),
             "a no-break space stands on",
         ),
-        ("version:\u00a03\nservices: {}".encode(), "is no compose file: write services: and"),
+        ("version:\u00a03\nservices: {}".encode(), "is not a compose file: define the services"),
         ("version:\u00a03\n".encode(), "; a no-break space stands on line 1"),
         (
             b"```yaml\nservices: {a: {image: a}}\n```",

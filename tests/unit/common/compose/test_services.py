@@ -146,7 +146,7 @@ def test_a_service_option_sets_its_field_in_the_spec(
         ("env_file: '${N}x.env'", "x.env: No such file or directory (variable N is not set)"),
         (
             "secrets: ['${N}']",
-            "secrets[0]: (empty) is not defined: add it below secrets: (variable N",
+            "secrets[0]: (empty) is not defined: add it under secrets: (variable N",
         ),
         ("extra_hosts: ['a:${N}']", "extra_hosts: a: write NAME=ADDRESS (variable N is not set)"),
         ("tmpfs: '${N}'", "tmpfs: '': write a path that begins with / (variable N is not set)"),
@@ -161,7 +161,7 @@ def test_a_service_option_sets_its_field_in_the_spec(
         ("stop_grace_period: '${N}'", "services.web.stop_grace_period: is empty, as N is not set"),
         ("deploy: {mode: global, replicas: 2}", "one task on each node"),
         ("healthcheck: {interval: soon}", "'soon' is not a duration"),
-        ("volumes: [data:/data]", "volume data is not defined: add it below volumes:"),
+        ("volumes: [data:/data]", "volume data is not defined: add it under volumes:"),
         ("networks: [front]", "network front is not defined"),
         ("secrets: [key]", "services.web.secrets[0]: key is not defined"),
         ("command: 'a \"b'", "services.web.command: "),

@@ -46,7 +46,7 @@ async def test_the_console_first_gets_all_rows_and_then_only_changes(update_afte
     assert (web.name, web.stack, web.running, web.wanted) == ("web", "shop", 1, 2)
     [node] = first.nodes
     assert (node.name, node.tasks, node.cpus) == ("m1", 1, 4)
-    assert [problem.text for problem in first.problems] == ["1 of 2 tasks run"]
+    assert [problem.text for problem in first.problems] == ["1 of 2 tasks running"]
     assert not (await update_after()).says_something
 
     service = build.service("web", replicas=2)
@@ -84,7 +84,7 @@ async def test_a_lost_node_is_shown_as_down_with_its_problems(update_after):
     node = build.node("m1")
     then = await update_after(replace(node, status=replace(node.status, state=NodeState.DOWN)))
     assert [row.state for row in then.nodes] == ["down"]
-    assert [problem.text for problem in then.problems] == ["is down", "0 of 2 tasks run"]
+    assert [problem.text for problem in then.problems] == ["is down", "0 of 2 tasks running"]
 
 
 async def test_a_lost_node_changes_the_rows_of_its_services(update_after):

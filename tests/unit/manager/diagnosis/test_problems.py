@@ -41,7 +41,11 @@ async def test_a_service_without_a_suitable_node_is_reported():
     tasks = [build.task(web, slot=slot, status=waiting) for slot in (2, 3)]
     running = build.task(web, slot=1, node="m1", state=TaskState.RUNNING)
     [problem] = await problems(build.node("m1"), web, running, *tasks)
-    assert (problem.severity, problem.name, problem.text) == ("error", "web", "1 of 3 tasks run")
+    assert (problem.severity, problem.name, problem.text) == (
+        "error",
+        "web",
+        "1 of 3 tasks running",
+    )
     assert problem.reasons == (
         f"{error} (2 tasks)",
         "a task reserves 5120 MiB of memory; free are 3072 MiB of 8192 MiB on m1",
@@ -130,9 +134,9 @@ async def test_a_node_that_is_down_is_reported():
     [problem] = await problems(node)
     assert (problem.kind, problem.name, problem.text) == ("node", "m2", "is down")
     assert (problem.since, problem.reasons) == (since, ("no heartbeat",))
-    assert problem.remedy.endswith("gone for good: shoal node rm --force m2")
+    assert problem.remedy.endswith("permanently gone: shoal node rm --force m2")
     [problem] = await problems(replace(node, role=Role.MANAGER))
-    assert problem.remedy.endswith("good: shoal node demote m2; shoal node rm --force m2")
+    assert problem.remedy.endswith("gone: shoal node demote m2; shoal node rm --force m2")
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,7 @@ def test_buildkit_options_are_converted_to_a_build_request() -> None:
 @pytest.mark.parametrize(
     ("attrs", "why"),
     [
-        ({"context": "other://example.org/x"}, "send a folder"),
+        ({"context": "other://example.org/x"}, "send a directory"),
         ({"context": "git@example.org:x.git"}, "not read by SSH"),
         ({"source": "other/frontend"}, "only docker/dockerfile can be read"),
         ({"context:base": "oci-layout://x"}, "--build-context base=oci-layout"),

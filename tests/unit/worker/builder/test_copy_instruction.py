@@ -451,7 +451,7 @@ def test_add_follows_links_in_archives_inside_the_target_folder(
         (["a/", "a->usr"], "cannot overwrite directory /a with a file"),
         (["usr->a"], "cannot overwrite directory /usr with a file"),
         ([".wh.usr/"], "mean removed files"),
-        (["a/" * 1500 + "b"], "more than 256 folders deep"),
+        (["a/" * 1500 + "b"], "more than 256 directories deep"),
     ],
 )
 def test_archives_with_conflicting_paths_are_refused(

@@ -48,9 +48,9 @@ def test_folders_can_be_exported_up_to_a_certain_depth(
             tar_writer.pack_root(root, io.BytesIO())
             assert len(changes.changes(upper, (image,), frozenset())) == depth
             return
-        with pytest.raises(Invalid, match="folders deep"):
+        with pytest.raises(Invalid, match="directories deep"):
             tar_writer.pack_root(root, io.BytesIO())
-        with pytest.raises(Invalid, match="folders deep"):
+        with pytest.raises(Invalid, match="directories deep"):
             changes.changes(upper, (image,), frozenset())
     finally:
         os.close(root)

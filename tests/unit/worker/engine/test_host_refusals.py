@@ -41,7 +41,7 @@ def test_the_error_says_why_user_ids_cannot_be_mapped(release: str, message: str
 @pytest.mark.parametrize(
     ("source", "message"),
     [
-        ("/var/run/docker.sock", "Shoal's API answers at /run/shoal/shoal.sock"),
+        ("/var/run/docker.sock", "Shoal's API listens on /run/shoal/shoal.sock"),
         ("/var/lib/docker/volumes", "in /var/lib/shoal"),
         ("/no/such/folder", "does not exist: /no/such/folder$"),
     ],

@@ -548,7 +548,7 @@ def test_mounts_are_read_from_binds_mounts_tmpfs_and_volumes() -> None:
     [
         (HostConfig(binds=("/a:/b:odd",)), "invalid mode"),
         (HostConfig(binds=("/a:/b:ro,rw",)), "invalid mode: ro,rw in .*: it is either ro or rw"),
-        (HostConfig(binds=("a:/b:rslave",)), "rslave is for folders of the node"),
+        (HostConfig(binds=("a:/b:rslave",)), "rslave is for directories of the node"),
         (
             HostConfig(mounts=(Mount(type="volume", target="/x", bind_options=BindOptions()),)),
             "mount /x: BindOptions go with type bind, not volume",

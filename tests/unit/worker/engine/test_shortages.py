@@ -18,7 +18,7 @@ from worker.runtime import logfile
 
 pytestmark = pytest.mark.real_time
 NO_DESCRIPTORS = OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-NO_KEEPER = Unavailable("the container keeper is gone")
+NO_KEEPER = Unavailable("the container shim is gone")
 
 
 class Shortage:

@@ -66,5 +66,5 @@ def test_login_servers_need_https_except_for_insecure_registries(
     if allowed:
         check_realm(realm, "registry.test", insecure)
         return
-    with pytest.raises(Forbidden, match=r"registry registry\.test wants a login at"):
+    with pytest.raises(Forbidden, match=r"registry registry\.test wants credentials at"):
         check_realm(realm, "registry.test", insecure)

@@ -68,5 +68,5 @@ async def test_no_registry_is_asked_for_a_shared_name(images: Images) -> None:
         lambda: images.push("shoal.invalid/web:1"),
         lambda: images.login(RegistryAuth(serveraddress="shoal.invalid")),
     ):
-        with pytest.raises(Invalid, match="is no registry"):
+        with pytest.raises(Invalid, match="is not a registry"):
             await attempt()

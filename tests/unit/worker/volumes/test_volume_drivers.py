@@ -34,7 +34,7 @@ class Kernel:
 
     def attach(self, wanted: Source, target: str) -> Failure | None:
         if not Path(wanted.device).is_dir():
-            return Failure(20, "not a folder")
+            return Failure(20, "not a directory")
         self.mounts[target] = wanted.device
         return None
 
@@ -329,12 +329,12 @@ async def test_a_plugin_that_refuses_to_unmount_gets_few_requests(
 @pytest.mark.parametrize(
     ("mountpoint", "complaint"),
     [
-        ("data/db", "which is no absolute path"),
+        ("data/db", "which is not an absolute path"),
         ("/", "belongs to this daemon"),
         ("{state}", "belongs to this daemon"),
         ("{state}/volumes/../volumes", "belongs to this daemon"),
         ("{link}", "belongs to this daemon"),
-        ("/nowhere/at/all", "not a folder"),
+        ("/nowhere/at/all", "not a directory"),
     ],
 )
 async def test_invalid_mountpoints_from_a_plugin_are_refused(

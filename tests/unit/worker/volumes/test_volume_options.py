@@ -59,7 +59,7 @@ def test_volume_options_select_the_mounted_file_system(
         ({"type": "none", "device": "/srv"}, "needs o=bind"),
         ({"type": "none", "device": "srv", "o": "bind"}, "absolute path"),
         ({"type": "none", "device": "/srv", "o": "bind,size=3"}, "no option 'size=3'"),
-        ({"type": "../x", "device": "d"}, "no name of a file system"),
+        ({"type": "../x", "device": "d"}, "not the name of a file system"),
         ({"type": "tmpfs", "device": "x" * 256}, "longer than 255"),
         ({"type": "tmpfs", "device": "a\nb"}, "more than one line"),
     ],
