@@ -17,7 +17,7 @@ export function Homes(props: { only(home: VolumeHome): boolean; when: unknown })
   if (error === "" && homes.length === 0) return null;
   return (
     <section>
-      <h2>Homes of volumes</h2>
+      <h2>Volume homes</h2>
       <ErrorText error={error} />
       <Table
         name="homes"

@@ -91,7 +91,7 @@ export function Jump({ onClose }: { onClose(): void }): JSX.Element {
           </li>
         ))}
         {found.length === 0 && (
-          <li class="empty">{isLoaded ? "Nothing has that in its name." : "Loading …"}</li>
+          <li class="empty">{isLoaded ? "No matches." : "Loading …"}</li>
         )}
       </ul>
     </Dialog>

@@ -39,7 +39,7 @@ export function NodeCards({ nodes, showReserved }: { nodes: NodeRow[]; showReser
               <State name={node.State === "ready" && node.Availability !== "active" ? node.Availability : node.State} />
             </h3>
             {node.State === "down" ? (
-              <small>It does not answer. Its tasks are lost.</small>
+              <small>Marked down. Its tasks are lost.</small>
             ) : (
               <>
                 <Load node={node} usage={usage.data?.[node.ID]} showReserved={showReserved === true} />

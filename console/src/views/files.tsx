@@ -73,7 +73,7 @@ function FileList({ kind, title }: { kind: Kind; title: string }): JSX.Element {
             reload();
           }}
         >
-          <p>Its content cannot be brought back.</p>
+          <p>Its content cannot be recovered.</p>
         </ChangeDialog>
       )}
     </section>

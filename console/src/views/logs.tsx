@@ -28,7 +28,7 @@ export function LogChoice(): JSX.Element {
         empty="There are no services yet."
         columns={[
           {
-            title: "Logs of a service",
+            title: "Service logs",
             value: (row) => row.Name,
             cell: (row) => <a href={hrefOf("logs", row.Name)}>{row.Name}</a>,
           },
@@ -38,7 +38,7 @@ export function LogChoice(): JSX.Element {
             cell: (row) => <Replicas running={row.Running} wanted={row.Wanted} />,
           },
           {
-            title: "Logs of its stack",
+            title: "Stack logs",
             value: (row) => row.Stack,
             cell: (row) => row.Stack !== "" && <a href={hrefOf("stack-logs", row.Stack)}>{row.Stack}</a>,
           },

@@ -120,5 +120,5 @@ function NodeTasks({ node }: { node: NodeRow }): JSX.Element {
   // The tasks of a node that is down are replaced at once, and only these show what it had.
   const wanted: Record<string, string[]> = node.State === "down" ? {} : { "desired-state": ["running"] };
   const loaded = useLoaded(() => get<Task[]>("/tasks", { filters: filters({ node: [node.ID], ...wanted }) }), [node]);
-  return <Tasks loaded={loaded} empty="No task runs here." />;
+  return <Tasks loaded={loaded} empty="No tasks are running here." />;
 }

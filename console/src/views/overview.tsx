@@ -104,7 +104,7 @@ export function Overview(): JSX.Element {
             </ul>
           )}
         </Part>
-        <Part title="Last events" view="timeline" more="Timeline">
+        <Part title="Recent events" view="timeline" more="Timeline">
           <ErrorText error={events.error} />
           {events.data !== undefined && <Events events={events.data.slice(-ROWS)} showNames />}
         </Part>

@@ -74,7 +74,7 @@ function Networks({ services }: { services: Service[] }): JSX.Element {
           name="networks"
           rows={byName(data)}
           keyOf={(network) => network.Id}
-          empty="There are no networks of the cluster yet."
+          empty="There are no cluster networks yet."
           columns={[
             { title: "Network", value: (network) => network.Name },
             {
@@ -121,7 +121,7 @@ interface Found {
   error: string;
 }
 
-/** Lists the images of services, and whether the registry has a newer image for their tags. */
+/** Lists the service images, and whether the registry has a newer image for their tags. */
 function ServiceImages({ services }: { services: Service[] }): JSX.Element | null {
   const [found, setFound] = useState<Record<string, Found>>({});
   const [isBusy, setBusy] = useState(false);
@@ -153,13 +153,13 @@ function ServiceImages({ services }: { services: Service[] }): JSX.Element | nul
   return (
     <section>
       <header class="head">
-        <h1>Images of services</h1>
+        <h1>Service images</h1>
         <button type="button" disabled={isBusy} onClick={() => void look()}>
           Look for newer images
         </button>
       </header>
       <Table
-        name="images of services"
+        name="service images"
         rows={[...users]}
         keyOf={([image]) => image}
         empty=""

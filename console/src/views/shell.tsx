@@ -46,7 +46,7 @@ export function Shell({ name, rest }: { name: string; rest: string | undefined }
         )}
       </header>
       <ErrorText error={error} />
-      {data !== undefined && task === undefined && <Empty>{chosen === undefined ? `No task of ${name} runs.` : "This task does not run."}</Empty>}
+      {data !== undefined && task === undefined && <Empty>{chosen === undefined ? `No task of ${name} is running.` : "This task is not running."}</Empty>}
       {task !== undefined && <Screen key={task.ID} service={name} task={task} />}
     </>
   );

@@ -43,7 +43,7 @@ export function Stacks(): JSX.Element {
           name="stacks"
           rows={byName(data)}
           keyOf={(stack) => stack.Name}
-          empty="There are no stacks yet. A stack is made from a compose file."
+          empty="There are no stacks yet. A stack is deployed from a compose file."
           columns={[
             {
               title: "Stack",
