@@ -371,7 +371,7 @@ def _follow(objects: Iterator[dict[str, Any]], *, quiet: bool = False, err: bool
 @click.argument("reference", metavar="NAME[:TAG]")
 @pass_client
 def share(client: Client, reference: str) -> None:
-    """Give an image of this manager to the cluster, without a registry.
+    """Share an image of this manager with the cluster.
 
     Prints the name under which services can use the image on every node.
     """

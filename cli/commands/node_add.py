@@ -54,7 +54,7 @@ def add(
     advertise: tuple[str, ...],
     machines: tuple[str, ...],
 ) -> None:
-    """Install Shoal on machines through SSH, and add them to the cluster.
+    """Install Shoal on machines over SSH, and add them as nodes.
 
     USER is root, or may use sudo. All machines are examined before one is changed. The command
     succeeds only if full-size packets pass the overlay between each machine and all other nodes.
