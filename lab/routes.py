@@ -88,7 +88,7 @@ class Client:
         self._cluster = cluster
         self._address = address
 
-    def connect(self, host: str, *, tls: bool = False) -> socket.socket:
+    def connect(self, host: str, *, tls: bool | ssl.SSLContext = False) -> socket.socket:
         with ThreadPoolExecutor(1) as thread:  # the thread stays in the namespace
             plain = thread.submit(self._socket).result()
         try:
@@ -99,6 +99,8 @@ class Client:
             raise
         if not tls:
             return plain
+        if isinstance(tls, ssl.SSLContext):
+            return tls.wrap_socket(plain, server_hostname=host)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         return context.wrap_socket(plain, server_hostname=host)
