@@ -19,6 +19,8 @@ from josepy.b64 import b64encode
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 
+from common import server_certificate
+from common.errors import Invalid
 from common.model.certificates import TOKEN_PATTERN, AcmeAccount, Order
 from common.printable import printable
 from common.version import VERSION
@@ -202,6 +204,10 @@ def _checked(chain: str, host: str, key: str) -> Issued:
     if x509.DNSName(host) not in names or own.public_key() != _private(key).public_key():
         raise _Refused("the authority has sent a certificate for another name or key")
     text = b"".join(each.public_bytes(serialization.Encoding.PEM) for each in found).decode()
+    try:
+        server_certificate.read((text + key).encode())
+    except Invalid as error:
+        raise _Refused(f"the proxies cannot use the authority's certificate: {error}") from error
     return Issued(text, own.not_valid_before_utc, own.not_valid_after_utc)
 
 

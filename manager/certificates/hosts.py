@@ -14,7 +14,7 @@ from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.secret import Secret
 from common.model.service import Service
 from manager.certificates import schedule
-from manager.routes.listing import all_routes
+from manager.routes.listing import all_routes, own_secret
 from manager.store.view import View
 
 
@@ -52,7 +52,9 @@ def routed_hosts(view: View) -> Iterator[RoutedHost]:
     for host, group in itertools.groupby(all_routes(view), key=lambda route: route.host):
         routes = list(group)
         services = {route.service.id: route.service for route in routes}
-        yield RoutedHost(host, tuple(services.values()), max(route.cert for route in routes))
+        own = max(routes, key=lambda route: route.cert)
+        secret = own_secret(view, own)
+        yield RoutedHost(host, tuple(services.values()), secret.spec.name if secret else own.cert)
 
 
 def shown(view: View, routed: RoutedHost, now: dt.datetime) -> ShownCertificate:

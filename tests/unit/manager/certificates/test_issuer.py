@@ -7,11 +7,14 @@ import itertools
 
 import pytest
 
+from common import der
 from common.asyncio_tasks import cancel_and_wait
 from common.errors import Conflict, Invalid, NotFound, Unavailable
 from common.model.base import to_json
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
+from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
+from lab.routes import certificate
 from manager.certificates import account
 from manager.certificates.account import Settings
 from manager.certificates.authority import Advised, Failure, Issued, Pending, Placed, Registered
@@ -254,9 +257,15 @@ async def test_a_certificate_outlives_its_route_until_it_expires(world):
 
 
 async def test_a_name_with_its_own_certificate_is_not_ordered(world):
+    secret = Secret(id="s", spec=SecretSpec(name="wildcard", data=certificate(API, days=1)))
+    await world.store.update(lambda tx: tx.put(secret))
     await world.route(API, cert="wildcard")
     await world.lead(60)
     assert (world.orders(API), world.states()[API]) == ([], "own")
+    start, end = der.lifetime(secret.spec.data)
+    assert list(certificate_problems(world.store.view(), start)) == []
+    late = certificate_problems(world.store.view(), end - dt.timedelta(hours=1))
+    assert [one.remedy for one in late] == ["store a new one: shoal secret update wildcard FILE"]
     with pytest.raises(Conflict, match="secret wildcard"):
         await account.renew(world.store, world.clock, API)
     with pytest.raises(NotFound):

@@ -1,0 +1,62 @@
+"""Checks when the command accepts an authority's terms in the name of the user."""
+
+import io
+
+import pytest
+from click.testing import CliRunner
+
+from cli.daemon.client import Client
+from cli.main import shoal
+from cli.output import certificates
+from cli.output.certificates import LETS_ENCRYPT
+
+
+class Daemon:
+    """Stands for the client. Nothing leaves this process."""
+
+    def __init__(self, state="undecided", directory=""):
+        self.account, self.sent = {"State": state, "Directory": directory}, []
+
+    def get(self, path, **_):
+        state = "valid" if self.sent else "off"
+        end = "2999-01-01T00:00:00Z" if self.sent else None
+        one = {"Host": "app.test", "Services": ["web"], "State": state, "NotAfter": end}
+        return self.account if path == "/shoal/acme" else [one]
+
+    def post(self, path, body=None):
+        self.sent.append(body)
+
+
+@pytest.mark.parametrize(
+    ("state", "is_terminal", "answer", "accepts"),
+    [
+        ("undecided", True, "y\n", True),
+        ("undecided", True, "\n", False),
+        ("undecided", False, "y\n", False),
+        ("off", True, "y\n", False),
+    ],
+)
+def test_a_deployment_accepts_only_after_a_yes(monkeypatch, state, is_terminal, answer, accepts):
+    for name, stream in ("stdin", io.StringIO(answer)), ("stderr", io.StringIO()):
+        stream.isatty = lambda: is_terminal
+        monkeypatch.setattr(f"sys.{name}", stream)
+    daemon = Daemon(state)
+    certificates.after_deployment(daemon, ["web"])
+    assert daemon.sent == [{"Directory": LETS_ENCRYPT, "AcceptTerms": True}] * accepts
+
+
+@pytest.mark.parametrize(
+    ("words", "sent"),
+    [
+        ((), [("https://own.test/", False)]),
+        (("--authority", "https://new.test/"), [("https://new.test/", False)]),
+        (("--authority", "https://new.test/", "--accept-terms"), [("https://new.test/", True)]),
+        (("--authority", "", "--accept-terms"), []),
+    ],
+)
+def test_enable_keeps_the_authority_unless_another_is_named(monkeypatch, words, sent):
+    daemon = Daemon("on", "https://own.test/")
+    monkeypatch.setattr(Client, "get", daemon.get)
+    monkeypatch.setattr(Client, "post", daemon.post)
+    CliRunner().invoke(shoal, ["-H", "unix:///none", "certificate", "enable", *words], input="y\n")
+    assert [(body["Directory"], body["AcceptTerms"]) for body in daemon.sent] == sent
