@@ -23,6 +23,7 @@ from common.config import SWARM_FOLDER, DaemonConfig
 from common.errors import NotManager
 from common.ids import Ids
 from common.message_stream import Stream
+from common.protocol.usage_history import RouteTraffic
 from common.to_process import run_in_process
 from node.daemon_folders import make_folders, only_daemon
 from node.host.limits import HEAD_LIMIT
@@ -119,6 +120,17 @@ class Daemon:
     def task_needs(self) -> TaskNeeds:
         return self._worker.task_needs()
 
+    async def _route_traffic(self) -> list[RouteTraffic]:
+        return [
+            RouteTraffic(
+                route=one.route,
+                requests=sum(one.responses.values()),
+                errors=one.responses["5xx"],
+                latency_s=one.latency_s,
+            )
+            for one in await self.route_counters()
+        ]
+
     async def route_counters(self) -> "list[RouteCounters]":
         read = self._worker.route_counters
         return await read() if read is not None else []
@@ -167,6 +179,7 @@ class Daemon:
                 usage=UsageHistory(
                     self.engine.usages, self.clock, self.config.state_dir / "usage-history"
                 ),
+                traffic=self._route_traffic,
                 relay=lambda manager: relay(manager, self.engine.events),
             )
             self._swarm = Swarm(deps, self._worker.forget_cluster)

@@ -3,6 +3,7 @@
 import msgspec
 
 PATH = "/usage-history"  # query: ?service=ID; without it, the answer is about the whole machine
+OF_ROUTES = "routes"  # with this in the query, the answer is a list of RouteTraffic
 STEP_S = 15  # seconds between two measurements
 LENGTH = 240  # number of measurements in one hour
 
@@ -16,3 +17,12 @@ class UsageSeries(msgspec.Struct, frozen=True, kw_only=True):
     last: int
     cpus: tuple[float | None, ...]
     memory: tuple[float | None, ...]
+
+
+class RouteTraffic(msgspec.Struct, frozen=True, kw_only=True):
+    """The requests for a route since a proxy last started or reloaded."""
+
+    route: str
+    requests: int
+    errors: int  # answers with a status of 500 or more
+    latency_s: float  # mean of recent requests

@@ -18,6 +18,7 @@ import { Node, Nodes } from "./views/nodes";
 import { Overview } from "./views/overview";
 import { Problems } from "./views/problems";
 import { Resources } from "./views/resources";
+import { Routes } from "./views/routes";
 import { Service } from "./views/service";
 import { Services } from "./views/services";
 import { Shell } from "./views/shell";
@@ -39,6 +40,7 @@ const VIEWS: Record<string, View> = {
   problems: { title: "Problems", List: Problems },
   services: { title: "Services", List: Services, One: Service },
   stacks: { title: "Stacks", List: Stacks, One: Stack },
+  routes: { title: "Routes", List: Routes },
   nodes: { title: "Nodes", List: Nodes, One: Node },
   containers: { title: "Containers", List: Containers, One: ContainerLogs },
   volumes: { title: "Volumes", List: Volumes },

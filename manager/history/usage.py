@@ -1,8 +1,9 @@
-"""Asks nodes for their CPU and memory use in the last hour, and adds up the use of a service."""
+"""Asks nodes for their CPU and memory use in the last hour, or their traffic, and adds them up."""
 
 import asyncio
 import logging
 from collections.abc import Iterable, Sequence
+from typing import TypeVar
 from urllib.parse import quote
 
 import msgspec
@@ -10,9 +11,11 @@ import msgspec
 from common import rpc
 from common.errors import ShoalError
 from common.model.node import Node, NodeState
-from common.protocol.usage_history import LENGTH, PATH, UsageSeries
+from common.protocol.usage_history import LENGTH, OF_ROUTES, PATH, RouteTraffic, UsageSeries
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 AT_ONCE = 32  # maximum number of nodes that are asked at the same time
 ANSWER_S = 3.0
@@ -25,16 +28,39 @@ async def usage_in_last_hour(
 
     Nodes that are down or do not answer in time are left out, and so are nodes with release 0.1.0.
     """
-    limit = asyncio.Semaphore(AT_ONCE)
     query = f"?service={quote(service_id, safe='')}" if service_id else ""
+    return await _ask_all(client, nodes, query, UsageSeries)
 
-    async def ask(node: Node) -> tuple[str, UsageSeries] | None:
+
+async def route_traffic(client: rpc.Client, nodes: Iterable[Node]) -> list[RouteTraffic]:
+    """Return the traffic of each route, over those of `nodes` that answer."""
+    routes: dict[str, list[RouteTraffic]] = {}
+    for found in (await _ask_all(client, nodes, f"?{OF_ROUTES}=1", list[RouteTraffic])).values():
+        for one in found:
+            routes.setdefault(one.route, []).append(one)
+    return [
+        RouteTraffic(
+            route=route,
+            requests=(requests := sum(one.requests for one in parts)),
+            errors=sum(one.errors for one in parts),
+            latency_s=sum(one.latency_s * one.requests for one in parts) / (requests or 1),
+        )
+        for route, parts in routes.items()
+    ]
+
+
+async def _ask_all(
+    client: rpc.Client, nodes: Iterable[Node], query: str, kind: type[T]
+) -> dict[str, T]:
+    limit = asyncio.Semaphore(AT_ONCE)
+
+    async def ask(node: Node) -> tuple[str, T] | None:
         async with limit:
             try:
                 answer = await client.call(
                     node.listener, "GET", PATH + query, host=node.id, timeout_s=ANSWER_S
                 )
-                return node.id, msgspec.msgpack.decode(answer, type=UsageSeries)
+                return node.id, msgspec.msgpack.decode(answer, type=kind)
             except (
                 ShoalError,
                 TimeoutError,
@@ -42,7 +68,7 @@ async def usage_in_last_hour(
                 UnicodeError,
                 RecursionError,
             ) as error:
-                log.debug("cannot get the CPU and memory use of node %s: %s", node.id, error)
+                log.debug("cannot get the usage of node %s: %s", node.id, error)
                 return None
 
     able = [node for node in nodes if node.listener and node.status.state is not NodeState.DOWN]

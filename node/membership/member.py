@@ -53,7 +53,7 @@ from node.membership.layer_route import LayerRoute, Read, ask, serving
 from node.membership.machine_follower import IsCopy, MachineFollower
 from node.membership.notice_route import NoticeRoute
 from node.membership.security_config import SecurityConfig
-from node.membership.usage_route import UsageRoute
+from node.membership.usage_route import Traffic, UsageRoute, no_traffic
 from node.membership.volume_route import VolumeRoute
 
 log = logging.getLogger(__name__)
@@ -136,6 +136,7 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     make_image_keeper: Callable[[rpc.Client, str], ImageKeeper] | None = None
     read_volume: volume_route.ReadVolume = volume_route.refuse
     usage: UsageHistory | None = None
+    traffic: Traffic = no_traffic
     machine: MachineWatch = msgspec.field(default_factory=MachineWatch)
     # Sends the cluster's events to the clients that follow `docker events` on this node.
     relay: Callable[[Manager], Coroutine[Any, Any, None]]
@@ -203,7 +204,7 @@ class ClusterMembership:
         self._volumes = VolumeRoute(deps.read_volume, state.cluster_id)
         self._notices = NoticeRoute(self._take_notice, state.cluster_id)
         series = deps.usage.series if deps.usage is not None else None
-        self._usage = UsageRoute(series, state.cluster_id) if series is not None else None
+        self._usage = UsageRoute(series, deps.traffic, state.cluster_id) if series else None
         self._agent: Agent | None = None
         self._recovered = recovered
         # The Raft id with which this manager has to start again, because the one in `state` was

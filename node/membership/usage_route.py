@@ -1,12 +1,18 @@
-"""Tells managers the CPU and memory use of this node and its services in the last hour."""
+"""Tells managers the CPU and memory use of this node and its services, and its routes' traffic."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import msgspec
 from aiohttp import web
 
-from common.protocol.usage_history import UsageSeries
+from common.protocol.usage_history import OF_ROUTES, RouteTraffic, UsageSeries
 from common.tls import MANAGER, peer_identity, require
+
+Traffic = Callable[[], Awaitable[list[RouteTraffic]]]
+
+
+async def no_traffic() -> list[RouteTraffic]:
+    return []
 
 
 class UsageRoute:
@@ -15,13 +21,16 @@ class UsageRoute:
     The cluster listener has already checked the caller's certificate.
     """
 
-    def __init__(self, series: Callable[[str], UsageSeries], cluster_id: str) -> None:
+    def __init__(
+        self, series: Callable[[str], UsageSeries], traffic: Traffic, cluster_id: str
+    ) -> None:
         """Create the route.
 
         `series` returns the usage of the service with the given id. For the id "", it returns the
         usage of the whole machine.
         """
         self._series = series
+        self._traffic = traffic
         self._cluster_id = cluster_id
 
     async def get(self, request: web.Request) -> web.StreamResponse:
@@ -30,5 +39,8 @@ class UsageRoute:
             raise ConnectionResetError("the caller has disconnected")
         peer = peer_identity(request.transport.get_extra_info("ssl_object"))
         require(peer, self._cluster_id, MANAGER)
-        body = msgspec.msgpack.encode(self._series(request.query.get("service", "")))
+        if OF_ROUTES in request.query:
+            body = msgspec.msgpack.encode(await self._traffic())
+        else:
+            body = msgspec.msgpack.encode(self._series(request.query.get("service", "")))
         return web.Response(body=body, content_type="application/msgpack")

@@ -1,6 +1,8 @@
 """From a label to HTTPS on each node, with pebble as the authority. The tests go in order."""
 
+import contextlib
 import json
+import re
 import shutil
 import ssl
 import subprocess
@@ -8,6 +10,7 @@ import sys
 
 import pytest
 
+from cli.console.server import PAGE
 from common.tls import NO_CHECK_TIME
 from lab import routes
 from lab.api import wait_until
@@ -93,6 +96,12 @@ def test_https_answers_on_each_node_and_a_renewal_loses_no_request(cluster, pebb
         wait_until(lambda: all((a, b, c)), "requests flow", WAIT_S)
         wait_renewed(cluster)
     assert (a + b + c).keys() == {"1"}
+    traffic = cluster.machines[1].api
+    wait_until(
+        lambda: traffic.get("/shoal/route-traffic")[HOST]["Requests"] >= (a + b + c).total(),
+        "the requests of all nodes are counted",
+        WAIT_S,
+    )
 
 
 def test_users_see_the_certificate_but_no_key(cluster):
@@ -103,6 +112,31 @@ def test_users_see_the_certificate_but_no_key(cluster):
     )
     for path in "/shoal/certificates", "/shoal/acme", "/swarm", "/secrets", "/tasks":
         assert "PRIVATE KEY" not in json.dumps(api.get(path))
+
+
+@pytest.mark.skipif(not shutil.which("chromium"), reason="Debian's chromium is missing")
+@pytest.mark.skipif(not (PAGE / "index.html").exists(), reason="not built: make console")
+def test_the_console_shows_the_route_with_its_traffic_and_certificate(cluster):
+    playwright = pytest.importorskip("playwright.sync_api", reason="playwright is missing")
+    command = [sys.executable, "-m", "cli.main", "-H", cluster.machines[0].host, "console"]
+    with contextlib.ExitStack() as stack:
+        console = subprocess.Popen([*command, "--no-open"], stdout=subprocess.PIPE, text=True)
+        stack.enter_context(console)
+        stack.callback(console.terminate)
+        link = next(filter(None, (re.search(r"http://\S+", line) for line in console.stdout)))[0]
+        browser = stack.enter_context(playwright.sync_playwright()).chromium.launch(
+            executable_path=shutil.which("chromium"), args=["--disable-background-networking"]
+        )
+        page = stack.enter_context(browser).new_page()
+        page.set_default_timeout(WAIT_S * 1000)
+        page.goto(link)
+        page.get_by_role("link", name="Routes").click()
+        rows = {
+            "routes": rf"{HOST}shop_web8000.*\d ms",
+            "certificates": rf"{HOST}(valid|ordering|expired).*\d+ s",  # it lives only for seconds
+        }
+        for table, text in rows.items():
+            page.get_by_role("table", name=table).filter(has_text=re.compile(text)).wait_for()
 
 
 def test_renewals_go_on_after_the_leader_is_killed(cluster):

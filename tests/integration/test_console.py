@@ -365,7 +365,7 @@ def test_a_network_can_be_created_after_a_mistake(page, machine):
 
 @pytest.mark.parametrize("view", ["", "services", "services/web", "stacks", "nodes", "nodes/m1",
                                   "logs", "timeline", "files", "resources", "problems", "volumes",
-                                  "services/web/spec", "containers"])  # fmt: skip
+                                  "services/web/spec", "containers", "routes"])  # fmt: skip
 def test_every_view_fits_a_phone(page, view):
     page.set_viewport_size({"width": 390, "height": 800})
     go(page, view)

@@ -78,6 +78,7 @@ def manager_on(store: Any, ids: Ids) -> Any:
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),
         history=SimpleNamespace(timeline=Timeline()),
         usage_of=_no_usage,
+        traffic_of=_no_usage,
         is_leader=True,
         leader_address="",
         wait_leader=_at_once,

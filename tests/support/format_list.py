@@ -16,7 +16,7 @@ from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, ReadI
 from common.protocol.dispatcher import EncodedAssign, FromAgent, ToAgent
 from common.protocol.endpoint_table import NetworkChange
 from common.protocol.manager_notice import ManagerNotice, NoticeAnswer
-from common.protocol.usage_history import UsageSeries
+from common.protocol.usage_history import RouteTraffic, UsageSeries
 from manager.history.recorder import _Saved as SavedTimeline
 from manager.raft.keyring import _Blob, _File, _Keys
 from manager.raft.message import Configuration, Envelope, HardState
@@ -113,6 +113,7 @@ FORMATS: Formats = {
     "paths between daemons": Example(examples.paths),
     "frame between managers": Example(examples.frame),
     "usage of the last hour": UsageSeries,
+    "traffic of a route": RouteTraffic,
     "item of a moving volume": Item,
     # A node's files
     "usage-history": SavedUsage,

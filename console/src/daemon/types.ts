@@ -227,3 +227,26 @@ export interface VolumeHome {
   Policy: string;
   Copies: string[];
 }
+
+export interface Route {
+  Name: string;
+  Host: string;
+  Port: number;
+  Service: string;
+  Tasks: number;
+}
+
+export interface RouteTraffic {
+  Requests: number;
+  Errors: number;
+  LatencySeconds: number;
+}
+
+export interface Certificate {
+  Host: string;
+  State: "valid" | "ordering" | "failing" | "off" | "own";
+  Reason: string;
+  Secret: string;
+  NotAfter: string | null;
+  NextOrder: string | null;
+}

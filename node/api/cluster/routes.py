@@ -13,7 +13,10 @@ class ProxyRoutes:
         self._daemon = daemon
 
     def routes(self) -> list[Route]:
-        return [Route("GET", "/shoal/routes", self.index, on_leader=True, stale=True)]
+        return [
+            Route("GET", "/shoal/routes", self.index, on_leader=True, stale=True),
+            Route("GET", "/shoal/route-traffic", self.traffic, on_leader=True),
+        ]
 
     async def index(self, request: web.Request) -> web.StreamResponse:
         """List all routes, or those of `stack`. With `try`, send each of them a request."""
@@ -26,3 +29,20 @@ class ProxyRoutes:
         if params.flag(request, "try"):
             found = await tried(view, found, self._daemon.swarm.node_id)
         return json_response(found)
+
+    async def traffic(self, request: web.Request) -> web.StreamResponse:
+        """Return requests, errors and latency by route, over all proxies that answer."""
+        from manager.routes.status import proxy_nodes
+
+        manager = leading_manager(self._daemon)
+        found = await manager.traffic_of(proxy_nodes(manager.store.view()))
+        return json_response(
+            {
+                one.route: {
+                    "Requests": one.requests,
+                    "Errors": one.errors,
+                    "LatencySeconds": one.latency_s,
+                }
+                for one in found
+            }
+        )

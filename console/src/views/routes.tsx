@@ -1,0 +1,123 @@
+// Lists the routes with their traffic, and the certificates of their host names.
+
+import type { JSX } from "preact";
+import { useCluster } from "../cluster";
+import { get } from "../daemon/api";
+import type { Certificate, Route, RouteTraffic } from "../daemon/types";
+import { Empty, ErrorText, State } from "../parts/basics";
+import { span } from "../parts/format";
+import { useLoaded, useTicks } from "../parts/load";
+import { Table, type Column } from "../parts/table";
+import { hrefOf } from "../route";
+
+const RELOAD_MS = 5000;
+
+export function Routes(): JSX.Element {
+  const { services, problems } = useCluster();
+  const tick = useTicks(RELOAD_MS);
+  const routes = useLoaded(() => get<Route[]>("/shoal/routes"), [tick, services]);
+  const certificates = useLoaded(() => get<Certificate[]>("/shoal/certificates"), [tick, services, problems]);
+  // Loaded apart, because a silent node delays this answer.
+  const traffic = useLoaded(() => get<Record<string, RouteTraffic>>("/shoal/route-traffic"), [tick]);
+  const byRoute = new Map(Object.entries(traffic.data ?? {}));
+  const figure = (title: string, key: keyof RouteTraffic, text: (value: number) => string): Column<Route> => ({
+    title,
+    value: (route) => byRoute.get(route.Name)?.[key] ?? -1,
+    cell: (route) => {
+      const found = byRoute.get(route.Name);
+      return found === undefined || (key === "LatencySeconds" && found.Requests === 0) ? "–" : text(found[key]);
+    },
+    isWide: key !== "Errors",
+  });
+  return (
+    <>
+      <h1>Routes</h1>
+      <ErrorText error={routes.error || certificates.error || traffic.error} />
+      <section>
+        {routes.data === undefined ? (
+          <Empty>Loading …</Empty>
+        ) : (
+          <Table<Route>
+            name="routes"
+            rows={routes.data}
+            keyOf={(route) => route.Name}
+            empty="There are none. Give a service a label such as shoal.route=app.example.com:8000."
+            columns={[
+              { title: "Route", value: (route) => route.Name },
+              {
+                title: "Service",
+                value: (route) => route.Service,
+                cell: (route) => <a href={hrefOf("services", route.Service)}>{route.Service}</a>,
+              },
+              { title: "Port", value: (route) => route.Port, isWide: true },
+              {
+                title: "Tasks",
+                value: (route) => route.Tasks,
+                cell: (route) => <State name={route.Tasks > 0 ? "running" : "failed"}>{route.Tasks}</State>,
+              },
+              figure("Requests", "Requests", (count) => count.toLocaleString()),
+              figure("Errors (5xx)", "Errors", (count) => count.toLocaleString()),
+              figure("Latency", "LatencySeconds", (seconds) => (seconds < 0.001 ? "< 1 ms" : `${Math.round(seconds * 1000)} ms`)),
+            ]}
+          />
+        )}
+        {byRoute.size > 0 && (
+          <p>
+            <small>Over all proxies that answer, since each last started or reloaded. Latency is the mean of recent requests.</small>
+          </p>
+        )}
+      </section>
+      {certificates.data !== undefined && certificates.data.length > 0 && <Certificates rows={certificates.data} />}
+    </>
+  );
+}
+
+function Certificates({ rows }: { rows: Certificate[] }): JSX.Element {
+  const when = (title: string, key: "NotAfter" | "NextOrder"): Column<Certificate> => ({
+    title,
+    value: (one) => Date.parse(one[key] ?? "") || 0,
+    cell: (one) => <When at={one[key]} />,
+    isWide: key === "NextOrder",
+  });
+  return (
+    <section>
+      <h2>Certificates</h2>
+      <Table<Certificate>
+        name="certificates"
+        rows={rows}
+        keyOf={(one) => one.Host}
+        empty=""
+        columns={[
+          { title: "Host", value: (one) => one.Host },
+          { title: "State", value: stateOf, cell: (one) => <State name={COLOURS[stateOf(one)] ?? "starting"}>{stateOf(one)}</State> },
+          when("Expires", "NotAfter"),
+          when("Next order", "NextOrder"),
+          { title: "Details", value: detailsOf, isWide: true },
+        ]}
+      />
+    </section>
+  );
+}
+
+const COLOURS: Record<string, string> = { valid: "ready", expired: "failed", failing: "failed", none: "shutdown" };
+
+function stateOf({ State: state, NotAfter: end }: Certificate): string {
+  if (end !== null && Date.parse(end) < Date.now()) return "expired";
+  if (state === "off") return end === null ? "none" : "not renewed";
+  return state === "own" ? "valid" : state;
+}
+
+function detailsOf(one: Certificate): string {
+  if (one.State === "off") return "To order certificates: shoal certificate enable";
+  return one.State === "own" ? `From secret ${one.Secret}` : one.Reason;
+}
+
+function When({ at }: { at: string | null }): JSX.Element {
+  if (at === null) return <>–</>;
+  const seconds = (Date.parse(at) - Date.now()) / 1000;
+  return (
+    <time dateTime={at} title={new Date(at).toLocaleString()}>
+      {seconds > 0 ? `in ${span(seconds)}` : `${span(-seconds)} ago`}
+    </time>
+  );
+}
