@@ -80,5 +80,5 @@ def _zone(name: str, shown: str) -> dt.tzinfo:
         pass
     raise Invalid(
         f"schedule {shown}: unknown time zone {name[:40]!r}; write one such as Europe/Berlin, as "
-        "`timedatectl list-timezones` does. The managers need the package tzdata"
+        "`timedatectl list-timezones` does"
     )
