@@ -33,17 +33,20 @@ def create(lab, name, flags):
 
 def remedies(lab, name):
     lines = shoal(lab.machines[0], "why", "--format", "json", *name.split()).splitlines()
-    return [json.loads(line)["Remedy"] for line in lines]
+    # During an election, a warning says that the answer may be old.
+    return [json.loads(line)["Remedy"] for line in lines if line.startswith("{")]
 
 
 def advised(lab, name, verb):
     """Wait until a remedy for `name` has the command `verb`, and return that command's words."""
+    found = []
 
-    def found():
-        return re.search(rf"shoal ({verb} [^;]+)", "; ".join(remedies(lab, name)))
+    def names_it():
+        found.extend(re.findall(rf"shoal ({verb} [^;]+)", "; ".join(remedies(lab, name))))
+        return bool(found)
 
-    wait_until(lambda: bool(found()), f"why names {verb}", WAIT_S)
-    return shlex.split(found()[1])
+    wait_until(names_it, f"why names {verb}", WAIT_S)
+    return shlex.split(found[0])
 
 
 def wait_well(lab, name, node):
