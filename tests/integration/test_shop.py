@@ -9,8 +9,9 @@ from lab import stand_ins
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
+from lab.routes import Client
 from tests.support import docker_cli
-from tests.support.shop import SHOAL, Customers, Shop, item
+from tests.support.shop import COMPOSE_FILE, SHOAL, Customers, Shop, item
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
@@ -183,3 +184,13 @@ def back_up_and_restore(shop: Shop, customers: Customers, home: Machine, to: Mac
     lost = set(customers.acknowledged) - stored_orders(shop, customers)
     assert after_backup <= lost <= set(range(first_after_failure)) - before_backup
     return lost
+
+
+@pytest.mark.parametrize("shop", ["shoal"], indirect=True)
+def test_the_shop_answers_under_its_host_name(shop: Shop) -> None:
+    shop.deploy(files=(COMPOSE_FILE.with_name("https.yaml"),), SHOP_HOST="shop.test")
+    for machine in shop.cluster.machines:
+        client = Client(shop.cluster, machine.ip)
+        wait_until(lambda c=client: c.get("shop.test/orders").status == 200, "it answers", 120)
+    shop.run("service", "update", "-d", "--label-rm", "shoal.route", shop.service("web"))
+    shop.run("service", "rm", "shoal-proxy")

@@ -140,7 +140,9 @@ class Shop:
         """Run `shoal`, for what the docker command cannot do."""
         return self._run((*SHOAL, *arguments), "", codes)
 
-    def deploy(self, *, detach: bool = False, **variables: str) -> None:
+    def deploy(
+        self, *, detach: bool = False, files: tuple[Path, ...] = (), **variables: str
+    ) -> None:
         """Deploy the compose file with these and the earlier variables, and wait for the result."""
         self._variables |= variables
         if self._program != SHOAL and "SHOP_IMAGE" not in self._variables:
@@ -149,7 +151,8 @@ class Shop:
         # Docker's command would watch one service after the other for 5 seconds.
         wait = "--detach=true" if detach or self._program != SHOAL else "--detach=false"
         options = "--resolve-image", "never", wait, "-c", str(COMPOSE_FILE)
-        self.run("stack", "deploy", *options, self.name)
+        more = (f"--compose-file={file}" for file in files)
+        self.run("stack", "deploy", *options, *more, self.name)
         self.wait_converged()
 
     def service(self, name: str) -> str:

@@ -1,0 +1,71 @@
+"""Types the commands of docs/first-day.md on a laptop, with sshd, HAProxy and pebble on a lab."""
+
+import re
+import shlex
+import ssl
+from pathlib import Path
+
+import pytest
+
+from lab import images, routes
+from lab.api import wait_until
+from lab.pebble import Pebble
+from tests.support.certificates import Authority
+from tests.support.ssh_lab import Laptop, rent, small_package
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+
+GUIDE = (Path(__file__).parents[2] / "docs/first-day.md").read_text()
+HOST = "app.shop.test"
+DOCKERFILE = """FROM busybox:latest
+COPY index.html /site/
+HEALTHCHECK --interval=1m --start-period=2m --start-interval=200ms CMD nc 127.0.0.1 8000 -e true
+STOPSIGNAL KILL
+CMD ["httpd", "-f", "-p", "8000", "-h", "/site"]
+"""
+
+
+def test_six_steps_lead_from_a_compose_file_to_https(cluster, tmp_path):
+    guide = GUIDE.replace("203.0.113.", "192.168.231.").replace("app.example.com", HOST)
+    lines = [shlex.split(line) for line in re.findall(r"^    \$ (.+)", guide, re.MULTILINE)]
+    install, add, export, deploy, list_routes, why = lines
+    assert install[0] == "pipx"  # test_wheel.py installs the command
+    cluster.prepare(3)
+    laptop = Laptop(cluster)
+    cluster.each(lambda machine: rent(machine, laptop))
+    small_package(laptop.home / "shoal.deb")
+    (laptop.home / "compose.yaml").write_text(guide.split("```")[1].removeprefix("yaml"))
+    (laptop.home / "Dockerfile").write_text(DOCKERFILE)
+    (laptop.home / ".dockerignore").write_text("*\n!index.html\n")
+
+    def shoal(*words):
+        return laptop.shoal("-H", export[1].removeprefix("SHOAL_HOST="), *words)
+
+    pebble = Pebble(cluster=cluster, directory=tmp_path, lifetime_s=86400)
+    Authority().issue(tmp_path, "pebble", pebble.address)
+    with pebble.running():
+        laptop.shoal(*add[1:], "--package", "shoal.deb")
+        cluster.load(images.busybox(cluster.folder / "busybox.tar"))  # a lab has no registry
+        pebble.point(HOST, *(machine.ip for machine in cluster.machines))
+        authority = "--authority", pebble.url, "--authority-ca", pebble.ca_file
+        shoal("certificate", "enable", "--accept-terms", *authority)
+        trusting = ssl.create_default_context(cadata=pebble.root())
+
+        def page(machine):
+            with routes.Client(cluster, machine.ip).connect(HOST, tls=trusting) as connection:
+                return routes.ask(connection, HOST).text
+
+        def shows(text):
+            try:
+                return all(page(machine) == text for machine in cluster.machines)
+            except OSError:
+                return False
+
+        for text in ("first", "second"):
+            (laptop.home / "index.html").write_text(text)
+            said = shoal(*deploy[1:], "--resolve-image", "never")
+            print(said)  # noqa: T201
+            assert f"{HOST} answers" in said
+            wait_until(lambda text=text: shows(text), f"each node shows the {text} page", 180)
+        assert re.search(rf"{HOST} +shop_web .*valid", shoal(*list_routes[1:]))
+        wait_until(lambda: "o problems" in shoal(*why[1:]), "all is well", 180, 1)

@@ -1,0 +1,66 @@
+"""Checks the links and the commands in all Markdown pages."""
+
+import re
+import shlex
+from pathlib import Path
+
+import click
+import pytest
+
+from cli.main import shoal
+
+ROOT = Path(__file__).parents[2]
+PAGES = sorted(
+    str(path.relative_to(ROOT))
+    for pattern in ("*.md", "docs/**/*.md", "examples/**/*.md", "vagrant/*.md")
+    for path in ROOT.glob(pattern)
+)
+
+
+def anchors(page):
+    headings = re.findall(r"^#+ (.+)", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-") for text in headings}
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_links_lead_to_files_and_headings(name):
+    page, broken = ROOT / name, []
+    for link in re.findall(r"\]\((?!\w+:)([^)\s]+)\)", page.read_text()):
+        path, _, anchor = link.partition("#")
+        target = page.parent / path if path else page
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            broken.append(link)
+    assert broken == []
+
+
+def unknown_words(words):
+    """Return the first unknown command in `words`, or the unknown options before the arguments."""
+    command, unknown = shoal, []
+    while words:
+        word = words.pop(0)
+        options = {name: one for one in command.params for name in (*one.opts, *one.secondary_opts)}
+        name = word.partition("=")[0]
+        if name in options and name.startswith("-"):
+            words = words if options[name].is_flag or "=" in word else words[1:]
+        elif word.startswith("--") and word not in ("--", "--help"):
+            unknown.append(word)
+        elif isinstance(command, click.Group) and word[0].isalpha():
+            command = command.get_command(click.Context(command), word)
+            if command is None:
+                return [word]
+        elif not word.startswith("-"):
+            break
+    return unknown
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_commands_and_their_options_exist(name):
+    text = (ROOT / name).read_text().replace("\\\n", " ")
+    lines = re.findall(r"^ +\w*[$#] shoal (.+)", text, re.MULTILINE)
+    found = {line: unknown_words(shlex.split(line, comments=True)) for line in lines}
+    assert {line: words for line, words in found.items() if words} == {}
+
+
+def test_the_check_finds_unknown_commands_and_options():
+    assert unknown_words(["service", "crate"]) == ["crate"]
+    assert unknown_words(["service", "create", "--name", "web", "--replica=3"]) == ["--replica=3"]
