@@ -199,7 +199,7 @@ class MachineFollower:
             f"two machines have one identity: this one is a copy (clone or snapshot) of node "
             f"{self._state().node_id} at {host_of(self.original)}, and stays out of the cluster. "
             "Run here: shoal swarm leave --force, then join again. If this machine is to replace "
-            f"the other one, turn that off for good, delete {self._mark} and restart shoald"
+            f"the other one, turn that off permanently, delete {self._mark} and restart shoald"
         )
         log.error("cannot take part in the cluster", extra={"reason": self.obstacle})
         while True:

@@ -18,6 +18,7 @@ from unittest.mock import Mock, patch
 import msgspec
 import pytest
 from aiohttp import web
+from cronsim import CronSim
 
 from common.encryption import DataKey
 from common.frames import FrameSender
@@ -159,7 +160,23 @@ def read_locked_keys(written: Json) -> Json:
 
 def read_labels(written: Json) -> Json:
     """Return the settings in the labels of a service."""
-    return plain(extensions.read(ServiceSpec(labels=written)))
+    read = plain(extensions.read(ServiceSpec(labels=written)))
+    for part in filter(None, (read["schedule"], read["backup"])):
+        fields, zone = part["cron"]
+        assert zone == "UTC"
+        part["cron"] = _times_of(fields)
+    return read
+
+
+def _times_of(fields: str) -> Json:
+    """Return the meaning of a schedule, in the form in which the releases have recorded it."""
+    parsed, (_, _, day, _, weekday) = CronSim(fields, ZERO_TIME), fields.split()
+    names = "minutes", "hours", "days", "months"
+    return {name: sorted(getattr(parsed, name)) for name in names} | {
+        "weekdays": sorted({number % 7 for number in parsed.weekdays}),
+        "any_day": day.startswith("*"),
+        "any_weekday": weekday.startswith("*"),
+    }
 
 
 # Between daemons

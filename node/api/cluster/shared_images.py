@@ -2,7 +2,7 @@
 
 from aiohttp import web
 
-from common.errors import Invalid, NoLeader
+from common.errors import Invalid, NoLeader, Unavailable
 from common.image_reference import SHARED_HOST, is_shared, parse
 from node.api.cluster.on_leader import catch_up, require_manager
 from node.api.server.backend import Backend
@@ -27,8 +27,8 @@ class ShareRoutes:
 
         images, manager = self._daemon.images, require_manager(self._daemon)
         member = self._daemon.swarm.member
-        assert member is not None
-        assert member.images is not None
+        if member is None or member.images is None:
+            raise Unavailable("this manager is starting or stopping; try again")
         given, path = request.query.getall("image", []), request.query.get("name", "")
         if not given or not (path or (len(given) == 1 and is_shared(given[0]))):
             raise Invalid("give the parameters image and name, or a shared name as the only image")
