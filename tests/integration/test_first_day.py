@@ -64,7 +64,6 @@ def test_six_steps_lead_from_a_compose_file_to_https(cluster, tmp_path):
         for text in ("first", "second"):
             (laptop.home / "index.html").write_text(text)
             said = shoal(*deploy[1:], "--resolve-image", "never")
-            print(said)  # noqa: T201
             assert f"{HOST} answers" in said
             wait_until(lambda text=text: shows(text), f"each node shows the {text} page", 180)
         assert re.search(rf"{HOST} +shop_web .*valid", shoal(*list_routes[1:]))
