@@ -39,7 +39,9 @@ class Worker:
     def __init__(self, config: DaemonConfig, clock: Clock, rng: random.Random) -> None:
         """Create all parts; `opened` starts them. Raises Invalid if a setting is wrong."""
         try:
-            Runtimes(config.runtimes, config.runtime, config.cgroup_root)
+            Runtimes(
+                configured=config.runtimes, default=config.runtime, cgroup_root=config.cgroup_root
+            )
         except Invalid as error:
             raise Invalid(f"runtime = {config.runtime!r}: {error}") from error
         self._config = config
@@ -53,7 +55,9 @@ class Worker:
             lost=lambda *who: self.engine.disconnect(*who),
         )
         self.images = Images(config, lambda *event: self.engine.events.publish(*event))
-        self.engine = Engine(config, self.images, self.networks, clock, rng)
+        self.engine = Engine(
+            config=config, images=self.images, networks=self.networks, clock=clock, rng=rng
+        )
         self.volume_offers = VolumeOffers(self.engine.volumes, self.engine.running_with_volume)
         self.builds = Builds(self.engine, self.images, clock, config.state_dir / "builds")
         self.cleaner = ImageCleaner(

@@ -280,7 +280,7 @@ async def test_what_once_differed_works_with_other_runtimes(
 
 
 def test_other_runtimes_are_refused_with_other_cgroups(tmp_path: Path) -> None:
-    runtimes = Runtimes({"other": "/bin/other"}, "shoal", tmp_path)
+    runtimes = Runtimes(configured={"other": "/bin/other"}, default="shoal", cgroup_root=tmp_path)
     assert runtimes.for_new("") == ""
     with pytest.raises(NotSupported, match="cgroup_root needs the built-in runtime"):
         runtimes.for_new("other")

@@ -110,7 +110,7 @@ async def api_daemon(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[B
     await images.open()
     async with contextlib.aclosing(_archive(folder)) as chunks:
         await images.load(chunks)
-    engine = Engine(config, images, networks, clock, rng)
+    engine = Engine(config=config, images=images, networks=networks, clock=clock, rng=rng)
     builds = Builds(engine, images, clock, config.state_dir / "builds")
     await builds.open()
     swarm = SimpleNamespace(

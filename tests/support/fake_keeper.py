@@ -164,7 +164,7 @@ def fake_engine(base: Path, kept: Kept, monkeypatch: pytest.MonkeyPatch) -> Engi
     images = FakeImages()
     images.add("img", (base,), ImageConfig(cmd=("serve",)))
     rng = random.Random(len(kept.starts) + 1)
-    return Engine(config, images, NoNetworks(), LoopClock(), rng)
+    return Engine(config=config, images=images, networks=NoNetworks(), clock=LoopClock(), rng=rng)
 
 
 def _now_ns() -> int:

@@ -197,7 +197,9 @@ class EngineNode:
     def _new(self) -> Engine:
         self._seed += 1
         clock, rng = SystemClock(), random.Random(self._seed)
-        return Engine(self.config, self.images, self.networks, clock, rng)
+        return Engine(
+            config=self.config, images=self.images, networks=self.networks, clock=clock, rng=rng
+        )
 
     async def restart(self, orderly: bool = True) -> Engine:
         """Start another engine on the same folders.

@@ -93,11 +93,12 @@ class ResourcesInUse(NamedTuple):
 class Creation:
     def __init__(
         self,
+        *,
         available: int,
         disk: Disk,
         images: Images,
         volumes: Volumes,
-        names_: Names,
+        names: Names,
         ids: Ids,
         clock: Clock,
         find: Callable[[str], Container],
@@ -114,7 +115,7 @@ class Creation:
         self._disk = disk
         self._images = images
         self._volumes = volumes
-        self._names = names_
+        self._names = names
         self._ids = ids
         self._clock = clock
         self._available = available  # mask of the capabilities that this machine can give

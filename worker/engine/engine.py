@@ -85,6 +85,7 @@ class Engine:
 
     def __init__(
         self,
+        *,
         config: DaemonConfig,
         images: Images,
         networks: Networks,
@@ -93,7 +94,9 @@ class Engine:
     ) -> None:
         if text := architecture.problem():
             raise Invalid(text)
-        self.runtimes = Runtimes(config.runtimes, config.runtime, config.cgroup_root)
+        self.runtimes = Runtimes(
+            configured=config.runtimes, default=config.runtime, cgroup_root=config.cgroup_root
+        )
         self._users = users = userns_remap.load(config.userns_remap)
         self._clock = clock
         self._resources = generic_resources.parse(config.node_generic_resources)
@@ -124,36 +127,82 @@ class Engine:
         self.events = EventBus(clock)
         ours = (config.state_dir, config.run_dir)
         self.volumes = Volumes(
-            config.state_dir / "volumes", clock, ids, self.events.publish, self._volume_users,
+            config.state_dir / "volumes",
+            clock,
+            ids,
+            self.events.publish,
+            self._volume_users,
             DriverRegistry(config.plugin_dirs, ids, ours, self._background, config.proxies),
-        )  # fmt: skip
+        )
         self._lifecycle = Lifecycle(
-            config, self._disk, self._memory, self._keeper, images, networks, self.events,
-            self._hierarchy, clock, self._background, self._remove_after_end, self.find,
-            self.runtimes, users, self.volumes,
-        )  # fmt: skip
+            config=config,
+            disk=self._disk,
+            memory=self._memory,
+            keeper=self._keeper,
+            images=images,
+            networks=networks,
+            events=self.events,
+            hierarchy=self._hierarchy,
+            clock=clock,
+            background=self._background,
+            auto_remove=self._remove_after_end,
+            find=self.find,
+            runtimes=self.runtimes,
+            users=users,
+            volumes=self.volumes,
+        )
         available = capabilities.own()
         if not self._lifecycle.device_filter:
             available &= ~capabilities.mask(["CAP_MKNOD"])
         self._available = available
-        self._connections = Connections(networks, self._disk, self.find)
+        self._connections = Connections(networks=networks, disk=self._disk, find=self.find)
         self._creation = Creation(
-            available, self._disk, images, self.volumes, self._names, ids, clock,
-            self.find, self.runtimes, users, self._connections, options.default(config),
-        )  # fmt: skip
-        self.files = Files(self.find, self._disk, images, self.volumes, self._lifecycle.id_mapping)
-        self._execs = Execs(self._keeper, self._lifecycle, ids)
-        self._monitors = Monitors(self._execs, clock, self._background, self._lifecycle.publish)
-        self._logs = Logs(self._disk.folder, clock, self._follow)
+            available=available,
+            disk=self._disk,
+            images=images,
+            volumes=self.volumes,
+            names=self._names,
+            ids=ids,
+            clock=clock,
+            find=self.find,
+            runtimes=self.runtimes,
+            users=users,
+            connections=self._connections,
+            default_log=options.default(config),
+        )
+        self.files = Files(
+            find=self.find,
+            disk=self._disk,
+            images=images,
+            volumes=self.volumes,
+            id_mapping=self._lifecycle.id_mapping,
+        )
+        self._execs = Execs(keeper=self._keeper, lifecycle=self._lifecycle, ids=ids)
+        self._monitors = Monitors(
+            execs=self._execs,
+            clock=clock,
+            background=self._background,
+            publish=self._lifecycle.publish,
+        )
+        self._logs = Logs(folder=self._disk.folder, clock=clock, follow=self._follow)
         self._forwarding = Forwarding(
-            self._disk.folder, self._logs, self._background, config.hostname
+            folder=self._disk.folder,
+            logs=self._logs,
+            background=self._background,
+            hostname=config.hostname,
         )
         self._lifecycle.on_started = self._on_started
         self._lifecycle.on_ended = self._on_ended
         self._recovery = Recovery(
-            self._containers, self._keeper, self._lifecycle, self._monitors, self._logs, networks,
-            self._background, self._add_lost,
-        )  # fmt: skip
+            containers=self._containers,
+            keeper=self._keeper,
+            lifecycle=self._lifecycle,
+            monitors=self._monitors,
+            logs=self._logs,
+            networks=networks,
+            background=self._background,
+            add_lost=self._add_lost,
+        )
 
     async def open(self) -> None:
         """Load the containers of an earlier daemon.

@@ -66,7 +66,7 @@ class Exec:
 
 
 class Execs:
-    def __init__(self, keeper: KeeperClient, lifecycle: Lifecycle, ids: Ids) -> None:
+    def __init__(self, *, keeper: KeeperClient, lifecycle: Lifecycle, ids: Ids) -> None:
         self._keeper = keeper
         self._lifecycle = lifecycle
         self._ids = ids

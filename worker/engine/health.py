@@ -143,6 +143,7 @@ class Monitors:
 
     def __init__(
         self,
+        *,
         execs: Execs,
         clock: Clock,
         background: BackgroundTasks,

@@ -28,9 +28,16 @@ _HOST_DEFAULTS = {
 }
 # Shoal does not have these settings, so their fields are always 0 or empty.
 _HOST_DEFAULTS |= dict.fromkeys(
-    ("CpuCount", "CpuPercent", "CpuRealtimePeriod", "CpuRealtimeRuntime", "IOMaximumBandwidth",
-     "IOMaximumIOps"), 0
-) | {"Cgroup": ""}  # fmt: skip
+    (
+        "CpuCount",
+        "CpuPercent",
+        "CpuRealtimePeriod",
+        "CpuRealtimeRuntime",
+        "IOMaximumBandwidth",
+        "IOMaximumIOps",
+    ),
+    0,
+) | {"Cgroup": ""}
 
 
 def inspect(container: Container, folder: Path, runtime: str = BUILT_IN) -> dict[str, Any]:

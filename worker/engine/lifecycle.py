@@ -69,6 +69,7 @@ class Lifecycle:
 
     def __init__(
         self,
+        *,
         config: DaemonConfig,
         disk: Disk,
         memory: MemoryFiles,

@@ -28,7 +28,7 @@ Find = Callable[[str], Container]
 
 
 class Connections:
-    def __init__(self, networks: Networks, disk: Disk, find: Find) -> None:
+    def __init__(self, *, networks: Networks, disk: Disk, find: Find) -> None:
         self._networks = networks
         self._disk = disk
         self._find = find

@@ -35,6 +35,7 @@ class Recovery:
 
     def __init__(
         self,
+        *,
         containers: dict[str, Container],
         keeper: KeeperClient,
         lifecycle: Lifecycle,

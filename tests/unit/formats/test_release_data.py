@@ -244,7 +244,7 @@ async def test_forwarded_log_lines_are_not_sent_again(state: Path, engine: Engin
     told = engine.find("told")
     ended = Container(told.record, State(status="exited"))
     folder = state / "containers" / told.id
-    logs = Logs(lambda _: folder, SystemClock(), AsyncMock())
+    logs = Logs(folder=lambda _: folder, clock=SystemClock(), follow=AsyncMock())
     sent: list[bytes] = []
 
     def encode(message: Message) -> tuple[bytes, ...]:
@@ -252,10 +252,10 @@ async def test_forwarded_log_lines_are_not_sent_again(state: Path, engine: Engin
         return ()
 
     driver = Driver(Endpoint("tcp"), encode)
-    await Forwarder(ended, folder, logs, driver).run()
+    await Forwarder(container=ended, folder=folder, logs=logs, driver=driver).run()
     assert sent == []
     (folder / MARK).rename(folder / "other")
-    await Forwarder(ended, folder, logs, driver).run()
+    await Forwarder(container=ended, folder=folder, logs=logs, driver=driver).run()
     assert sent == [b"hello"]
 
 

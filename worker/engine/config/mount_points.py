@@ -17,9 +17,22 @@ _WITHOUT_MEANING = ("z", "Z", "consistent", "cached", "delegated")
 _FORBIDDEN = ("/", "/proc", DEV)
 # Bind mounts at these paths are allowed: /dev for the machine's devices, and the files in /proc
 # with which LXCFS shows a container its own limits.
-_BINDABLE = (DEV, *(f"/proc/{name}" for name in (
-    "cpuinfo", "diskstats", "loadavg", "meminfo", "slabinfo", "stat", "swaps", "uptime",
-)))  # fmt: skip
+_BINDABLE = (
+    DEV,
+    *(
+        f"/proc/{name}"
+        for name in (
+            "cpuinfo",
+            "diskstats",
+            "loadavg",
+            "meminfo",
+            "slabinfo",
+            "stat",
+            "swaps",
+            "uptime",
+        )
+    ),
+)
 
 
 class MountRequest(msgspec.Struct, frozen=True):
@@ -242,7 +255,15 @@ def _tmpfs(target: str, options: str) -> MountRequest:
     for word in words:
         name = word.partition("=")[0]
         if name not in ("size", "mode", "uid", "gid", "nr_inodes", "nr_blocks") and word not in (
-            "ro", "rw", "exec", "noexec", "suid", "nosuid", "dev", "nodev", "noatime",
-        ):  # fmt: skip
+            "ro",
+            "rw",
+            "exec",
+            "noexec",
+            "suid",
+            "nosuid",
+            "dev",
+            "nodev",
+            "noatime",
+        ):
             raise Invalid(f"tmpfs {target}: unknown option {word!r}")
     return MountRequest(MountPoint(type="tmpfs", destination=destination(target), options=words))

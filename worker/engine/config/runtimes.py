@@ -15,7 +15,7 @@ _CGROUPS = Path("/sys/fs/cgroup")
 class Runtimes:
     """The OCI runtimes of this node. `configured`: the paths in the daemon's settings, by name."""
 
-    def __init__(self, configured: Mapping[str, str], default: str, cgroup_root: Path) -> None:
+    def __init__(self, *, configured: Mapping[str, str], default: str, cgroup_root: Path) -> None:
         """Find the installed runtimes. Raises Invalid if the default runtime is unknown."""
         self.paths = {name: path for name in _FOUND if (path := shutil.which(name))}
         self.paths |= configured

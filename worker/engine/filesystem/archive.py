@@ -45,6 +45,7 @@ class Files:
 
     def __init__(
         self,
+        *,
         find: Callable[[str], Container],
         disk: Disk,
         images: Images,

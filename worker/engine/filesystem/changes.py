@@ -35,8 +35,15 @@ _MARK, _MTAB = "/.dockerenv", "/etc/mtab"
 # Shoal creates these folders and empty files, most of them for mounts. They are not changes by the
 # user.
 _MOUNT_POINTS = (
-    "/dev", "/proc", "/sys", "/etc", "/etc/hosts", "/etc/hostname", "/etc/resolv.conf", _MARK,
-)  # fmt: skip
+    "/dev",
+    "/proc",
+    "/sys",
+    "/etc",
+    "/etc/hosts",
+    "/etc/hostname",
+    "/etc/resolv.conf",
+    _MARK,
+)
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -122,9 +129,15 @@ class _Scan:
         return place and info.st_size == 0
 
     def _folder_entry(
-        self, fd: int, image: int, name: str, path: str, depth: int,
-        info: os.stat_result, old: os.stat_result | None,
-    ) -> Iterator[Change]:  # fmt: skip
+        self,
+        fd: int,
+        image: int,
+        name: str,
+        path: str,
+        depth: int,
+        info: os.stat_result,
+        old: os.stat_result | None,
+    ) -> Iterator[Change]:
         was_folder = old is not None and stat.S_ISDIR(old.st_mode)
         opaque = was_folder and _is_opaque(fd)
         with contextlib.ExitStack() as opened:

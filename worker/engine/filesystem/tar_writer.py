@@ -147,8 +147,10 @@ def go_mode(mode: int) -> int:
     """Convert a file mode to the bits of Go's os.FileMode."""
     bits = (mode & 0o777) | _SPECIAL.get(stat.S_IFMT(mode), 0)
     for flag, there in (
-        (_GO_SETUID, stat.S_ISUID), (_GO_SETGID, stat.S_ISGID), (_GO_STICKY, stat.S_ISVTX)
-    ):  # fmt: skip
+        (_GO_SETUID, stat.S_ISUID),
+        (_GO_SETGID, stat.S_ISGID),
+        (_GO_STICKY, stat.S_ISVTX),
+    ):
         bits |= flag if mode & there else 0
     return bits
 
@@ -185,9 +187,13 @@ def tar_stream(out: IO[bytes]) -> Iterator[tarfile.TarFile]:
     After an error within this context, the end of the tar is missing.
     """
     tar = tarfile.open(  # noqa: SIM115
-        fileobj=out, mode="w|", format=tarfile.PAX_FORMAT, bufsize=_CHUNK,
-        encoding="utf-8", errors="surrogateescape",
-    )  # fmt: skip
+        fileobj=out,
+        mode="w|",
+        format=tarfile.PAX_FORMAT,
+        bufsize=_CHUNK,
+        encoding="utf-8",
+        errors="surrogateescape",
+    )
     try:
         yield tar
         tar.close()

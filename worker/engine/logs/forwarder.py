@@ -51,7 +51,7 @@ class Mark(msgspec.Struct, frozen=True):
 class Forwarder:
     """Sends the log of one container. `folder` contains the log's files."""
 
-    def __init__(self, container: Container, folder: Path, logs: Logs, driver: Driver) -> None:
+    def __init__(self, *, container: Container, folder: Path, logs: Logs, driver: Driver) -> None:
         self._container = container
         self._path = folder / NAME
         self._newest = folder / logfile.NAME
@@ -103,8 +103,9 @@ class Forwarder:
             except OSError as error:
                 _log.warning(
                     "log of %s: cannot read how many lines were sent, so no more are sent yet: %s",
-                    self._container.name, error,
-                )  # fmt: skip
+                    self._container.name,
+                    error,
+                )
             await asyncio.sleep(_AGAIN_S)
 
     def _resume(self) -> None:
@@ -187,9 +188,11 @@ class Forwarder:
             _log.warning(
                 "log of %s: lines from %s to %s may be missing at %s, because they were deleted "
                 "before they were sent; set a larger cache-max-size to keep more",
-                self._container.name, _moment(self._mark.time_ns), _moment(time_ns),
+                self._container.name,
+                _moment(self._mark.time_ns),
+                _moment(time_ns),
                 self._driver.endpoint,
-            )  # fmt: skip
+            )
         self._behind = True  # do not report further gaps until all lines have been sent
 
     async def _deliver(self, messages: Iterable[Message]) -> None:

@@ -26,6 +26,7 @@ _log = logging.getLogger(__name__)
 class Forwarding:
     def __init__(
         self,
+        *,
         folder: Callable[[str], Path],
         logs: Logs,
         background: BackgroundTasks,
@@ -79,7 +80,9 @@ class Forwarding:
                 driver = load(log.type, options.own(log.config or {}), source)
                 folder = self._folder(container.id)
                 try:
-                    await Forwarder(container, folder, self._logs, driver).run()
+                    await Forwarder(
+                        container=container, folder=folder, logs=self._logs, driver=driver
+                    ).run()
                 except OSError as error:
                     _log.warning("log of %s: cannot read new lines: %s", container.name, error)
                     await asyncio.sleep(_AGAIN_S)

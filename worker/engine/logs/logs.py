@@ -174,6 +174,7 @@ class Logs:
 
     def __init__(
         self,
+        *,
         folder: Callable[[str], Path],
         clock: Clock,
         follow: Callable[[Container, bool], Awaitable[None]],

@@ -43,7 +43,7 @@ class Node:
         self.relay = LogRelay(Ids(rng), self.receive, now_ns)
         self.session: asyncio.Task[None] | None = None
         self.inbox: asyncio.Queue[Any] = asyncio.Queue()
-        self.logs = logs.Logs(lambda task: folder / task, self, self.follow)
+        self.logs = logs.Logs(folder=lambda task: folder / task, clock=self, follow=self.follow)
         self.containers, self.writers = {}, {}
         for task in TASKS:
             (folder / task).mkdir()

@@ -196,7 +196,7 @@ async def test_a_slow_log_reader_misses_only_complete_lines(tmp_path: Path) -> N
     writer = logfile.Writer(str(path), 100, 2)
 
     writer.write(1, b"0-0\n1", 1)  # each record ends in the middle of a line
-    logs = Logs(lambda _: tmp_path, SystemClock(), tell_keeper)
+    logs = Logs(folder=lambda _: tmp_path, clock=SystemClock(), follow=tell_keeper)
     async with contextlib.aclosing(logs.batches(container, LogQuery(follow=True))) as batches:
         seen = [line.data.decode() for line in await anext(batches)]
         for number in range(1, 20):
@@ -222,7 +222,7 @@ async def test_following_a_log_ends_with_the_container_unless_restarts_is_set(
     writer = logfile.Writer(str(tmp_path / logfile.NAME), 0, 1)
 
     writer.write(1, b"first\n", 1)
-    logs = Logs(lambda _: tmp_path, SystemClock(), tell_keeper)
+    logs = Logs(folder=lambda _: tmp_path, clock=SystemClock(), follow=tell_keeper)
     query = LogQuery(follow=True, restarts=restarts)
     async with contextlib.aclosing(each(logs.batches(container, query))) as lines:
         seen = [(await anext(lines)).data]
@@ -257,7 +257,7 @@ async def test_tail_returns_the_requested_number_of_last_lines(
     writer = logfile.Writer(str(tmp_path / logfile.NAME), 0, 1)
     writer.write(1, b"one\ntwo\nend", 1)
 
-    logs, seen = Logs(lambda _: tmp_path, SystemClock(), tell_keeper), []
+    logs, seen = Logs(folder=lambda _: tmp_path, clock=SystemClock(), follow=tell_keeper), []
     async for line in each(logs.batches(container, LogQuery(follow=follow, tail=tail))):
         if not seen and container.live:
             writer.write(1, b" of the line\n", 2)

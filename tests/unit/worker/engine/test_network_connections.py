@@ -56,7 +56,7 @@ def connections(tmp_path: Path, *known: Container, in_cluster: bool = False) -> 
     disk = Disk(tmp_path / "containers")
     for one in known:
         disk.create(one.record)
-    return Connections(cast(Any, Networks(in_cluster=in_cluster)), disk, find)
+    return Connections(networks=cast(Any, Networks(in_cluster=in_cluster)), disk=disk, find=find)
 
 
 def test_endpoint_settings_are_stored_in_the_attachment(tmp_path: Path) -> None:

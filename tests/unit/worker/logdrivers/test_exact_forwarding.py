@@ -127,12 +127,14 @@ async def play(seed: int, folder: Path, name: str) -> None:
     endpoint = Endpoint("unixgram" if driver.endpoint.datagrams else "unix", path=f"{folder}/s")
     driver, server = msgspec.structs.replace(driver, endpoint=endpoint), Server(endpoint, decode)
     container, saved = Container(RECORD, State(status="running")), folder / forwarder.NAME
-    logs = Logs(lambda _: folder, SystemClock(), lambda *_: asyncio.sleep(0))
+    logs = Logs(folder=lambda _: folder, clock=SystemClock(), follow=lambda *_: asyncio.sleep(0))
     writer = logfile.Writer(str(folder / logfile.NAME), rng.choice((0, 300)), 1000)
     loop, count, unwritten = asyncio.get_running_loop(), 0, b""
 
     def daemon() -> asyncio.Task[None]:
-        return loop.create_task(forwarder.Forwarder(container, folder, logs, driver).run())
+        return loop.create_task(
+            forwarder.Forwarder(container=container, folder=folder, logs=logs, driver=driver).run()
+        )
 
     server.start()
     running = daemon()

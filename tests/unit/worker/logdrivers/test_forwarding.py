@@ -66,8 +66,8 @@ async def forward(folder: Path) -> None:
         """Do nothing, because no more lines are written."""
 
     container = Container(RECORD, State(status="exited"))
-    logs = Logs(lambda _: folder, SystemClock(), follow)
-    await Forwarder(container, folder, logs, load("syslog", {})).run()
+    logs = Logs(folder=lambda _: folder, clock=SystemClock(), follow=follow)
+    await Forwarder(container=container, folder=folder, logs=logs, driver=load("syslog", {})).run()
 
 
 def write(folder: Path, numbers: range) -> None:
