@@ -170,7 +170,7 @@ async def test_limits_of_a_running_container_can_be_changed(node: EngineNode, ve
     host = HostConfig(memory=64 << 20, cpu_shares=512, pids_limit=100)
     ref = await begin(node, "sleep 100", host)
     container, hierarchy = node.engine.find(ref), cgroups.detect(ROOTS[version])
-    path = node.engine._lifecycle.cgroup(container)
+    path = node.engine._bundles.cgroup(container)
     for size in (128, 32, 512, 16):
         host = msgspec.structs.replace(host, memory=size << 20, pids_limit=size)
         hierarchy.update(path, oci_spec.resources(host))
@@ -192,7 +192,7 @@ async def test_no_limit_changes_if_the_kernel_refuses_one(node: EngineNode, vers
     parent, hierarchy = f"{node.config.cgroup_parent}-small", cgroups.detect(ROOTS[version])
     create_cgroup_with_one_cpu(parent)
     ref = await begin(node, "sleep 100", HostConfig(cgroup_parent=parent))
-    path = node.engine._lifecycle.cgroup(node.engine.find(ref))
+    path = node.engine._bundles.cgroup(node.engine.find(ref))
     with pytest.raises(ShoalError, match=r"'1' to cpuset.cpus: Permission denied"):
         await node.engine.update(ref, ContainerUpdate(memory=64 << 20, cpuset_cpus="1"))
     assert hierarchy.usage(path).memory_limit == 0
@@ -217,7 +217,7 @@ async def test_disk_limits_are_set_at_the_start_of_a_container(
 
 def content(node: EngineNode, version: str, ref: str, names: dict[str, str]) -> str:
     """Return the content of the cgroup file that limits a container's disk use."""
-    path = node.engine._lifecycle.cgroup(node.engine.find(ref))
+    path = node.engine._bundles.cgroup(node.engine.find(ref))
     folder = {"v1": "blkio", "v2": ""}[version]
     return Path(ROOTS[version], folder, path, names[version]).read_text()
 

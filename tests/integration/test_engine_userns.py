@@ -25,7 +25,7 @@ class RemappedNode(EngineNode):
     def _new(self) -> Engine:
         engine = super()._new()
         ids = ((0, FIRST, COUNT),)
-        engine._creation._users = engine._lifecycle._users = userns_remap.UsernsMap(ids, ids)
+        engine._creation._users = engine._bundles._users = userns_remap.UsernsMap(ids, ids)
         return engine
 
 

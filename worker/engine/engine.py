@@ -22,6 +22,7 @@ from common.model.container import ContainerCreate, EndpointConfig, Limits
 from common.to_process import run_in_process
 from worker.background_tasks import BackgroundTasks
 from worker.engine import inspect, stats, userns_probe
+from worker.engine.bundle import Bundles
 from worker.engine.config import (
     cpuset,
     device_requests,
@@ -134,10 +135,18 @@ class Engine:
             self._volume_users,
             DriverRegistry(config.plugin_dirs, ids, ours, self._background, config.proxies),
         )
-        self._lifecycle = Lifecycle(
+        self._bundles = Bundles(
             config=config,
             disk=self._disk,
             memory=self._memory,
+            hierarchy=self._hierarchy,
+            find=self.find,
+            runtimes=self.runtimes,
+            users=users,
+        )
+        self._lifecycle = Lifecycle(
+            config=config,
+            disk=self._disk,
             keeper=self._keeper,
             images=images,
             networks=networks,
@@ -146,13 +155,11 @@ class Engine:
             clock=clock,
             background=self._background,
             auto_remove=self._remove_after_end,
-            find=self.find,
-            runtimes=self.runtimes,
-            users=users,
+            bundles=self._bundles,
             volumes=self.volumes,
         )
         available = capabilities.own()
-        if not self._lifecycle.device_filter:
+        if not self._bundles.device_filter:
             available &= ~capabilities.mask(["CAP_MKNOD"])
         self._available = available
         self._connections = Connections(networks=networks, disk=self._disk, find=self.find)
@@ -175,9 +182,11 @@ class Engine:
             disk=self._disk,
             images=images,
             volumes=self.volumes,
-            id_mapping=self._lifecycle.id_mapping,
+            id_mapping=self._bundles.id_mapping,
         )
-        self._execs = Execs(keeper=self._keeper, lifecycle=self._lifecycle, ids=ids)
+        self._execs = Execs(
+            keeper=self._keeper, lifecycle=self._lifecycle, bundles=self._bundles, ids=ids
+        )
         self._monitors = Monitors(
             execs=self._execs,
             clock=clock,
@@ -214,13 +223,13 @@ class Engine:
         Raises Unavailable if the keeper (the process that starts containers and outlives the
         daemon) does not answer, Invalid if `userns_remap` does not work here, and OSError.
         """
-        await asyncio.to_thread(self._lifecycle.apparmor.load)
+        await asyncio.to_thread(self._bundles.apparmor.load)
         if self._users.ranges[0]:
             await run_in_process(
                 userns_probe.check, str(self._disk.root.parent), *self._users.ranges
             )
         # A crash during an update may have left this cgroup.
-        trial = f"{self._lifecycle.parent}/{devices.TRIAL}"
+        trial = f"{self._bundles.parent}/{devices.TRIAL}"
         await asyncio.to_thread(self._hierarchy.remove, trial)
         for record, state in await asyncio.to_thread(self._disk.load):
             self._add(record, state)
@@ -277,7 +286,7 @@ class Engine:
         self._closing = True
         await self._background.close()
         await self._keeper.close()
-        await asyncio.to_thread(self._hierarchy.discard_empty, self._lifecycle.parent)
+        await asyncio.to_thread(self._hierarchy.discard_empty, self._bundles.parent)
 
     @property
     def keeper_pid(self) -> int:
@@ -313,12 +322,12 @@ class Engine:
         container = self.find(ref)
         shown = inspect.inspect(container, self._disk.folder(container.id), self.runtimes.default)
         self._name_networks(shown)
-        return shown | {"AppArmorProfile": self._lifecycle.apparmor.profile(container.host_config)}
+        return shown | {"AppArmorProfile": self._bundles.apparmor.profile(container.host_config)}
 
     @property
     def has_apparmor(self) -> bool:
         """Whether this machine's kernel has AppArmor."""
-        return self._lifecycle.apparmor.enabled
+        return self._bundles.apparmor.enabled
 
     def summary(self, container: Container) -> dict[str, Any]:
         """Return the container's entry in the list of `GET /containers/json`."""
@@ -377,7 +386,7 @@ class Engine:
     ) -> str:
         if body.host_config.device_requests:
             body = device_requests.granted(body, self._resources, self._access)
-        self._lifecycle.apparmor.check(body.host_config)
+        self._bundles.apparmor.check(body.host_config)
         host = await self._possible(body.host_config)
         body = msgspec.structs.replace(body, host_config=host)
         container = await self._creation.create(body, name, attachments, host_ports, owner, files)
@@ -387,14 +396,14 @@ class Engine:
 
     async def kernel_limits(self) -> cgroups.Supported:
         """Return which limits this machine's kernel can set."""
-        return await asyncio.to_thread(self._hierarchy.supported, self._lifecycle.parent)
+        return await asyncio.to_thread(self._hierarchy.supported, self._bundles.parent)
 
     async def _possible(self, limits: L) -> L:
         """Return `limits` without those that this kernel cannot set."""
         limits = kernel_limits.possible(limits, await self.kernel_limits())
         if not (limits.blkio_weight or limits.blkio_weight_device):
             return limits
-        if await asyncio.to_thread(devices.weighs_disks, self._hierarchy, self._lifecycle.parent):
+        if await asyncio.to_thread(devices.weighs_disks, self._hierarchy, self._bundles.parent):
             return limits
         return msgspec.structs.replace(limits, blkio_weight=0, blkio_weight_device=None)
 
@@ -404,7 +413,7 @@ class Engine:
         async with container.lock:
             if container.removed:
                 raise NotFound(f"No such container: {container.id}")
-            points = self._lifecycle.files_of(container)
+            points = self._bundles.files_of(container)
             await asyncio.to_thread(self._memory.write, container.id, points, contents)
 
     async def try_start(self, ref: str) -> None:
@@ -828,7 +837,7 @@ class Engine:
         Without options, this is the output of `ps -ef`.
         """
         container = self.find(ref)
-        cgroup = self._lifecycle.cgroup(container)
+        cgroup = self._bundles.cgroup(container)
         with contextlib.suppress(FileNotFoundError):  # the container has just ended
             if container.live and ps_arguments.strip() in ("", "-ef"):
                 return await asyncio.to_thread(
@@ -855,7 +864,7 @@ class Engine:
     async def usages(self) -> Sequence[ContainerUsage]:
         """Return the resources that each running container uses."""
         running = [
-            RunningContainer(container, self._lifecycle.cgroup(container))
+            RunningContainer(container, self._bundles.cgroup(container))
             for container in self.list()
         ]
         return await asyncio.to_thread(measure, running, self._hierarchy)
@@ -869,7 +878,7 @@ class Engine:
         used = None
         if container.live:
             try:
-                used = self._hierarchy.usage(self._lifecycle.cgroup(container))
+                used = self._hierarchy.usage(self._bundles.cgroup(container))
             except FileNotFoundError:
                 used = None
         return stats.stats(used, container.name, container.id, container.pid, self._clock.now())

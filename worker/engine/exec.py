@@ -12,6 +12,7 @@ from common.errors import Conflict, Invalid, NotFound
 from common.fd_ready import ready
 from common.ids import Ids
 from common.model.base import Model
+from worker.engine.bundle import Bundles
 from worker.engine.config import container_settings, oci_spec
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.model.container import Container
@@ -66,9 +67,12 @@ class Exec:
 
 
 class Execs:
-    def __init__(self, *, keeper: KeeperClient, lifecycle: Lifecycle, ids: Ids) -> None:
+    def __init__(
+        self, *, keeper: KeeperClient, lifecycle: Lifecycle, bundles: Bundles, ids: Ids
+    ) -> None:
         self._keeper = keeper
         self._lifecycle = lifecycle
+        self._bundles = bundles
         self._ids = ids
         self._execs: dict[str, Exec] = {}
 
@@ -188,7 +192,7 @@ class Execs:
         process = self._process(entry)
         own = msgspec.structs.replace(container.config, user=config.user or container.config.user)
         # Call `seccomp` in a thread, because it may write the filter to a file.
-        seccomp = await asyncio.to_thread(self._lifecycle.seccomp, container, config.privileged)
+        seccomp = await asyncio.to_thread(self._bundles.seccomp, container, config.privileged)
         answer = await self._keeper.request(
             "exec",
             fds,
@@ -196,7 +200,7 @@ class Execs:
             exec=entry.id,
             process=process,
             notes=oci_spec.process_notes(
-                own, container.host_config, seccomp, self._lifecycle.userns(container)
+                own, container.host_config, seccomp, self._bundles.userns(container)
             ),
         )
         entry.pid = answer["pid"]
@@ -207,11 +211,11 @@ class Execs:
             container.config,
             container.host_config,
             config.privileged,
-            self._lifecycle.device_filter,
+            self._bundles.device_filter,
         )
         rows, columns = config.console_size or (0, 0)
         env = container_settings.environment(container.config.env or (), config.env or ())
-        apparmor = self._lifecycle.apparmor.profile(container.host_config, config.privileged)
+        apparmor = self._bundles.apparmor.profile(container.host_config, config.privileged)
         return process | {
             **oci_spec.confinement(apparmor),
             "args": list(config.cmd or ()),

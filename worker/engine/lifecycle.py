@@ -9,7 +9,6 @@ import math
 import os
 from collections.abc import Callable, Iterable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -21,28 +20,19 @@ from common.model.container import HostConfig, Limits
 from worker import signals
 from worker.background_tasks import BackgroundTasks
 from worker.engine import restart_policy, start_sync, trial_start
-from worker.engine.apparmor import AppArmor
+from worker.engine.bundle import Bundles
 from worker.engine.config import (
-    container_settings,
     devices,
-    etc_files,
     kernel_limits,
-    namespaces,
     oci_spec,
     oom,
 )
-from worker.engine.config.runtimes import Runtimes, init_binary
-from worker.engine.config.userns_remap import UsernsMap
 from worker.engine.events import EventBus
-from worker.engine.filesystem.tmpfs_files import MemoryFiles
-from worker.engine.model.container import Container, InMemoryFile, images_of, volumes_of
-from worker.engine.model.container_store import CONFIG, Disk, replace
+from worker.engine.model.container import Container, images_of, volumes_of
+from worker.engine.model.container_store import Disk
 from worker.engine.model.interfaces import Images, Networks
 from worker.network.model import Sandbox, SandboxSpec
 from worker.runtime.cgroups import Hierarchy
-from worker.runtime.plan import Mapping
-from worker.runtime.seccomp import profile as seccomp_profile
-from worker.runtime.seccomp.default import FilterCache, default_profile, kernel_version
 from worker.runtime.shim_client import KeeperClient, KeeperError
 from worker.volumes.volume_service import Volumes
 
@@ -72,7 +62,6 @@ class Lifecycle:
         *,
         config: DaemonConfig,
         disk: Disk,
-        memory: MemoryFiles,
         keeper: KeeperClient,
         images: Images,
         networks: Networks,
@@ -81,18 +70,13 @@ class Lifecycle:
         clock: Clock,
         background: BackgroundTasks,
         auto_remove: Callable[[Container], Any],
-        find: Callable[[str], Container],
-        runtimes: Runtimes,
-        users: UsernsMap,
+        bundles: Bundles,
         volumes: Volumes,
     ) -> None:
-        self._users = users
+        self._bundles = bundles
         self._volumes = volumes
-        self._runtimes = runtimes
-        self._find = find
         self._config = config
         self._disk = disk
-        self._memory = memory
         self._keeper = keeper
         self._images = images
         self._networks = networks
@@ -100,8 +84,6 @@ class Lifecycle:
         self._hierarchy = hierarchy
         self._clock = clock
         self._background = background
-        self._filters = FilterCache(config.state_dir / "seccomp")
-        self.apparmor = AppArmor()
         self._restarts: dict[str, asyncio.Task[Any]] = {}
         self._thaws: dict[str, asyncio.Task[Any]] = {}
         self._delays: dict[str, float] = {}
@@ -161,12 +143,14 @@ class Lifecycle:
         spec = _sandbox_spec(container)
         await self._networks.try_sandbox(msgspec.structs.replace(spec, host_ports=ports))
         layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
-        configuration = await asyncio.to_thread(self._configuration, container, layers, {})
+        configuration = await asyncio.to_thread(self._bundles.configuration, container, layers, {})
         limits = configuration["linux"]["resources"]
-        await asyncio.to_thread(trial_start.try_limits, self._hierarchy, self.parent, limits)
+        await asyncio.to_thread(
+            trial_start.try_limits, self._hierarchy, self._bundles.parent, limits
+        )
         volumes = set(volumes_of(container.record.mounts))
         shared = set(filter(self._volumes.can_share, volumes))
-        remapped = bool(self.userns(container))
+        remapped = bool(self._bundles.userns(container))
         unknown = trial_start.unknown_targets(container, volumes - shared, remapped=remapped)
         async with self._volumes.held(sorted(shared), f"trial of {container.id}"):
             await trial_start.try_process(configuration, unknown)
@@ -180,7 +164,7 @@ class Lifecycle:
         self, container: Container, executed: Callable[[], None] = lambda: None
     ) -> None:
         try:
-            donors = self._donors(container)
+            donors = self._bundles.donors(container)
             begin = partial(self._begin, container, donors)
             await self._volumes.hold(volumes_of(container.record.mounts), container.id)
             if "network" in donors:
@@ -213,7 +197,7 @@ class Lifecycle:
         """
         container.sandbox = sandbox
         layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
-        await asyncio.to_thread(self._write_files, container, layers, donors)
+        await asyncio.to_thread(self._bundles.write_files, container, layers, donors)
         asked()
         fds = (waiting,) if waiting >= 0 else ()
         return await self._keeper.request("start", fds, _START_S, container=container.id)
@@ -263,143 +247,6 @@ class Lifecycle:
         current.started_at = moment(answer["started_ns"]) or self._clock.now()
         current.exit_code, current.oom_killed, current.error = 0, False, ""
         container.wake_waiters()
-
-    def _donors(self, container: Container) -> dict[str, oci_spec.Donor]:
-        """Return the containers whose namespaces `container` shares, by kind of namespace.
-
-        Raises NotFound. Raises Conflict if such a container does not run, or Unavailable if it is
-        about to restart. Raises Conflict if `container` should share an IPC namespace that is
-        private, without sharing the PID namespace, too.
-        """
-        found = {}
-        for kind, ref in namespaces.donors(container.host_config).items():
-            donor = self._find(ref)
-            if donor is container or not donor.live:
-                # If the other container is about to restart, let this one's restart policy wait.
-                refused = Unavailable if donor.state == "restarting" else Conflict
-                raise refused(
-                    f"cannot join the {kind} namespace of container {donor.name}: it does not run"
-                )
-            # With a shared PID namespace, `container` can read the donor's memory anyway.
-            same = container.host_config.pid_mode == container.host_config.ipc_mode
-            if kind == "ipc" and not same and not namespaces.shares_memory(donor.host_config):
-                raise Conflict(
-                    f"cannot join the ipc namespace of container {donor.name}: it is private; "
-                    "start that container with --ipc shareable"
-                )
-            found[kind] = oci_spec.Donor(donor.id, donor.pid)
-        return found
-
-    def _write_files(
-        self,
-        container: Container,
-        layers: dict[str, tuple[Path, ...]],
-        donors: dict[str, oci_spec.Donor],
-    ) -> None:
-        folder, sandbox = self._disk.folder(container.id), container.sandbox
-        if self._memory.missing(container.id, container.record.files):
-            raise Conflict(f"the secrets and configs of {container.name} are not on this node yet")
-        if sandbox is not None:
-            etc_files.write(folder, container, sandbox)
-        configuration = self._configuration(container, layers, donors)
-        replace(folder / CONFIG, msgspec.json.encode(configuration), sync=False)
-
-    def _configuration(
-        self,
-        container: Container,
-        layers: dict[str, tuple[Path, ...]],
-        donors: dict[str, oci_spec.Donor],
-    ) -> dict[str, Any]:
-        folder, sandbox = self._disk.folder(container.id), container.sandbox
-        around = oci_spec.Surroundings(
-            folder=folder,
-            lower=layers[container.image_id],
-            images=layers,
-            netns=sandbox.netns if sandbox is not None else "",
-            cgroup=self.cgroup(container),
-            seccomp=self.seccomp(container),
-            device_filter=self.device_filter,
-            files=self._disk.folder(self._files_of(container, donors)),
-            memory=self._memory.folder(container.id),
-            devices=devices.find(container.host_config),
-            donors=donors,
-            userns=self.userns(container),
-            apparmor=self.apparmor.profile(container.host_config),
-            limits=self._hierarchy.supported(self.parent),
-        )
-        configuration = oci_spec.configuration(container.record, around)
-        runtime = self._runtimes.path(container.host_config.runtime)
-        if runtime:
-            init = init_binary() if container.host_config.init else ""
-            profile = self._profile(container)
-            configuration = oci_spec.for_another(configuration, runtime, profile, init)
-        return configuration
-
-    def _files_of(self, container: Container, donors: dict[str, oci_spec.Donor]) -> str:
-        """Return the id of the container whose /etc/hosts this container uses.
-
-        A container that shares the network of another container also uses that container's file,
-        which may in turn be the file of a third container.
-        """
-        while (donor := donors.get("network")) is not None:
-            container = self._find(donor.id)
-            ids = namespaces.donors(container.host_config)
-            donors = {kind: oci_spec.Donor(ref, 0) for kind, ref in ids.items()}
-        return container.id
-
-    def cgroup(self, container: Container) -> str:
-        """Return the container's cgroup, as a path below the root of each cgroup hierarchy."""
-        own = container.host_config.cgroup_parent.strip("/")
-        return f"{own or self.parent}/{container.id}"
-
-    @property
-    def parent(self) -> str:
-        """The cgroup that contains all containers without a `--cgroup-parent`."""
-        return self._config.cgroup_parent.strip("/")
-
-    @property
-    def device_filter(self) -> bool:
-        """Whether the machine's cgroups can restrict which devices a container opens."""
-        return self._hierarchy.filters_devices
-
-    def seccomp(self, container: Container, privileged: bool = False) -> str:
-        """Return the path of the seccomp filter for the container's processes, or "" for none.
-
-        `privileged`: whether the filter is for a privileged exec. If the file is missing, it is
-        created.
-        """
-        host = container.host_config
-        wanted = container_settings.security(host.security_opt or ()).seccomp
-        # A profile from the user applies to privileged containers, too.
-        if wanted == "unconfined" or (wanted == "builtin" and (host.privileged or privileged)):
-            return ""
-        profile = "" if wanted == "builtin" else wanted
-        return str(self._filters.path(frozenset(oci_spec.granted(host)), profile))
-
-    def id_mapping(self, container: Container) -> Mapping:
-        return self._users.mapping(container.host_config)
-
-    def userns(self, container: Container) -> str:
-        """Return the id mapping of the container's user namespace, or "" if it has none."""
-        return self._users.annotation(container.host_config)
-
-    def files_of(self, container: Container) -> list[InMemoryFile]:
-        """Return the container's in-memory files, with the owners' ids as the machine sees them.
-
-        The ids are converted here, because not all kernels can do that in a tmpfs. Raises Invalid.
-        """
-        return self._users.outside(container.host_config, container.record.files)
-
-    def _profile(self, container: Container) -> dict[str, Any] | None:
-        """Return the OCI setting `linux.seccomp` for another runtime; None without a filter."""
-        host = container.host_config
-        wanted = container_settings.security(host.security_opt or ()).seccomp
-        if wanted == "unconfined" or (wanted == "builtin" and host.privileged):
-            return None
-        held = frozenset(oci_spec.granted(host))
-        if wanted == "builtin":
-            return default_profile(held)
-        return seccomp_profile.resolve(wanted, held, kernel_version())
 
     # --- handling the end
 
@@ -665,7 +512,7 @@ class Lifecycle:
                 with contextlib.suppress(OSError):  # the container has just ended
                     self._hierarchy.freeze(cgroup, False)
 
-        await asyncio.to_thread(thaw, [self.cgroup(container) for container in containers])
+        await asyncio.to_thread(thaw, [self._bundles.cgroup(container) for container in containers])
 
     def thaw_later(self, container: Container) -> None:
         """Try to unfreeze a container until it works, because nobody wants it to be frozen."""
@@ -690,7 +537,7 @@ class Lifecycle:
         if planned := self._thaws.pop(container.id, None):
             planned.cancel()
         try:
-            await asyncio.to_thread(self._hierarchy.freeze, self.cgroup(container), frozen)
+            await asyncio.to_thread(self._hierarchy.freeze, self._bundles.cgroup(container), frozen)
         except FileNotFoundError:
             raise Conflict(f"container {container.name} is not running") from None
         except (OSError, TimeoutError) as error:
@@ -736,7 +583,7 @@ class Lifecycle:
 
         Raises Invalid if the kernel refuses.
         """
-        cgroup, before = self.cgroup(container), container.host_config
+        cgroup, before = self._bundles.cgroup(container), container.host_config
         if all(getattr(host, name) == getattr(before, name) for name in Limits.__struct_fields__):
             return
         try:
@@ -755,7 +602,7 @@ class Lifecycle:
             if before.blkio_weight and not host.blkio_weight:
                 disks["weight"] = _USUAL_WEIGHT
             found = devices.Devices((), disks)
-        host = kernel_limits.possible(host, self._hierarchy.supported(self.parent))
+        host = kernel_limits.possible(host, self._hierarchy.supported(self._bundles.parent))
         limits = oci_spec.resources(host, found)
         # If the kernel refuses one of the limits, find out before others are changed.
         devices.try_limits(self._hierarchy, os.path.dirname(cgroup), limits | {"devices": []})

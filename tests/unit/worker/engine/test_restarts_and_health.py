@@ -253,7 +253,7 @@ async def test_a_container_restarts_when_the_disk_is_not_full_any_more(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as full:
-        full.setattr(engine._lifecycle, "_write_files", refuse)
+        full.setattr(engine._bundles, "write_files", refuse)
         keeper.end(container.id, 1)
         await asyncio.sleep(30)
         assert (container.state, container.error[-23:]) == ("restarting", "No space left on device")

@@ -1,0 +1,194 @@
+"""Prepares a container's OCI bundle: the runtime spec and the files in /etc.
+
+The spec combines the container's settings with what this node offers: cgroups, seccomp, AppArmor,
+user namespaces and the namespaces of other containers. An exec must be confined in the same way as
+the container's first process, so it gets its settings here, too.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from common.config import DaemonConfig
+from common.errors import Conflict, Unavailable
+from worker.engine.apparmor import AppArmor
+from worker.engine.config import (
+    container_settings,
+    devices,
+    etc_files,
+    namespaces,
+    oci_spec,
+)
+from worker.engine.config.runtimes import Runtimes, init_binary
+from worker.engine.config.userns_remap import UsernsMap
+from worker.engine.filesystem.tmpfs_files import MemoryFiles
+from worker.engine.model.container import Container, InMemoryFile
+from worker.engine.model.container_store import CONFIG, Disk, replace
+from worker.runtime.cgroups import Hierarchy
+from worker.runtime.plan import Mapping
+from worker.runtime.seccomp import profile as seccomp_profile
+from worker.runtime.seccomp.default import FilterCache, default_profile, kernel_version
+
+
+class Bundles:
+    """Decides how the processes of a container are confined, and writes its bundle."""
+
+    def __init__(
+        self,
+        *,
+        config: DaemonConfig,
+        disk: Disk,
+        memory: MemoryFiles,
+        hierarchy: Hierarchy,
+        find: Callable[[str], Container],
+        runtimes: Runtimes,
+        users: UsernsMap,
+    ) -> None:
+        self._config = config
+        self._disk = disk
+        self._memory = memory
+        self._hierarchy = hierarchy
+        self._find = find
+        self._runtimes = runtimes
+        self._users = users
+        self._filters = FilterCache(config.state_dir / "seccomp")
+        self.apparmor = AppArmor()
+
+    def donors(self, container: Container) -> dict[str, oci_spec.Donor]:
+        """Return the containers whose namespaces `container` shares, by kind of namespace.
+
+        Raises NotFound. Raises Conflict if such a container does not run, or Unavailable if it is
+        about to restart. Raises Conflict if `container` should share an IPC namespace that is
+        private, without sharing the PID namespace, too.
+        """
+        found = {}
+        for kind, ref in namespaces.donors(container.host_config).items():
+            donor = self._find(ref)
+            if donor is container or not donor.live:
+                # If the other container is about to restart, let this one's restart policy wait.
+                refused = Unavailable if donor.state == "restarting" else Conflict
+                raise refused(
+                    f"cannot join the {kind} namespace of container {donor.name}: it does not run"
+                )
+            # With a shared PID namespace, `container` can read the donor's memory anyway.
+            same = container.host_config.pid_mode == container.host_config.ipc_mode
+            if kind == "ipc" and not same and not namespaces.shares_memory(donor.host_config):
+                raise Conflict(
+                    f"cannot join the ipc namespace of container {donor.name}: it is private; "
+                    "start that container with --ipc shareable"
+                )
+            found[kind] = oci_spec.Donor(donor.id, donor.pid)
+        return found
+
+    def write_files(
+        self,
+        container: Container,
+        layers: dict[str, tuple[Path, ...]],
+        donors: dict[str, oci_spec.Donor],
+    ) -> None:
+        folder, sandbox = self._disk.folder(container.id), container.sandbox
+        if self._memory.missing(container.id, container.record.files):
+            raise Conflict(f"the secrets and configs of {container.name} are not on this node yet")
+        if sandbox is not None:
+            etc_files.write(folder, container, sandbox)
+        configuration = self.configuration(container, layers, donors)
+        replace(folder / CONFIG, msgspec.json.encode(configuration), sync=False)
+
+    def configuration(
+        self,
+        container: Container,
+        layers: dict[str, tuple[Path, ...]],
+        donors: dict[str, oci_spec.Donor],
+    ) -> dict[str, Any]:
+        folder, sandbox = self._disk.folder(container.id), container.sandbox
+        around = oci_spec.Surroundings(
+            folder=folder,
+            lower=layers[container.image_id],
+            images=layers,
+            netns=sandbox.netns if sandbox is not None else "",
+            cgroup=self.cgroup(container),
+            seccomp=self.seccomp(container),
+            device_filter=self.device_filter,
+            files=self._disk.folder(self._files_of(container, donors)),
+            memory=self._memory.folder(container.id),
+            devices=devices.find(container.host_config),
+            donors=donors,
+            userns=self.userns(container),
+            apparmor=self.apparmor.profile(container.host_config),
+            limits=self._hierarchy.supported(self.parent),
+        )
+        configuration = oci_spec.configuration(container.record, around)
+        runtime = self._runtimes.path(container.host_config.runtime)
+        if runtime:
+            init = init_binary() if container.host_config.init else ""
+            profile = self._profile(container)
+            configuration = oci_spec.for_another(configuration, runtime, profile, init)
+        return configuration
+
+    def _files_of(self, container: Container, donors: dict[str, oci_spec.Donor]) -> str:
+        """Return the id of the container whose /etc/hosts this container uses.
+
+        A container that shares the network of another container also uses that container's file,
+        which may in turn be the file of a third container.
+        """
+        while (donor := donors.get("network")) is not None:
+            container = self._find(donor.id)
+            ids = namespaces.donors(container.host_config)
+            donors = {kind: oci_spec.Donor(ref, 0) for kind, ref in ids.items()}
+        return container.id
+
+    def cgroup(self, container: Container) -> str:
+        """Return the container's cgroup, as a path below the root of each cgroup hierarchy."""
+        own = container.host_config.cgroup_parent.strip("/")
+        return f"{own or self.parent}/{container.id}"
+
+    @property
+    def parent(self) -> str:
+        """The cgroup that contains all containers without a `--cgroup-parent`."""
+        return self._config.cgroup_parent.strip("/")
+
+    @property
+    def device_filter(self) -> bool:
+        """Whether the machine's cgroups can restrict which devices a container opens."""
+        return self._hierarchy.filters_devices
+
+    def seccomp(self, container: Container, privileged: bool = False) -> str:
+        """Return the path of the seccomp filter for the container's processes, or "" for none.
+
+        `privileged`: whether the filter is for a privileged exec. If the file is missing, it is
+        created.
+        """
+        host = container.host_config
+        wanted = container_settings.security(host.security_opt or ()).seccomp
+        # A profile from the user applies to privileged containers, too.
+        if wanted == "unconfined" or (wanted == "builtin" and (host.privileged or privileged)):
+            return ""
+        profile = "" if wanted == "builtin" else wanted
+        return str(self._filters.path(frozenset(oci_spec.granted(host)), profile))
+
+    def id_mapping(self, container: Container) -> Mapping:
+        return self._users.mapping(container.host_config)
+
+    def userns(self, container: Container) -> str:
+        """Return the id mapping of the container's user namespace, or "" if it has none."""
+        return self._users.annotation(container.host_config)
+
+    def files_of(self, container: Container) -> list[InMemoryFile]:
+        """Return the container's in-memory files, with the owners' ids as the machine sees them.
+
+        The ids are converted here, because not all kernels can do that in a tmpfs. Raises Invalid.
+        """
+        return self._users.outside(container.host_config, container.record.files)
+
+    def _profile(self, container: Container) -> dict[str, Any] | None:
+        """Return the OCI setting `linux.seccomp` for another runtime; None without a filter."""
+        host = container.host_config
+        wanted = container_settings.security(host.security_opt or ()).seccomp
+        if wanted == "unconfined" or (wanted == "builtin" and host.privileged):
+            return None
+        held = frozenset(oci_spec.granted(host))
+        if wanted == "builtin":
+            return default_profile(held)
+        return seccomp_profile.resolve(wanted, held, kernel_version())
