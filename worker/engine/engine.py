@@ -18,7 +18,7 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, NotFound, NotSupported, ShoalError, Unavailable
 from common.ids import Ids
-from common.model.container import ContainerCreate, EndpointConfig, Limits
+from common.model.container import ContainerCreate, EndpointConfig
 from common.to_process import run_in_process
 from worker.background_tasks import BackgroundTasks
 from worker.engine import inspect, stats, userns_probe
@@ -27,12 +27,11 @@ from worker.engine.config import (
     cpuset,
     device_requests,
     devices,
-    kernel_limits,
     oom,
     userns_remap,
 )
 from worker.engine.config.runtimes import Runtimes
-from worker.engine.config.update import ContainerUpdate, updated
+from worker.engine.config.update import ContainerUpdate
 from worker.engine.container_usage import ContainerUsage, RunningContainer, measure
 from worker.engine.create import Creation, Names
 from worker.engine.events import EventBus
@@ -57,6 +56,7 @@ from worker.engine.model.container import (
 from worker.engine.model.container_store import Disk
 from worker.engine.model.interfaces import Images, Networks
 from worker.engine.network_connections import Connections
+from worker.engine.resource_limits import ResourceLimits
 from worker.engine.restore import Recovery
 from worker.engine.stdio import Attachment as Attached
 from worker.engine.stdio import NullStdio, Pipes
@@ -73,7 +73,6 @@ _KILLS = 5  # how often to try to kill and remove a container that is started ag
 _log = logging.getLogger(__name__)
 
 Ids_ = list[str]
-L = TypeVar("L", bound=Limits)
 T = TypeVar("T")
 Sample = dict[str, Any]
 
@@ -161,7 +160,13 @@ class Engine:
         available = capabilities.own()
         if not self._bundles.device_filter:
             available &= ~capabilities.mask(["CAP_MKNOD"])
-        self._available = available
+        self.limits = ResourceLimits(
+            available=available,
+            disk=self._disk,
+            hierarchy=self._hierarchy,
+            bundles=self._bundles,
+            lifecycle=self._lifecycle,
+        )
         self._connections = Connections(networks=networks, disk=self._disk, find=self.find)
         self._creation = Creation(
             available=available,
@@ -387,25 +392,12 @@ class Engine:
         if body.host_config.device_requests:
             body = device_requests.granted(body, self._resources, self._access)
         self._bundles.apparmor.check(body.host_config)
-        host = await self._possible(body.host_config)
+        host = await self.limits.possible(body.host_config)
         body = msgspec.structs.replace(body, host_config=host)
         container = await self._creation.create(body, name, attachments, host_ports, owner, files)
         self._containers[container.id] = container
         self._lifecycle.publish(container, "create")
         return container.id
-
-    async def kernel_limits(self) -> cgroups.Supported:
-        """Return which limits this machine's kernel can set."""
-        return await asyncio.to_thread(self._hierarchy.supported, self._bundles.parent)
-
-    async def _possible(self, limits: L) -> L:
-        """Return `limits` without those that this kernel cannot set."""
-        limits = kernel_limits.possible(limits, await self.kernel_limits())
-        if not (limits.blkio_weight or limits.blkio_weight_device):
-            return limits
-        if await asyncio.to_thread(devices.weighs_disks, self._hierarchy, self._bundles.parent):
-            return limits
-        return msgspec.structs.replace(limits, blkio_weight=0, blkio_weight_device=None)
 
     async def fill(self, ref: str, contents: Sequence[bytes]) -> None:
         """Write `contents` into the in-memory files that `create` got, in the same order."""
@@ -494,25 +486,8 @@ class Engine:
         cpuset.check(changes)
         container = self.find(ref)
         self._lifecycle.check_undamaged(container)
-        changes = await self._possible(changes)
-        await self._finish(self._update(container, changes), f"update {container.name}")
-
-    async def _update(self, container: Container, changes: ContainerUpdate) -> None:
-        async with container.lock:
-            if container.removed:
-                raise NotFound(f"No such container: {container.id}")
-            host = updated(container.host_config, changes, self._available)
-            record = msgspec.structs.replace(container.record, host_config=host)
-            # Save the record first, so that no limit changes if the disk refuses.
-            await asyncio.to_thread(self._disk.save_record, record)
-            try:
-                if container.live:
-                    await self._lifecycle.limit(container, host)
-            except BaseException:
-                await asyncio.to_thread(self._disk.save_record, container.record)
-                raise
-            container.record = record
-        self._lifecycle.publish(container, "update")
+        changes = await self.limits.possible(changes)
+        await self._finish(self.limits.update(container, changes), f"update {container.name}")
 
     @contextlib.asynccontextmanager
     async def frozen(self, ref: str) -> AsyncIterator[None]:

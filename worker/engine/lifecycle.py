@@ -6,7 +6,6 @@ import datetime as dt
 import errno
 import logging
 import math
-import os
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -16,14 +15,11 @@ import msgspec
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, ShoalError, Unavailable
-from common.model.container import HostConfig, Limits
 from worker import signals
 from worker.background_tasks import BackgroundTasks
 from worker.engine import restart_policy, start_sync, trial_start
 from worker.engine.bundle import Bundles
 from worker.engine.config import (
-    devices,
-    kernel_limits,
     oci_spec,
     oom,
 )
@@ -43,7 +39,6 @@ _START_S = 60.0
 _KILL_S = 10.0  # seconds that the kernel may take to end a process after SIGKILL
 _KILL_CHECK_S = 0.1
 _THAW_AGAIN_S = 0.2
-_USUAL_WEIGHT = 100  # the default weight of a cgroup in the BFQ disk scheduler
 _STRAY_CODE = 255  # exit code for a container whose end was not observed, as in Docker
 # After these errors, a later start may succeed: the disk is full, or no descriptors or memory are
 # left. So restart policies try again.
@@ -577,36 +572,6 @@ class Lifecycle:
             **(extra or {}),
         }
         self._events.publish("container", action, container.id, attributes)
-
-    async def limit(self, container: Container, host: HostConfig) -> None:
-        """Give a running container the limits in its new settings `host`.
-
-        Raises Invalid if the kernel refuses.
-        """
-        cgroup, before = self._bundles.cgroup(container), container.host_config
-        if all(getattr(host, name) == getattr(before, name) for name in Limits.__struct_fields__):
-            return
-        try:
-            await asyncio.to_thread(self._limit, cgroup, before, host)
-        except FileNotFoundError:
-            return  # the container has just ended
-        except OSError as error:
-            with contextlib.suppress(OSError):
-                await asyncio.to_thread(self._limit, cgroup, host, before)
-            raise Invalid(f"Cannot update container {container.id}: {error}") from error
-
-    def _limit(self, cgroup: str, before: HostConfig, host: HostConfig) -> None:
-        found = None
-        if not devices.same_disks(before, host):
-            disks = devices.changed(devices.block(before), devices.block(host))
-            if before.blkio_weight and not host.blkio_weight:
-                disks["weight"] = _USUAL_WEIGHT
-            found = devices.Devices((), disks)
-        host = kernel_limits.possible(host, self._hierarchy.supported(self._bundles.parent))
-        limits = oci_spec.resources(host, found)
-        # If the kernel refuses one of the limits, find out before others are changed.
-        devices.try_limits(self._hierarchy, os.path.dirname(cgroup), limits | {"devices": []})
-        self._hierarchy.update(cgroup, limits)
 
     async def close_strays(self, live: set[str]) -> None:
         """Close all network sandboxes, except those of the containers with the ids `live`.

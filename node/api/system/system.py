@@ -91,7 +91,7 @@ class SystemRoutes:
     async def info(self, request: web.Request) -> web.StreamResponse:
         daemon = self._daemon
         damaged = await asyncio.to_thread(damaged_files.warnings, daemon.config.state_dir)
-        limits, missing = kernel_limits.info(await daemon.engine.kernel_limits())
+        limits, missing = kernel_limits.info(await daemon.engine.limits.supported())
         shown: dict[str, Any] = {
             **_fixed(),
             **_settings(daemon.config),

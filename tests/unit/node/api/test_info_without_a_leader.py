@@ -38,7 +38,7 @@ async def test_info_is_marked_as_stale_if_there_is_no_leader(
         disk_warnings=[],
         engine=SimpleNamespace(
             has_apparmor=False,
-            kernel_limits=kernel,
+            limits=SimpleNamespace(supported=kernel),
             list=lambda all: [],
             runtimes=SimpleNamespace(paths={}, default="shoal"),
             volumes=SimpleNamespace(drivers=drivers),

@@ -151,7 +151,7 @@ async def test_a_change_that_cannot_be_saved_is_refused_and_not_applied(
 
     async def renamed(_: object) -> None: ...
 
-    monkeypatch.setattr(engine._lifecycle, "limit", limit)
+    monkeypatch.setattr(engine.limits, "limit", limit)
     monkeypatch.setattr(engine._connections, "renamed", renamed)
     container = await create(engine, "web")
     await engine.start("web")
@@ -181,7 +181,7 @@ async def test_an_update_that_the_kernel_refuses_is_not_saved(
 ) -> None:
     await create(engine, "web")
     await engine.start("web")
-    monkeypatch.setattr(engine._lifecycle, "limit", _raising(ShoalError("the kernel refuses")))
+    monkeypatch.setattr(engine.limits, "limit", _raising(ShoalError("the kernel refuses")))
     await refused(engine.update("web", ALWAYS))
     following = fake_engine(tmp_path, Kept(), monkeypatch)
     await following.open()

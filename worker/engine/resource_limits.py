@@ -1,0 +1,107 @@
+"""Finds out which resource limits the kernel can set, and changes those of a container."""
+
+import asyncio
+import contextlib
+import os
+from typing import TypeVar
+
+import msgspec
+
+from common.errors import Invalid, NotFound
+from common.model.container import HostConfig, Limits
+from worker.engine.bundle import Bundles
+from worker.engine.config import (
+    devices,
+    kernel_limits,
+    oci_spec,
+)
+from worker.engine.config.update import ContainerUpdate, updated
+from worker.engine.lifecycle import Lifecycle
+from worker.engine.model.container import Container
+from worker.engine.model.container_store import Disk
+from worker.runtime import cgroups
+from worker.runtime.cgroups import Hierarchy
+
+_USUAL_WEIGHT = 100  # the default weight of a cgroup in the BFQ disk scheduler
+
+L = TypeVar("L", bound=Limits)
+
+
+class ResourceLimits:
+    """Keeps a container's stored limits and those of its cgroup the same."""
+
+    def __init__(
+        self,
+        *,
+        available: int,
+        disk: Disk,
+        hierarchy: Hierarchy,
+        bundles: Bundles,
+        lifecycle: Lifecycle,
+    ) -> None:
+        self._available = available
+        self._disk = disk
+        self._hierarchy = hierarchy
+        self._bundles = bundles
+        self._lifecycle = lifecycle
+
+    async def supported(self) -> cgroups.Supported:
+        """Return which limits this machine's kernel can set."""
+        return await asyncio.to_thread(self._hierarchy.supported, self._bundles.parent)
+
+    async def possible(self, limits: L) -> L:
+        """Return `limits` without those that this kernel cannot set."""
+        limits = kernel_limits.possible(limits, await self.supported())
+        if not (limits.blkio_weight or limits.blkio_weight_device):
+            return limits
+        if await asyncio.to_thread(devices.weighs_disks, self._hierarchy, self._bundles.parent):
+            return limits
+        return msgspec.structs.replace(limits, blkio_weight=0, blkio_weight_device=None)
+
+    async def update(self, container: Container, changes: ContainerUpdate) -> None:
+        """Save the changed settings, and apply the limits if the container runs."""
+        async with container.lock:
+            if container.removed:
+                raise NotFound(f"No such container: {container.id}")
+            host = updated(container.host_config, changes, self._available)
+            record = msgspec.structs.replace(container.record, host_config=host)
+            # Save the record first, so that no limit changes if the disk refuses.
+            await asyncio.to_thread(self._disk.save_record, record)
+            try:
+                if container.live:
+                    await self.limit(container, host)
+            except BaseException:
+                await asyncio.to_thread(self._disk.save_record, container.record)
+                raise
+            container.record = record
+        self._lifecycle.publish(container, "update")
+
+    async def limit(self, container: Container, host: HostConfig) -> None:
+        """Give a running container the limits in its new settings `host`.
+
+        Raises Invalid if the kernel refuses.
+        """
+        cgroup, before = self._bundles.cgroup(container), container.host_config
+        if all(getattr(host, name) == getattr(before, name) for name in Limits.__struct_fields__):
+            return
+        try:
+            await asyncio.to_thread(self._limit, cgroup, before, host)
+        except FileNotFoundError:
+            return  # the container has just ended
+        except OSError as error:
+            with contextlib.suppress(OSError):
+                await asyncio.to_thread(self._limit, cgroup, host, before)
+            raise Invalid(f"Cannot update container {container.id}: {error}") from error
+
+    def _limit(self, cgroup: str, before: HostConfig, host: HostConfig) -> None:
+        found = None
+        if not devices.same_disks(before, host):
+            disks = devices.changed(devices.block(before), devices.block(host))
+            if before.blkio_weight and not host.blkio_weight:
+                disks["weight"] = _USUAL_WEIGHT
+            found = devices.Devices((), disks)
+        host = kernel_limits.possible(host, self._hierarchy.supported(self._bundles.parent))
+        limits = oci_spec.resources(host, found)
+        # If the kernel refuses one of the limits, find out before others are changed.
+        devices.try_limits(self._hierarchy, os.path.dirname(cgroup), limits | {"devices": []})
+        self._hierarchy.update(cgroup, limits)
