@@ -14,7 +14,7 @@ from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy, Ulimit
 from tests.support.fake_node import EngineNode, engine_node, own_words
 from worker.engine.engine import Engine
-from worker.engine.lifecycle import Lifecycle
+from worker.engine.freezer import Freezer
 from worker.engine.logs.logs import LogQuery
 from worker.engine.model.container import ContainerRecord
 
@@ -226,7 +226,7 @@ async def test_a_container_that_ends_during_a_pause_can_start_again(
         await engine.kill(container_id)
         await engine.wait_for(container_id, lambda c: c.state == "exited")
 
-    monkeypatch.setattr(Lifecycle, "_freeze", ends_first)
+    monkeypatch.setattr(Freezer, "_freeze", ends_first)
     with pytest.raises(Conflict):
         await engine.pause(container_id)
     monkeypatch.undo()

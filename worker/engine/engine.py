@@ -476,10 +476,10 @@ class Engine:
         return container
 
     async def pause(self, ref: str) -> None:
-        await self._lifecycle.pause(self.find(ref))
+        await self._lifecycle.freezer.pause(self.find(ref))
 
     async def unpause(self, ref: str) -> None:
-        await self._lifecycle.unpause(self.find(ref))
+        await self._lifecycle.freezer.unpause(self.find(ref))
 
     async def update(self, ref: str, changes: ContainerUpdate) -> None:
         """Change a container's limits and restart policy. This is also possible while it runs."""
@@ -505,7 +505,7 @@ class Engine:
             container.current.frozen_for_commit = is_paused_here = True
             try:
                 try:
-                    await self._lifecycle.pause(container)
+                    await self._lifecycle.freezer.pause(container)
                 except Conflict:  # the container has just ended, or a user has paused it
                     is_paused_here = False
                 yield
@@ -514,9 +514,11 @@ class Engine:
                 now = self._containers.get(container.id)
                 if is_paused_here and now is not None and now.state == "paused":
                     try:
-                        await self._background.finish(self._lifecycle.unpause(container), "unpause")
+                        await self._background.finish(
+                            self._lifecycle.freezer.unpause(container), "unpause"
+                        )
                     except ShoalError:
-                        self._lifecycle.thaw_later(container)
+                        self._lifecycle.freezer.thaw_later(container)
                         raise
 
     def publish_event(

@@ -1,4 +1,4 @@
-"""Starts, stops, pauses and restarts containers, and records how they end."""
+"""Starts, stops and restarts containers, and records how they end."""
 
 import asyncio
 import contextlib
@@ -6,7 +6,7 @@ import datetime as dt
 import errno
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -24,6 +24,7 @@ from worker.engine.config import (
     oom,
 )
 from worker.engine.events import EventBus
+from worker.engine.freezer import Freezer
 from worker.engine.model.container import Container, images_of, volumes_of
 from worker.engine.model.container_store import Disk
 from worker.engine.model.interfaces import Images, Networks
@@ -38,7 +39,6 @@ from worker.volumes.volume_service import Volumes
 _START_S = 60.0
 _KILL_S = 10.0  # seconds that the kernel may take to end a process after SIGKILL
 _KILL_CHECK_S = 0.1
-_THAW_AGAIN_S = 0.2
 _STRAY_CODE = 255  # exit code for a container whose end was not observed, as in Docker
 # After these errors, a later start may succeed: the disk is full, or no descriptors or memory are
 # left. So restart policies try again.
@@ -79,8 +79,14 @@ class Lifecycle:
         self._hierarchy = hierarchy
         self._clock = clock
         self._background = background
+        self.freezer = Freezer(
+            hierarchy=hierarchy,
+            bundles=bundles,
+            background=background,
+            save=self.save,
+            publish=self.publish,
+        )
         self._restarts: dict[str, asyncio.Task[Any]] = {}
-        self._thaws: dict[str, asyncio.Task[Any]] = {}
         self._delays: dict[str, float] = {}
         self._halting = False
         self.auto_remove = auto_remove  # removes a container that has `--rm`
@@ -404,7 +410,7 @@ class Lifecycle:
     ) -> None:
         await self._signal(container, number)
         if container.state == "paused":
-            await self.unpause(container)
+            await self.freezer.unpause(container)
         if not await self._ends(container, seen, self._grace(container, timeout_s)):
             await self._kill(container, seen)
 
@@ -445,7 +451,7 @@ class Lifecycle:
     async def _kill(self, container: Container, seen: int) -> None:
         await self._signal(container, 9)
         if container.state == "paused":
-            await self.unpause(container)
+            await self.freezer.unpause(container)
         if not await self._ends(container, seen, _KILL_S):
             raise Unavailable(
                 f"container {container.name} did not end {_KILL_S:g} s after SIGKILL: a process "
@@ -474,72 +480,7 @@ class Lifecycle:
             return
         self.publish(container, "kill", {"signal": str(number)})
 
-    # --- pause
-
-    async def pause(self, container: Container) -> None:
-        if container.state == "paused":
-            raise Conflict(f"container {container.name} is already paused")
-        if container.state != "running":
-            raise Conflict(f"container {container.name} is not running")
-        await self._freeze(container, True)
-        if container.state != "running":  # the container has just ended
-            raise Conflict(f"container {container.name} is not running")
-        container.current.status = "paused"
-        await self.save(container)
-        self.publish(container, "pause")
-        container.wake_waiters()
-
-    async def unpause(self, container: Container) -> None:
-        if container.state != "paused":
-            raise Conflict(f"container {container.name} is not paused")
-        await self._freeze(container, False)
-        if container.state == "paused":
-            container.current.status = "running"
-            await self.save(container)
-            self.publish(container, "unpause")
-            container.wake_waiters()
-
-    async def thaw(self, containers: Iterable[Container]) -> None:
-        """Unfreeze these containers. An earlier daemon may have crashed while it paused them."""
-
-        def thaw(cgroups: list[str]) -> None:
-            for cgroup in cgroups:
-                with contextlib.suppress(OSError):  # the container has just ended
-                    self._hierarchy.freeze(cgroup, False)
-
-        await asyncio.to_thread(thaw, [self._bundles.cgroup(container) for container in containers])
-
-    def thaw_later(self, container: Container) -> None:
-        """Try to unfreeze a container until it works, because nobody wants it to be frozen."""
-
-        async def thaw() -> None:
-            await asyncio.sleep(_THAW_AGAIN_S)
-            del self._thaws[container.id]
-            try:
-                if container.state == "paused":
-                    await self.unpause(container)
-                else:
-                    await self._freeze(container, False)
-            except Conflict:  # the container has ended
-                return
-            except ShoalError:
-                self.thaw_later(container)
-
-        if container.id not in self._thaws:
-            self._thaws[container.id] = self._background.start(thaw(), f"thaw {container.name}")
-
-    async def _freeze(self, container: Container, frozen: bool) -> None:
-        if planned := self._thaws.pop(container.id, None):
-            planned.cancel()
-        try:
-            await asyncio.to_thread(self._hierarchy.freeze, self._bundles.cgroup(container), frozen)
-        except FileNotFoundError:
-            raise Conflict(f"container {container.name} is not running") from None
-        except (OSError, TimeoutError) as error:
-            if frozen or planned:  # a failed attempt may have frozen the container, too
-                self.thaw_later(container)
-            verb = "freeze" if frozen else "unfreeze"
-            raise ShoalError(f"cannot {verb} container {container.name}: {error}") from error
+    # --- removal
 
     async def begin_removal(self, container: Container) -> None:
         """Tell the keeper process that a container is being removed, and close its network.

@@ -87,7 +87,9 @@ class Recovery:
         """
         await self._keeper.open()
         await self._sync()
-        await self._lifecycle.thaw(c for c in self._containers.values() if c.state == "running")
+        await self._lifecycle.freezer.thaw(
+            c for c in self._containers.values() if c.state == "running"
+        )
         for container in self._containers.values():
             if container.state == "restarting":  # the restart timer ended with the old daemon
                 container.current.status = "exited"
@@ -204,7 +206,7 @@ class Recovery:
         if container.state == "paused" and container.current.frozen_for_commit:
             container.current.frozen_for_commit = False
             try:
-                await self._lifecycle.unpause(container)
+                await self._lifecycle.freezer.unpause(container)
             except ShoalError as error:
                 _log.warning("cannot resume container %s: %s", container.name, error)
         if container.id in self._logs.followed():

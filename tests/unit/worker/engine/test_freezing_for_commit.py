@@ -9,7 +9,7 @@ from common.errors import Conflict
 from worker.engine.engine import Engine
 
 
-class FakeLifecycle:
+class FakeFreezer:
     """Pauses containers. With `by_user`, a user's pause comes first."""
 
     def __init__(self, by_user: bool) -> None:
@@ -37,7 +37,7 @@ async def test_a_pause_by_a_user_outlasts_a_commit(by_user: bool, afterwards: st
         find=lambda _: container,
         _freezing={},
         _containers={"c": container},
-        _lifecycle=FakeLifecycle(by_user),
+        _lifecycle=SimpleNamespace(freezer=FakeFreezer(by_user)),
         _background=SimpleNamespace(finish=finish),
     )
     async with Engine.frozen(engine, "c"):
