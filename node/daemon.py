@@ -169,7 +169,7 @@ class Daemon:
                 read_layer=self._worker.images.offer,
                 make_image_keeper=lambda client, node_id: ImageKeeper(
                     images=self.images,
-                    users=self.engine.image_users,
+                    users=self.engine.references.image_users,
                     client=client,
                     node_id=node_id,
                     clock=self.clock,

@@ -101,7 +101,7 @@ def make_agent(
         holders=holders,
         local_volumes=VolumeRequestHandler(
             worker.engine.volumes,
-            worker.engine.containers_with_volume,
+            worker.engine.references.containers_with_volume,
             worker.volume_offers,
             membership.ask_volume,
         ),

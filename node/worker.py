@@ -58,11 +58,13 @@ class Worker:
         self.engine = Engine(
             config=config, images=self.images, networks=self.networks, clock=clock, rng=rng
         )
-        self.volume_offers = VolumeOffers(self.engine.volumes, self.engine.running_with_volume)
+        self.volume_offers = VolumeOffers(
+            self.engine.volumes, self.engine.references.running_with_volume
+        )
         self.builds = Builds(self.engine, self.images, clock, config.state_dir / "builds")
         self.cleaner = ImageCleaner(
             self.images,
-            lambda image_id: self.engine.image_users(image_id),
+            lambda image_id: self.engine.references.image_users(image_id),
             lambda: self.builds.is_building,
             config.image_cleanup,
             clock,

@@ -81,8 +81,8 @@ async def test_a_container_without_a_record_runs_on(node, how):
     assert "container.json of this container is damaged" in engine.inspect(ref)["State"]["Error"]
     assert container.name == name
     assert engine.volumes.users("kept") == [ref]
-    assert engine.image_users(node.images.get("busybox").id) == [ref]
-    assert engine.image_users("sha256:other") == []
+    assert engine.references.image_users(node.images.get("busybox").id) == [ref]
+    assert engine.references.image_users("sha256:other") == []
     with pytest.raises(Conflict, match="is damaged"):
         await engine.restart(ref)
     assert container.pid == pid
@@ -110,7 +110,7 @@ async def test_a_container_without_records_counts_as_user_of_all_images(node):
     damage(folder, "missing", "container.json", "container.json.copy", "config.json")
     engine = await node.restart(orderly=False)
     assert (engine.find(ref).state, engine.find(ref).name) == ("dead", ref[:12])
-    assert engine.image_users("sha256:other") == engine.volumes.users("other") == [ref]
+    assert engine.references.image_users("sha256:other") == engine.volumes.users("other") == [ref]
     assert await content(engine, ref, "/answer") == b"42\n"
 
 

@@ -293,7 +293,9 @@ async def test_image_and_volumes_are_in_use_while_a_container_is_created(
     create = engine._disk.create
 
     def users(record: ContainerRecord) -> tuple[list[str], list[str]]:
-        return engine.image_users(record.image_id), engine.volumes.users(record.mounts[0].name)
+        return engine.references.image_users(record.image_id), engine.volumes.users(
+            record.mounts[0].name
+        )
 
     def slow(record: ContainerRecord, lower: tuple[Path, ...]) -> None:
         seen.append(users(record))

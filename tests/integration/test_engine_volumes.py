@@ -71,7 +71,7 @@ async def test_an_image_can_be_mounted_read_only(node: EngineNode, tmp_path: Pat
     change = "mount -o remount,rw /i; echo x >/i/l"
     for source in ("files", "one"):
         assert "Read-only file system" in await seen(source, "data", change)
-    assert len(node.engine.image_users(image_id)) == 3
+    assert len(node.engine.references.image_users(image_id)) == 3
     for source, subpath, why in (
         ("files", "data/out", "subpath 'data/out' does not exist in the image"),
         ("files", "../x", "a relative path within"),

@@ -166,7 +166,7 @@ class Builds:
         Once in ten minutes at most, also reduce the cache to its share of the disk. This takes
         longer, because it reads the sizes of all files in cache mounts.
         """
-        steps, used = self._images.build_cache, self._engine.used_images()
+        steps, used = self._images.build_cache, self._engine.references.used_images()
         unused = [step for step in steps if step.record.id not in used]
         for step in unused[: max(len(steps) - _STEPS, 0)]:
             await steps.forget(step)
@@ -179,7 +179,7 @@ class Builds:
 
     async def cached(self) -> list[Cached]:
         """Return all entries of the build cache, the least recently used entries first."""
-        layers, used = self._images.layer_sizes(), self._engine.used_images()
+        layers, used = self._images.layer_sizes(), self._engine.references.used_images()
         counted = layers.keys() | {step.layer for step in self._images.build_cache}
         found = [
             Cached(
@@ -244,7 +244,7 @@ class Builds:
                 continue
             # A build or container may have started to use this cache entry in the meantime.
             if one.step is not None:
-                if one.step.record.id in self._engine.used_images():
+                if one.step.record.id in self._engine.references.used_images():
                     continue
                 await self._images.build_cache.forget(one.step)
                 freed += layers.remove(one.step)

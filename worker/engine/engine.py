@@ -49,13 +49,12 @@ from worker.engine.model.container import (
     InMemoryFile,
     Predicate,
     State,
-    images_of,
-    uses_volume,
     volumes_of,
 )
 from worker.engine.model.container_store import Disk
 from worker.engine.model.interfaces import Images, Networks
 from worker.engine.network_connections import Connections
+from worker.engine.references import References
 from worker.engine.resource_limits import ResourceLimits
 from worker.engine.restore import Recovery
 from worker.engine.stdio import Attachment as Attached
@@ -72,7 +71,6 @@ _END_S = 2.0
 _KILLS = 5  # how often to try to kill and remove a container that is started again each time
 _log = logging.getLogger(__name__)
 
-Ids_ = list[str]
 T = TypeVar("T")
 Sample = dict[str, Any]
 
@@ -102,7 +100,6 @@ class Engine:
         self._resources = generic_resources.parse(config.node_generic_resources)
         self._access = config.resource_access
         self._closing = False
-        self._images = images
         self._containers: dict[str, Container] = {}
         # A lock for each container that is paused while its files are read for a commit.
         self._freezing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -131,7 +128,7 @@ class Engine:
             clock,
             ids,
             self.events.publish,
-            self._volume_users,
+            lambda name: self.references.volume_users(name),
             DriverRegistry(config.plugin_dirs, ids, ours, self._background, config.proxies),
         )
         self._bundles = Bundles(
@@ -181,6 +178,9 @@ class Engine:
             users=users,
             connections=self._connections,
             default_log=options.default(config),
+        )
+        self.references: References = References(
+            containers=self._containers, running=self.list, creation=self._creation, images=images
         )
         self.files = Files(
             find=self.find,
@@ -647,7 +647,7 @@ class Engine:
             await asyncio.to_thread(self._memory.remove, container.id)
         try:
             for name in _anonymous(container) if volumes else ():
-                if not self._volume_users(name):
+                if not self.references.volume_users(name):
                     await self.volumes.remove(name, force=True)
         finally:
             self._lifecycle.publish(container, "destroy")
@@ -663,7 +663,7 @@ class Engine:
         await self._lifecycle.begin_removal(container)
         mark = self.volumes.mark_for_removal if volumes else self.volumes.keep
         for name in _anonymous(container):
-            if self._volume_users(name) == [container.id]:
+            if self.references.volume_users(name) == [container.id]:
                 await asyncio.to_thread(mark, name)
         self._recovery.removed(container.id)
         await asyncio.to_thread(self._disk.remove, container.id)
@@ -899,52 +899,6 @@ class Engine:
             self._background.start(self._recovery.after_loss(), "shim recovery")
             for entry in self._execs.running():
                 self._background.start(self._execs.watch_orphan(entry), f"exec {entry.id[:12]}")
-
-    def used_images(self) -> set[str]:
-        """Return the ids of the images of all containers, including those being created."""
-        made = [images_of(container.record) for container in self._containers.values()]
-        return set().union(*made, *(one.images for one in self._creation.in_use.values()))
-
-    def image_users(self, image_id: str) -> Ids_:
-        """Return the ids of the containers that use an image, running containers first.
-
-        Containers that only mount the image, or that are just being created, also count. So do
-        damaged containers that may need the image.
-        """
-        found = [c for c in self._containers.values() if self._may_use(c, image_id)]
-        made = [c.id for c in sorted(found, key=lambda c: not c.live)]
-        return made + [id for id, m in self._creation.in_use.items() if image_id in m.images]
-
-    def _may_use(self, container: Container, image_id: str) -> bool:
-        """Whether the container may need the image.
-
-        If the container is damaged and its own image is missing, it may need any image.
-        """
-        if image_id in images_of(container.record) or not container.damaged:
-            return image_id in images_of(container.record)
-        try:
-            self._images.get(container.image_id)
-        except (NotFound, Invalid):
-            return True
-        return False
-
-    def runs_image(self, image_id: str) -> bool:
-        """Whether a container that uses the image is running or being created."""
-        users = self.image_users(image_id)
-        return any(id in self._creation.in_use or self._containers[id].live for id in users)
-
-    def containers_with_volume(self, name: str) -> tuple[str, ...]:
-        """Return the names of the containers that use volume `name`, without those of tasks."""
-        users = (c for c in self._containers.values() if uses_volume(c.record, name))
-        return tuple(sorted(c.record.name for c in users if not c.task))
-
-    def running_with_volume(self, name: str) -> tuple[str, ...]:
-        """Return the names of the running, paused and restarting containers with volume `name`."""
-        return tuple(c.record.name for c in self.list() if uses_volume(c.record, name))
-
-    def _volume_users(self, name: str) -> Ids_:
-        made = [c.id for c in self._containers.values() if uses_volume(c.record, name)]
-        return made + [id for id, m in self._creation.in_use.items() if name in m.volumes]
 
 
 def _anonymous(container: Container) -> list[str]:

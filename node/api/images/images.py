@@ -186,8 +186,8 @@ class ImageRoutes:
         removed = await self._daemon.images.remove(
             name,
             force=params.flag(request, "force"),
-            in_use=self._daemon.engine.image_users,
-            running=self._daemon.engine.runs_image,
+            in_use=self._daemon.engine.references.image_users,
+            running=self._daemon.engine.references.runs_image,
         )
         return json_response(removed)
 

@@ -88,7 +88,7 @@ class PruneRoutes:
         return json_response({"ImagesDeleted": gone or None, "SpaceReclaimed": freed})
 
     def _is_used(self, image: Image) -> bool:
-        if self._daemon.engine.image_users(image.id):
+        if self._daemon.engine.references.image_users(image.id):
             return True
         for ref in self._daemon.task_needs().images:
             with contextlib.suppress(NotFound, Invalid, Conflict):  # it is not pulled yet
@@ -98,7 +98,7 @@ class PruneRoutes:
 
     async def _remove(self, image: Image) -> list[dict[str, str]]:
         try:
-            users = self._daemon.engine.image_users
+            users = self._daemon.engine.references.image_users
             return await self._daemon.images.remove(image.id, force=True, in_use=users)
         except (NotFound, Conflict):  # the image was removed or used meanwhile
             return []

@@ -54,7 +54,8 @@ async def test_image_prune_removes_images_that_have_lost_their_tag() -> None:
         remove=remove,
     )
     engine = SimpleNamespace(
-        image_users=lambda name: ["c"] if name == "used" else [], events=EventBus(SystemClock())
+        references=SimpleNamespace(image_users=lambda name: ["c"] if name == "used" else []),
+        events=EventBus(SystemClock()),
     )
     daemon = SimpleNamespace(
         engine=engine, images=images, clock=SystemClock(), manager=None, task_needs=TaskNeeds
@@ -258,7 +259,7 @@ async def test_pruning_keeps_what_a_task_needs_that_does_not_run_yet(kind, gone)
             list=lambda all: containers,
             remove=remove,
             files=SimpleNamespace(size=size),
-            image_users=lambda _: [],
+            references=SimpleNamespace(image_users=lambda _: []),
             volumes=SimpleNamespace(
                 list=lambda: volumes, users=lambda _: [], size=size, remove=remove
             ),

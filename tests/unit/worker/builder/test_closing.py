@@ -24,7 +24,7 @@ class World:
 
     def __init__(self, folder: Path) -> None:
         self.started, self.events = asyncio.Event(), list[str]()
-        engine = SimpleNamespace(used_images=set)
+        engine = SimpleNamespace(references=SimpleNamespace(used_images=set))
         images = SimpleNamespace(build_cache=SimpleNamespace(save=self._save))
         self.builds = Builds(cast(Any, engine), cast(Any, images), LoopClock(), folder)
         self.builds._builder = cast(Any, SimpleNamespace(build=self._build))
@@ -78,7 +78,9 @@ async def test_a_build_that_is_cancelled_at_its_start_leaves_no_folder(
 
     images = Images(DaemonConfig(state_dir=tmp_path))
     await images.open()
-    engine = cast(Any, SimpleNamespace(list=lambda all: [], used_images=set))
+    engine = cast(
+        Any, SimpleNamespace(list=lambda all: [], references=SimpleNamespace(used_images=set))
+    )
     builds = Builds(engine, images, SystemClock(), tmp_path / "builds")
     await builds.open()
     monkeypatch.setattr("worker.builder.build.Workspace", Slow)

@@ -52,7 +52,9 @@ async def builds(tmp_path: Path) -> Builds:
         layer_size=lambda _: 6,
         incoming=SimpleNamespace(tidy=tidy),
     )
-    engine = SimpleNamespace(list=lambda all: [], used_images=lambda: {"sha256:b"})
+    engine = SimpleNamespace(
+        list=lambda all: [], references=SimpleNamespace(used_images=lambda: {"sha256:b"})
+    )
     builds = Builds(cast(Any, engine), cast(Any, images), SystemClock(), tmp_path / "builds")
     await builds.open()
     return builds
