@@ -55,6 +55,7 @@ from worker.engine.model.container_store import Disk
 from worker.engine.model.interfaces import Images, Networks
 from worker.engine.network_connections import Connections
 from worker.engine.references import References
+from worker.engine.removal import Removal
 from worker.engine.resource_limits import ResourceLimits
 from worker.engine.restore import Recovery
 from worker.engine.stdio import Attachment as Attached
@@ -68,7 +69,6 @@ from worker.volumes.volume_service import Volumes
 
 # After a container's last output, wait at most this many seconds until its end is recorded.
 _END_S = 2.0
-_KILLS = 5  # how often to try to kill and remove a container that is started again each time
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -150,7 +150,7 @@ class Engine:
             hierarchy=self._hierarchy,
             clock=clock,
             background=self._background,
-            auto_remove=self._remove_after_end,
+            auto_remove=lambda container: self._removal.remove_after_end(container),
             bundles=self._bundles,
             volumes=self.volumes,
         )
@@ -217,6 +217,18 @@ class Engine:
             background=self._background,
             add_lost=self._add_lost,
         )
+        self._removal: Removal = Removal(
+            containers=self._containers,
+            names=self._names,
+            disk=self._disk,
+            memory=self._memory,
+            volumes=self.volumes,
+            references=self.references,
+            lifecycle=self._lifecycle,
+            logs=self._logs,
+            forwarding=self._forwarding,
+            recovery=self._recovery,
+        )
 
     async def open(self) -> None:
         """Load the containers of an earlier daemon.
@@ -248,7 +260,7 @@ class Engine:
             if container.state != "created":
                 self._forwarding.begin(container)
         for container in ended:
-            await self._remove_after_end(container)
+            await self._removal.remove_after_end(container)
 
     def _add(self, record: ContainerRecord, state: State) -> Container:
         """Add a container of an earlier daemon to the list of containers.
@@ -565,113 +577,16 @@ class Engine:
         """
         container = self.find(ref)
         if container.damaged and not by_user:
-            await self._finish(self._kill_damaged(container, force), f"kill {container.name}")
+            await self._finish(
+                self._removal.kill_damaged(container, force), f"kill {container.name}"
+            )
             return
         if force:
-            work = self._kill_and_remove(container, volumes, by_user)
+            work = self._removal.kill_and_remove(container, volumes, by_user)
         else:
-            self._check_removable(container)
-            work = self._remove(container, volumes)
+            self._removal.check_removable(container)
+            work = self._removal.remove(container, volumes)
         await self._finish(work, f"remove {container.name}")
-
-    async def _kill_damaged(self, container: Container, force: bool) -> None:
-        """Kill a damaged container that is no longer needed, and separate it from its task.
-
-        Its files are kept for the user. Raises Conflict without `force`.
-        """
-        if not force:
-            raise Conflict(f'container "/{container.name}" is damaged: only a user can remove it')
-        if container.live:
-            with contextlib.suppress(Conflict):  # the container has just ended
-                await self._lifecycle.kill(container, "SIGKILL")
-        if container.owner:
-            record = msgspec.structs.replace(container.record, owner="")
-            await asyncio.to_thread(self._disk.save_record, record)
-            container.record = record
-
-    async def _kill_and_remove(self, container: Container, volumes: bool, by_user: bool) -> None:
-        """Kill and remove a container. If it is started again meanwhile, try again."""
-        if by_user:
-            # Do not kill a container that cannot be removed. Only tasks and builds must always end.
-            await asyncio.to_thread(self._disk.check_writable)
-        for _ in range(_KILLS):
-            if container.live:
-                with contextlib.suppress(Conflict):  # the container has just ended
-                    await self._lifecycle.kill(container, "SIGKILL")
-            with contextlib.suppress(Conflict):
-                await self._remove(container, volumes)
-                return
-        await self._remove(container, volumes)
-
-    def _check_removable(self, container: Container) -> None:
-        name = f"/{container.name}"
-        if container.state == "paused":
-            raise Conflict(
-                f'cannot remove container "{name}": container is paused and must be unpaused first'
-            )
-        if container.live or container.state == "restarting":
-            raise Conflict(
-                f'cannot remove container "{name}": container is {container.state}: stop the '
-                "container before removing or force remove"
-            )
-
-    async def _remove_after_end(self, container: Container) -> None:
-        """Remove an ended container that has `--rm`. If this fails, only log the error."""
-        try:
-            await self._remove(container, volumes=True)
-        except Conflict:  # the container has been started again
-            return
-        except (ShoalError, OSError) as error:
-            _log.error("cannot remove container %s: %s", container.name, error)
-
-    async def _remove(self, container: Container, volumes: bool) -> None:
-        async with container.lock:
-            if container.removed:
-                return
-            self._check_removable_now(container)
-            self._lifecycle.forget_restart(container)
-            is_restarting = container.state == "restarting"
-            before = "exited" if is_restarting else container.current.status
-            container.current.status = "removing"
-            try:
-                await self._remove_folder(container, volumes)
-            except BaseException:
-                container.current.status = before
-                self._forwarding.begin(container)
-                self._logs.grown(container.id)
-                container.wake_waiters()
-                raise
-            del self._containers[container.id]
-            self._names.free(container.name, container.id)
-            container.removed = True
-            await asyncio.to_thread(self._memory.remove, container.id)
-        try:
-            for name in _anonymous(container) if volumes else ():
-                if not self.references.volume_users(name):
-                    await self.volumes.remove(name, force=True)
-        finally:
-            self._lifecycle.publish(container, "destroy")
-            self._logs.grown(container.id)
-            container.wake_waiters()
-
-    async def _remove_folder(self, container: Container, volumes: bool) -> None:
-        """Remove a container's folder. After an error, the container still has all files.
-
-        With `volumes`, first mark the volumes that have to be removed with the container.
-        """
-        await self._forwarding.finish(container)
-        await self._lifecycle.begin_removal(container)
-        mark = self.volumes.mark_for_removal if volumes else self.volumes.keep
-        for name in _anonymous(container):
-            if self.references.volume_users(name) == [container.id]:
-                await asyncio.to_thread(mark, name)
-        self._recovery.removed(container.id)
-        await asyncio.to_thread(self._disk.remove, container.id)
-
-    def _check_removable_now(self, container: Container) -> None:
-        """Raise Conflict if the container has been started since its removal was requested."""
-        if container.live:
-            self._check_removable(container)
 
     async def wait(self, ref: str, condition: str = "not-running") -> int:
         """Wait for the end or removal of a container, and return its exit code.
@@ -899,8 +814,3 @@ class Engine:
             self._background.start(self._recovery.after_loss(), "shim recovery")
             for entry in self._execs.running():
                 self._background.start(self._execs.watch_orphan(entry), f"exec {entry.id[:12]}")
-
-
-def _anonymous(container: Container) -> list[str]:
-    """Return the names of a container's anonymous volumes, with those from `--volumes-from`."""
-    return [point.name for point in container.record.mounts if point.anonymous and point.name]

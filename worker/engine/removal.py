@@ -1,0 +1,159 @@
+"""Removes containers, with their files and anonymous volumes."""
+
+import asyncio
+import contextlib
+import logging
+
+import msgspec
+
+from common.errors import Conflict, ShoalError
+from worker.engine.create import Names
+from worker.engine.filesystem.tmpfs_files import MemoryFiles
+from worker.engine.lifecycle import Lifecycle
+from worker.engine.logs.forwarding import Forwarding
+from worker.engine.logs.logs import Logs
+from worker.engine.model.container import (
+    Container,
+)
+from worker.engine.model.container_store import Disk
+from worker.engine.references import References
+from worker.engine.restore import Recovery
+from worker.volumes.volume_service import Volumes
+
+_KILLS = 5  # how often to try to kill and remove a container that is started again each time
+_log = logging.getLogger(__name__)
+
+
+class Removal:
+    """Removes containers from the disk and from the engine's list."""
+
+    def __init__(
+        self,
+        *,
+        containers: dict[str, Container],
+        names: Names,
+        disk: Disk,
+        memory: MemoryFiles,
+        volumes: Volumes,
+        references: References,
+        lifecycle: Lifecycle,
+        logs: Logs,
+        forwarding: Forwarding,
+        recovery: Recovery,
+    ) -> None:
+        self._containers = containers
+        self._names = names
+        self._disk = disk
+        self._memory = memory
+        self._volumes = volumes
+        self._references = references
+        self._lifecycle = lifecycle
+        self._logs = logs
+        self._forwarding = forwarding
+        self._recovery = recovery
+
+    async def kill_damaged(self, container: Container, force: bool) -> None:
+        """Kill a damaged container that is no longer needed, and separate it from its task.
+
+        Its files are kept for the user. Raises Conflict without `force`.
+        """
+        if not force:
+            raise Conflict(f'container "/{container.name}" is damaged: only a user can remove it')
+        if container.live:
+            with contextlib.suppress(Conflict):  # the container has just ended
+                await self._lifecycle.kill(container, "SIGKILL")
+        if container.owner:
+            record = msgspec.structs.replace(container.record, owner="")
+            await asyncio.to_thread(self._disk.save_record, record)
+            container.record = record
+
+    async def kill_and_remove(self, container: Container, volumes: bool, by_user: bool) -> None:
+        """Kill and remove a container. If it is started again meanwhile, try again."""
+        if by_user:
+            # Do not kill a container that cannot be removed. Only tasks and builds must always end.
+            await asyncio.to_thread(self._disk.check_writable)
+        for _ in range(_KILLS):
+            if container.live:
+                with contextlib.suppress(Conflict):  # the container has just ended
+                    await self._lifecycle.kill(container, "SIGKILL")
+            with contextlib.suppress(Conflict):
+                await self.remove(container, volumes)
+                return
+        await self.remove(container, volumes)
+
+    def check_removable(self, container: Container) -> None:
+        """Raise Conflict if the container is running, paused or restarting."""
+        name = f"/{container.name}"
+        if container.state == "paused":
+            raise Conflict(
+                f'cannot remove container "{name}": container is paused and must be unpaused first'
+            )
+        if container.live or container.state == "restarting":
+            raise Conflict(
+                f'cannot remove container "{name}": container is {container.state}: stop the '
+                "container before removing or force remove"
+            )
+
+    async def remove_after_end(self, container: Container) -> None:
+        """Remove an ended container that has `--rm`. If this fails, only log the error."""
+        try:
+            await self.remove(container, volumes=True)
+        except Conflict:  # the container has been started again
+            return
+        except (ShoalError, OSError) as error:
+            _log.error("cannot remove container %s: %s", container.name, error)
+
+    async def remove(self, container: Container, volumes: bool) -> None:
+        """Remove a container that does not run, and with `volumes` its anonymous volumes."""
+        async with container.lock:
+            if container.removed:
+                return
+            self._check_removable_now(container)
+            self._lifecycle.forget_restart(container)
+            is_restarting = container.state == "restarting"
+            before = "exited" if is_restarting else container.current.status
+            container.current.status = "removing"
+            try:
+                await self._remove_folder(container, volumes)
+            except BaseException:
+                container.current.status = before
+                self._forwarding.begin(container)
+                self._logs.grown(container.id)
+                container.wake_waiters()
+                raise
+            del self._containers[container.id]
+            self._names.free(container.name, container.id)
+            container.removed = True
+            await asyncio.to_thread(self._memory.remove, container.id)
+        try:
+            for name in _anonymous(container) if volumes else ():
+                if not self._references.volume_users(name):
+                    await self._volumes.remove(name, force=True)
+        finally:
+            self._lifecycle.publish(container, "destroy")
+            self._logs.grown(container.id)
+            container.wake_waiters()
+
+    async def _remove_folder(self, container: Container, volumes: bool) -> None:
+        """Remove a container's folder. After an error, the container still has all files.
+
+        With `volumes`, first mark the volumes that have to be removed with the container.
+        """
+        await self._forwarding.finish(container)
+        await self._lifecycle.begin_removal(container)
+        mark = self._volumes.mark_for_removal if volumes else self._volumes.keep
+        for name in _anonymous(container):
+            if self._references.volume_users(name) == [container.id]:
+                await asyncio.to_thread(mark, name)
+        self._recovery.removed(container.id)
+        await asyncio.to_thread(self._disk.remove, container.id)
+
+    def _check_removable_now(self, container: Container) -> None:
+        """Raise Conflict if the container has been started since its removal was requested."""
+        if container.live:
+            self.check_removable(container)
+
+
+def _anonymous(container: Container) -> list[str]:
+    """Return the names of a container's anonymous volumes, with those from `--volumes-from`."""
+    return [point.name for point in container.record.mounts if point.anonymous and point.name]
