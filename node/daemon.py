@@ -177,7 +177,9 @@ class Daemon:
                 ),
                 read_volume=self._worker.volume_offers.read,
                 usage=UsageHistory(
-                    self.engine.usages, self.clock, self.config.state_dir / "usage-history"
+                    self.engine.statistics.usages,
+                    self.clock,
+                    self.config.state_dir / "usage-history",
                 ),
                 traffic=self._route_traffic,
                 relay=lambda manager: relay(manager, self.engine.events),

@@ -45,7 +45,7 @@ class Collector:
             lambda: list(engine_metrics.machine_metrics(daemon.config.state_dir))
         ):
             yield metric
-        for metric in engine_metrics.container_metrics(await daemon.engine.usages()):
+        for metric in engine_metrics.container_metrics(await daemon.engine.statistics.usages()):
             yield metric
         refused = await daemon.networks.refused_packets()
         for metric in engine_metrics.network_metrics(daemon.networks, refused):

@@ -90,7 +90,7 @@ async def test_an_exec_cannot_use_other_devices_than_its_container(node: EngineN
 
 
 async def cpu_time_ns(node: EngineNode, ref: str) -> int:
-    used: int = (await node.engine.stats(ref))["cpu_stats"]["cpu_usage"]["total_usage"]
+    used: int = (await node.engine.statistics.stats(ref))["cpu_stats"]["cpu_usage"]["total_usage"]
     return used
 
 
@@ -104,11 +104,11 @@ async def test_a_paused_container_uses_no_cpu_time(node: EngineNode) -> None:
     async with asyncio.timeout(10):
         while await cpu_time_ns(node, ref) == first:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.005)
-    usage = task_usage("t", await node.engine.stats(ref))
+    usage = task_usage("t", await node.engine.statistics.stats(ref))
     assert usage.cpu_ns > first
     # the kernel may count 0 bytes, because it counts in steps that are larger than a shell's memory
     assert 0 <= usage.memory < 64 << 20
-    processes = (await node.engine.top(ref))["Processes"]
+    processes = (await node.engine.statistics.top(ref))["Processes"]
     assert len(processes) == 1
 
 
@@ -144,7 +144,7 @@ async def test_exec_works_in_a_container_that_manages_its_own_cgroups(
     ref = await begin(node, script, HostConfig(privileged=True))
     lines = node.engine.logs(ref, LogQuery(follow=True))
     assert (await anext(lines)).data == b"ready\n"
-    assert (await node.engine.top(ref))["Processes"]
+    assert (await node.engine.statistics.top(ref))["Processes"]
     command = ("sh", "-c", "cat /proc/self/cgroup > /tmp/new; mv /tmp/new /tmp/seen")
     started = await node.engine.exec_create(ref, ExecConfig(cmd=command))
     await node.engine.exec_start(started, detach=True)

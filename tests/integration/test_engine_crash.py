@@ -83,8 +83,8 @@ VERBS: dict[str, Verb] = {
     "export": lambda engine, ref, rng: _all(engine.files.export(ref)),
     "commit": lambda engine, ref, rng: _commit(engine, ref),
     "logs": lambda engine, ref, rng: _all(engine.logs(ref)),
-    "top": lambda engine, ref, rng: engine.top(ref),
-    "stats": lambda engine, ref, rng: engine.stats(ref),
+    "top": lambda engine, ref, rng: engine.statistics.top(ref),
+    "stats": lambda engine, ref, rng: engine.statistics.stats(ref),
     "volume": lambda engine, ref, rng: _spare_volume(engine, rng),
 }
 

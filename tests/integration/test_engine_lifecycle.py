@@ -258,8 +258,8 @@ async def test_inspect_list_top_and_stats_describe_a_container(engine: Engine) -
     assert "FROM_IMAGE=1" in shown["Config"]["Env"]
     row = engine.summary(engine.find("web"))
     assert (row["Names"], row["State"], row["Labels"]) == (["/web"], "running", {"a": "b"})
-    assert (await engine.top("web"))["Processes"]
-    assert (await engine.stats("web"))["memory_stats"]["usage"] > 0
+    assert (await engine.statistics.top("web"))["Processes"]
+    assert (await engine.statistics.stats("web"))["memory_stats"]["usage"] > 0
 
 
 async def test_removed_containers_leave_no_files_or_sandboxes(node: EngineNode) -> None:

@@ -307,7 +307,7 @@ class EngineExecutor:
         container = self._find(task_id)
         if container is None or container.state != "running":
             return None
-        return task_usage(task_id, await self._engine.stats(container.id))
+        return task_usage(task_id, await self._engine.statistics.stats(container.id))
 
     async def exec(self, request: ExecRequest) -> Process:
         config = ExecConfig(

@@ -21,7 +21,7 @@ from common.ids import Ids
 from common.model.container import ContainerCreate, EndpointConfig
 from common.to_process import run_in_process
 from worker.background_tasks import BackgroundTasks
-from worker.engine import inspect, stats, userns_probe
+from worker.engine import inspect, userns_probe
 from worker.engine.bundle import Bundles
 from worker.engine.config import (
     cpuset,
@@ -32,7 +32,6 @@ from worker.engine.config import (
 )
 from worker.engine.config.runtimes import Runtimes
 from worker.engine.config.update import ContainerUpdate
-from worker.engine.container_usage import ContainerUsage, RunningContainer, measure
 from worker.engine.create import Creation, Names
 from worker.engine.events import EventBus
 from worker.engine.exec import ExecConfig, Execs
@@ -58,6 +57,7 @@ from worker.engine.references import References
 from worker.engine.removal import Removal
 from worker.engine.resource_limits import ResourceLimits
 from worker.engine.restore import Recovery
+from worker.engine.statistics import Statistics
 from worker.engine.stdio import Attachment as Attached
 from worker.engine.stdio import NullStdio, Pipes
 from worker.network.model import Attachment, HostPort
@@ -72,7 +72,6 @@ _END_S = 2.0
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Sample = dict[str, Any]
 
 
 class Engine:
@@ -181,6 +180,13 @@ class Engine:
         )
         self.references: References = References(
             containers=self._containers, running=self.list, creation=self._creation, images=images
+        )
+        self.statistics = Statistics(
+            find=self.find,
+            running=self.list,
+            hierarchy=self._hierarchy,
+            bundles=self._bundles,
+            clock=clock,
         )
         self.files = Files(
             find=self.find,
@@ -721,59 +727,10 @@ class Engine:
     def exec_inspect(self, exec_id: str) -> dict[str, Any]:
         return self._execs.inspect(exec_id)
 
-    # --- statistics
-
-    async def top(self, ref: str, ps_arguments: str = "") -> dict[str, Any]:
-        """Return a container's processes as `ps` shows them with the options `ps_arguments`.
-
-        Without options, this is the output of `ps -ef`.
-        """
-        container = self.find(ref)
-        cgroup = self._bundles.cgroup(container)
-        with contextlib.suppress(FileNotFoundError):  # the container has just ended
-            if container.live and ps_arguments.strip() in ("", "-ef"):
-                return await asyncio.to_thread(
-                    stats.top, self._hierarchy, cgroup, self._clock.now()
-                )
-            if container.live:
-                return await asyncio.to_thread(stats.ps, self._hierarchy, cgroup, ps_arguments)
-        raise Conflict(f"container {container.name} is not running")
-
-    async def stats(self, ref: str, before: Sample | None = None) -> Sample:
-        """Return a sample of the container's statistics.
-
-        The sample also contains the CPU times of `before`, an earlier sample. Clients calculate the
-        CPU use from both.
-        """
-        container = self.find(ref)
-        sample = await asyncio.to_thread(self._sample, container)
-        empty = {"cpu_usage": {"total_usage": 0}, "throttling_data": {}}
-        return sample | {
-            "preread": before["read"] if before else "0001-01-01T00:00:00Z",
-            "precpu_stats": before["cpu_stats"] if before else empty,
-        }
-
-    async def usages(self) -> Sequence[ContainerUsage]:
-        """Return the resources that each running container uses."""
-        running = [
-            RunningContainer(container, self._bundles.cgroup(container))
-            for container in self.list()
-        ]
-        return await asyncio.to_thread(measure, running, self._hierarchy)
-
     @property
     def health_checks(self) -> CheckCounts:
         """How many health checks have ended and how many have failed since this daemon started."""
         return self._monitors.counts
-
-    def _sample(self, container: Container) -> dict[str, Any]:
-        used = None
-        if container.live:
-            try:
-                used = self._hierarchy.usage(self._bundles.cgroup(container))
-            except FileNotFoundError:
-                used = None
-        return stats.stats(used, container.name, container.id, container.pid, self._clock.now())
 
     # --- messages of the keeper process
 

@@ -256,7 +256,7 @@ class ContainerRoutes:
     async def top(self, request: web.Request) -> web.StreamResponse:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
-        found = await engine.top(container.id, request.query.get("ps_args", ""))
+        found = await engine.statistics.top(container.id, request.query.get("ps_args", ""))
         engine.publish_event(container, "top")
         return json_response(found)
 
@@ -279,9 +279,11 @@ class ContainerRoutes:
             return await json_objects(request, self._stats(container.id, api_versions.of(request)))
         before = None
         if not params.flag(request, "one-shot"):
-            before = await engine.stats(container.id)
+            before = await engine.statistics.stats(container.id)
             await asyncio.sleep(STATS_S)
-        return json_response(STATS.shown(request, await engine.stats(container.id, before)))
+        return json_response(
+            STATS.shown(request, await engine.statistics.stats(container.id, before))
+        )
 
     async def _stats(
         self, container_id: str, version: api_versions.Version
@@ -289,7 +291,7 @@ class ContainerRoutes:
         before = None
         with contextlib.suppress(NotFound):  # the container was removed
             while True:
-                before = await self._daemon.engine.stats(container_id, before)
+                before = await self._daemon.engine.statistics.stats(container_id, before)
                 yield STATS.fit(version, before)
                 await asyncio.sleep(STATS_S)
 

@@ -55,5 +55,5 @@ async def test_a_container_that_has_just_ended_has_no_processes(
     engine.find(ref).current.status = "running"
     for arguments in ("", "-o pid"):
         with pytest.raises(Conflict, match="web is not running"):
-            await engine.top("web", arguments)
+            await engine.statistics.top("web", arguments)
     await engine.close()

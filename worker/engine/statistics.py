@@ -1,0 +1,84 @@
+"""Measures containers for `docker top`, `docker stats` and the node's metrics."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from common.clock import Clock
+from common.errors import Conflict
+from worker.engine import stats
+from worker.engine.bundle import Bundles
+from worker.engine.container_usage import ContainerUsage, RunningContainer, measure
+from worker.engine.model.container import (
+    Container,
+)
+from worker.runtime.cgroups import Hierarchy
+
+Sample = dict[str, Any]
+
+
+class Statistics:
+    """Reads the processes and the resource usage of containers from their cgroups."""
+
+    def __init__(
+        self,
+        *,
+        find: Callable[[str], Container],
+        running: Callable[[], list[Container]],
+        hierarchy: Hierarchy,
+        bundles: Bundles,
+        clock: Clock,
+    ) -> None:
+        self._find = find
+        self._running = running
+        self._hierarchy = hierarchy
+        self._bundles = bundles
+        self._clock = clock
+
+    async def top(self, ref: str, ps_arguments: str = "") -> dict[str, Any]:
+        """Return a container's processes as `ps` shows them with the options `ps_arguments`.
+
+        Without options, this is the output of `ps -ef`.
+        """
+        container = self._find(ref)
+        cgroup = self._bundles.cgroup(container)
+        with contextlib.suppress(FileNotFoundError):  # the container has just ended
+            if container.live and ps_arguments.strip() in ("", "-ef"):
+                return await asyncio.to_thread(
+                    stats.top, self._hierarchy, cgroup, self._clock.now()
+                )
+            if container.live:
+                return await asyncio.to_thread(stats.ps, self._hierarchy, cgroup, ps_arguments)
+        raise Conflict(f"container {container.name} is not running")
+
+    async def stats(self, ref: str, before: Sample | None = None) -> Sample:
+        """Return a sample of the container's statistics.
+
+        The sample also contains the CPU times of `before`, an earlier sample. Clients calculate the
+        CPU use from both.
+        """
+        container = self._find(ref)
+        sample = await asyncio.to_thread(self._sample, container)
+        empty = {"cpu_usage": {"total_usage": 0}, "throttling_data": {}}
+        return sample | {
+            "preread": before["read"] if before else "0001-01-01T00:00:00Z",
+            "precpu_stats": before["cpu_stats"] if before else empty,
+        }
+
+    async def usages(self) -> Sequence[ContainerUsage]:
+        """Return the resources that each running container uses."""
+        running = [
+            RunningContainer(container, self._bundles.cgroup(container))
+            for container in self._running()
+        ]
+        return await asyncio.to_thread(measure, running, self._hierarchy)
+
+    def _sample(self, container: Container) -> dict[str, Any]:
+        used = None
+        if container.live:
+            try:
+                used = self._hierarchy.usage(self._bundles.cgroup(container))
+            except FileNotFoundError:
+                used = None
+        return stats.stats(used, container.name, container.id, container.pid, self._clock.now())
