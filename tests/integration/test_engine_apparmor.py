@@ -57,5 +57,5 @@ async def test_an_exec_has_the_profile_of_its_container(node: EngineNode) -> Non
         await node.engine.exec_create(ref, ExecConfig(cmd=command)), detach=True
     )
     await node.engine.wait(ref)
-    printed = [line.data async for line in node.engine.logs(ref)]
+    printed = [line.data async for line in node.engine.streams.logs(ref)]
     assert printed == [b"shoal-default (enforce)\n"]

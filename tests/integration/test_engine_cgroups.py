@@ -142,7 +142,7 @@ async def test_exec_works_in_a_container_that_manages_its_own_cgroups(
         "while ! test -e /tmp/seen; do usleep 10000; done; cat /tmp/seen"
     )
     ref = await begin(node, script, HostConfig(privileged=True))
-    lines = node.engine.logs(ref, LogQuery(follow=True))
+    lines = node.engine.streams.logs(ref, LogQuery(follow=True))
     assert (await anext(lines)).data == b"ready\n"
     assert (await node.engine.statistics.top(ref))["Processes"]
     command = ("sh", "-c", "cat /proc/self/cgroup > /tmp/new; mv /tmp/new /tmp/seen")
@@ -159,7 +159,7 @@ async def test_a_container_above_its_memory_limit_is_killed(node: EngineNode, ve
         await node.engine.wait(ref)
     container = node.engine.find(ref)
     assert container.oom_killed
-    lines = [line.data async for line in node.engine.logs(ref)]
+    lines = [line.data async for line in node.engine.streams.logs(ref)]
     assert b"code 137\n" in lines
 
 

@@ -82,7 +82,7 @@ VERBS: dict[str, Verb] = {
     "diff": lambda engine, ref, rng: engine.files.changes(ref),
     "export": lambda engine, ref, rng: _all(engine.files.export(ref)),
     "commit": lambda engine, ref, rng: _commit(engine, ref),
-    "logs": lambda engine, ref, rng: _all(engine.logs(ref)),
+    "logs": lambda engine, ref, rng: _all(engine.streams.logs(ref)),
     "top": lambda engine, ref, rng: engine.statistics.top(ref),
     "stats": lambda engine, ref, rng: engine.statistics.stats(ref),
     "volume": lambda engine, ref, rng: _spare_volume(engine, rng),

@@ -88,7 +88,7 @@ async def test_a_container_without_a_record_runs_on(node, how):
     assert container.pid == pid
     await engine.stop(ref)
     assert (container.state, container.exit_code) == ("dead", 5)
-    assert [line.data async for line in engine.logs(ref)] == [b"begun\n"]
+    assert [line.data async for line in engine.streams.logs(ref)] == [b"begun\n"]
     with pytest.raises(Conflict, match="is damaged"):
         await engine.start(ref)
     with pytest.raises(Conflict, match="only a user can remove it"):

@@ -87,7 +87,7 @@ async def test_a_starting_exec_shows_nothing_of_the_keeper(node: EngineNode) -> 
     for _ in range(25):
         assert (await run(node, ref, "true"))[0] == 0
     await node.engine.kill(ref, "SIGKILL")
-    seen = b"".join([line.data async for line in node.engine.logs(ref)]).decode()
+    seen = b"".join([line.data async for line in node.engine.streams.logs(ref)]).decode()
     assert "/bin/sh" in seen
     for secret in (
         "python",
@@ -219,12 +219,12 @@ async def test_new_mounts_of_the_machine_reach_a_container_only_with_rslave(
     ref = await begin(node, "read x; grep -c /mnt/sub /proc/mounts", HostConfig(binds=(bind,)),
                       open_stdin=True)  # fmt: skip
     mount_here(shared / "sub")
-    stream = await node.engine.attach(ref, stdin=True)
+    stream = await node.engine.streams.attach(ref, stdin=True)
     await stream.write(b"\n")
     async with asyncio.timeout(10):
         await node.engine.wait(ref)
     await stream.close()
-    lines = [line.data async for line in node.engine.logs(ref)]
+    lines = [line.data async for line in node.engine.streams.logs(ref)]
     assert lines == [b"1\n" if arrives else b"0\n"]
 
 
@@ -235,7 +235,7 @@ async def test_mounts_of_a_container_reach_the_machine_only_with_rshared(
     bind = f"{shared}:/mnt" + (f":{kind}" if kind else "")
     host = HostConfig(binds=(bind,), cap_add=("SYS_ADMIN",))
     ref = await begin(node, "mount -t tmpfs none /mnt/sub && echo up; sleep 100", host)
-    async for line in node.engine.logs(ref, LogQuery(follow=True)):
+    async for line in node.engine.streams.logs(ref, LogQuery(follow=True)):
         assert line.data == b"up\n"
         break
     assert os.path.ismount(shared / "sub") is arrives  # noqa: ASYNC240
@@ -268,5 +268,5 @@ async def test_a_device_file_of_the_image_cannot_be_opened(
     ref = await node.engine.create(body)
     await node.engine.start(ref)
     await node.engine.wait(ref)
-    text = b"".join([line.data async for line in node.engine.logs(ref)])
+    text = b"".join([line.data async for line in node.engine.streams.logs(ref)])
     assert b"Operation not permitted" in text

@@ -46,7 +46,7 @@ async def container(engine: Engine, script: str, run: bool = True, **fields: obj
     await engine.start(ref)
     async with asyncio.timeout(20):
         if run:
-            async for found in engine.logs(ref, LogQuery(follow=True)):
+            async for found in engine.streams.logs(ref, LogQuery(follow=True)):
                 if found.data == b"done\n":
                     break
             assert engine.find(ref).live

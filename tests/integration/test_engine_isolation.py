@@ -384,7 +384,7 @@ async def test_the_init_process_passes_on_signals_and_the_exit_code(node: Engine
     )
     ref = await node.engine.create(body)
     await node.engine.start(ref)
-    async for line in node.engine.logs(ref, LogQuery(follow=True)):
+    async for line in node.engine.streams.logs(ref, LogQuery(follow=True)):
         assert line.data == b"2\n" or RUNTIME != "shoal"  # runc's threads take numbers, too
         break
     await node.engine.stop(ref, timeout_s=10)

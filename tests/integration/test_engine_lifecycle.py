@@ -37,7 +37,7 @@ def sh(script: str, **fields: object) -> ContainerCreate:
 
 
 async def output(engine: Engine, ref: str) -> str:
-    return "".join([line.data.decode() async for line in engine.logs(ref)])
+    return "".join([line.data.decode() async for line in engine.streams.logs(ref)])
 
 
 async def run(engine: Engine, script: str, **fields: object) -> tuple[int, str]:
@@ -75,7 +75,7 @@ async def test_stop_sends_the_stop_signal_of_the_container(engine: Engine) -> No
         sh("trap 'exit 5' USR1; echo up; while :; do sleep 0.05; done", stop_signal="SIGUSR1")
     )
     await engine.start(container_id)
-    async for line in engine.logs(container_id, LogQuery(follow=True)):
+    async for line in engine.streams.logs(container_id, LogQuery(follow=True)):
         assert line.data == b"up\n"
         break
     await engine.stop(container_id, timeout_s=10)

@@ -108,7 +108,7 @@ async def test_a_new_daemon_works_with_an_old_keeper(upgraded: Upgraded) -> None
         open_stdin=True,
     )
     ref = await engine.create(body)
-    stream = await engine.attach(ref, stdin=True)
+    stream = await engine.streams.attach(ref, stdin=True)
     await engine.start(ref)
     await stream.write(b"word\n")
     assert await stream.read() == (1, b"got word\n")
@@ -119,7 +119,7 @@ async def test_a_new_daemon_works_with_an_old_keeper(upgraded: Upgraded) -> None
     assert await engine._execs.run(container, command, 10.0, 100) == (3, b"in\n")
     await engine.stop(ref, timeout_s=0)
     assert engine.find(ref).exit_code == 137
-    assert [line.data async for line in engine.logs(ref)] == [b"got word\n"]
+    assert [line.data async for line in engine.streams.logs(ref)] == [b"got word\n"]
     assert engine.keeper_pid == upgraded.keeper
 
 
@@ -135,7 +135,7 @@ async def test_an_old_keeper_loads_the_new_code_and_keeps_its_containers(
     assert await inside(node, "echo more") == "more\n"
     await node.engine.kill(upgraded.sleeper)
     assert await node.engine.wait(upgraded.sleeper) == 137
-    assert [line.data async for line in node.engine.logs(upgraded.sleeper)] == [b"before\n"]
+    assert [line.data async for line in node.engine.streams.logs(upgraded.sleeper)] == [b"before\n"]
 
 
 @pytest.mark.parametrize("version", [FIRST])
@@ -144,7 +144,7 @@ async def test_a_new_keeper_replaces_an_old_one_when_no_container_runs(
     upgraded: Upgraded, attached: bool
 ) -> None:
     engine = upgraded.node.engine
-    stream = await engine.attach(upgraded.sleeper) if attached else None
+    stream = await engine.streams.attach(upgraded.sleeper) if attached else None
     await engine.kill(upgraded.sleeper)
     if stream is not None:
         await stream.close()
@@ -153,4 +153,4 @@ async def test_a_new_keeper_replaces_an_old_one_when_no_container_runs(
         while engine.keeper_pid == upgraded.keeper:  # noqa: ASYNC110 - it has no event for this
             await asyncio.sleep(0.01)
     assert await inside(upgraded.node, "echo more") == "more\n"
-    assert [line.data async for line in engine.logs(upgraded.sleeper)] == [b"before\n"]
+    assert [line.data async for line in engine.streams.logs(upgraded.sleeper)] == [b"before\n"]

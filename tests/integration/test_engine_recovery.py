@@ -51,7 +51,7 @@ async def started(engine: Engine, script: str, **fields: object) -> str:
 
 
 async def printed(engine: Engine, ref: str) -> list[bytes]:
-    return [line.data async for line in engine.logs(ref)]
+    return [line.data async for line in engine.streams.logs(ref)]
 
 
 async def wait_ended(pid: int, kill: bool = False) -> None:
@@ -120,7 +120,7 @@ async def test_a_new_keeper_takes_over_without_losing_logs_or_exit_codes(node: E
         engine, "i=0; while [ $i -lt 60 ]; do i=$((i+1)); echo $i; sleep 0.02; done; exit 4"
     )
     first = engine.keeper_pid
-    async for _ in engine.logs(ref, LogQuery(follow=True)):
+    async for _ in engine.streams.logs(ref, LogQuery(follow=True)):
         break
     os.kill(first, signal.SIGKILL)
     async with asyncio.timeout(20):
@@ -256,7 +256,7 @@ async def test_a_container_starts_with_a_small_table_of_open_files(node: EngineN
     engine = node.engine
     need_prepared_processes(engine)
     first = await started(engine, "sleep 100")
-    viewers = [await engine.attach(first) for _ in range(64)]
+    viewers = [await engine.streams.attach(first) for _ in range(64)]
     await started(engine, "sleep 100")
     ready_one = await prepared_process(engine)
     ref = await started(engine, "sleep 100")
@@ -370,7 +370,9 @@ async def test_a_shutdown_sends_stop_signals_to_the_containers(node: EngineNode)
     again = await started(node.engine, script, stop_signal="SIGUSR1", host_config=rule)
     once = await started(node.engine, script, stop_signal="SIGUSR1")
     for ref in (again, once):
-        async with contextlib.aclosing(node.engine.logs(ref, LogQuery(follow=True))) as lines:
+        async with contextlib.aclosing(
+            node.engine.streams.logs(ref, LogQuery(follow=True))
+        ) as lines:
             assert (await anext(lines)).data == b"begun\n"
     await node.engine.halt()
     assert node.engine.list() == [node.engine.find(again)]

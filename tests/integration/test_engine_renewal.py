@@ -67,7 +67,7 @@ async def upgrade(node: EngineNode) -> None:
 
 
 async def lines(node: EngineNode, ref: str) -> list[bytes]:
-    return [line.data async for line in node.engine.logs(ref)]
+    return [line.data async for line in node.engine.streams.logs(ref)]
 
 
 async def read(stream: object, until: bytes) -> bytes:
@@ -95,7 +95,7 @@ async def test_an_attached_client_stays_connected_during_upgrades(
         host_config=HostConfig(runtime=runtime),
     )
     ref = await node.engine.create(body)
-    stream = await node.engine.attach(ref, stdin=True)
+    stream = await node.engine.streams.attach(ref, stdin=True)
     await node.engine.start(ref)
     await stream.write(b"one\n")
     await read(stream, b"got one")
@@ -105,8 +105,8 @@ async def test_an_attached_client_stays_connected_during_upgrades(
             await upgrade(node)
         await stream.write(word + b"\n")
         await read(stream, b"got " + word)
-    await node.engine.resize(ref, 33, 44)
-    again = await node.engine.attach(ref, stdin=True)
+    await node.engine.streams.resize(ref, 33, 44)
+    again = await node.engine.streams.attach(ref, stdin=True)
     await again.write(b"end\n")
     await read(stream, b"got end")
     async with asyncio.timeout(10):

@@ -63,7 +63,7 @@ async def test_mounts_behave_alike_with_each_runtime(
         node.images.add("modes", (root,), node.images.get("busybox").config)
         ref = await begin(node, SCRIPT, host, image="modes")
         lines = []
-        async for line in node.engine.logs(ref, LogQuery(follow=True)):
+        async for line in node.engine.streams.logs(ref, LogQuery(follow=True)):
             lines.append(line.data.decode().strip())
             if line.data.startswith(b"modes"):
                 for kind in KINDS:
@@ -77,5 +77,5 @@ async def test_mounts_behave_alike_with_each_runtime(
         if runtime != "runc":  # which gives a tmpfs the mode of the mount point that it has created
             await node.engine.start(ref)
             await node.engine.wait(ref)
-            again = [line.data async for line in node.engine.logs(ref)]
+            again = [line.data async for line in node.engine.streams.logs(ref)]
             assert again.count(b"modes 750 1777 1777 710\n") == 2

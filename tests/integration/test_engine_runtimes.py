@@ -148,7 +148,7 @@ async def test_output_exit_codes_and_execs_work_with_other_runtimes(
         stdin_once=True,
     )
     ref = await node.engine.create(body)
-    stream = await node.engine.attach(ref, stdin=True)
+    stream = await node.engine.streams.attach(ref, stdin=True)
     await node.engine.start(ref)
     code, output = await node.engine._execs.run(
         node.engine.find(ref), ("sh", "-c", "echo in $(hostname); exit 3"), 10.0, 100
@@ -158,7 +158,7 @@ async def test_output_exit_codes_and_execs_work_with_other_runtimes(
     async with asyncio.timeout(10):
         assert await node.engine.wait(ref) == 6
     await stream.close()
-    lines = [(line.stream, line.data) async for line in node.engine.logs(ref)]
+    lines = [(line.stream, line.data) async for line in node.engine.streams.logs(ref)]
     assert sorted(lines) == [(1, b"got word\n"), (1, b"out\n"), (2, b"err\n")]
     # a second start, after the runtime has removed the first container
     await node.engine.start(ref)
@@ -203,7 +203,7 @@ async def test_containers_of_other_runtimes_continue_without_the_keeper(
             await asyncio.sleep(0.01)
         (tmp_path / "end").touch()
         assert is_expected_exit_code(await engine.wait(ref), 4)
-    lines = [line.data async for line in engine.logs(ref)]
+    lines = [line.data async for line in engine.streams.logs(ref)]
     assert lines == [b"%d\n" % n for n in range(1, len(lines) + 1)]
     assert lines
 
@@ -248,7 +248,7 @@ async def test_the_program_of_a_container_waits_for_its_network(
     monkeypatch.setattr(node.networks, "open_sandbox", slow)
     ref = await begin(node, "echo up", HostConfig(runtime=runtime))
     await node.engine.wait(ref)
-    [line] = [line async for line in node.engine.logs(ref)]
+    [line] = [line async for line in node.engine.streams.logs(ref)]
     assert line.time_ns > connected[0]
 
 

@@ -41,7 +41,7 @@ async def create(node: EngineNode, script: str = LOOK) -> str:
 async def printed(node: EngineNode, ref: str) -> str:
     await node.engine.start(ref)
     await node.engine.wait(ref)
-    return "".join([line.data.decode() async for line in node.engine.logs(ref)])
+    return "".join([line.data.decode() async for line in node.engine.streams.logs(ref)])
 
 
 def holders(folder: Path, data: bytes) -> set[str]:

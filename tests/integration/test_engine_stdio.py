@@ -191,7 +191,7 @@ async def test_input_that_comes_before_the_start_is_kept(engine: Engine, tty: bo
     """`echo early | docker run -i` sends all input, and its end, before the container starts."""
     script = "read line; echo got $line; cat"
     ref = await engine.create(body(script, open_stdin=True, stdin_once=True, tty=tty))
-    stream = await engine.attach(ref, stdin=True)
+    stream = await engine.streams.attach(ref, stdin=True)
     await stream.write(b"early\nlater\n" + b"\x04" * tty)
     await stream.close_stdin()
     await asyncio.sleep(0.05)  # if the keeper read the input at once, it would be visible now
@@ -203,7 +203,7 @@ async def test_input_that_comes_before_the_start_is_kept(engine: Engine, tty: bo
 
 async def test_attach_before_the_start_gets_all_output(engine: Engine) -> None:
     ref = await engine.create(body("echo out; echo err >&2; exit 1"))
-    stream = await engine.attach(ref)
+    stream = await engine.streams.attach(ref)
     await engine.start(ref)
     assert await read_all(stream) == {1: b"out\n", 2: b"err\n"}
     container = engine.find(ref)  # clients request the exit code right after the last output
@@ -212,7 +212,7 @@ async def test_attach_before_the_start_gets_all_output(engine: Engine) -> None:
 
 async def test_attach_passes_input_to_the_container(engine: Engine) -> None:
     ref = await engine.create(body("cat", open_stdin=True, stdin_once=True))
-    stream = await engine.attach(ref, stdin=True)
+    stream = await engine.streams.attach(ref, stdin=True)
     await engine.start(ref)
     payload = bytes(range(256)) * 2000
 
@@ -230,9 +230,9 @@ async def test_attach_passes_input_to_the_container(engine: Engine) -> None:
 
 async def test_a_container_can_use_a_terminal(engine: Engine) -> None:
     ref = await engine.create(body("tty; read x; stty size; echo bye", tty=True, open_stdin=True))
-    stream = await engine.attach(ref, stdin=True)
+    stream = await engine.streams.attach(ref, stdin=True)
     await engine.start(ref)
-    await engine.resize(ref, 40, 100)
+    await engine.streams.resize(ref, 40, 100)
     await stream.write(b"go\n")
     text = (await read_all(stream))[1].decode()
     assert "/dev/pts/0" in text
@@ -241,13 +241,13 @@ async def test_a_container_can_use_a_terminal(engine: Engine) -> None:
 
 async def test_a_container_continues_when_an_attached_client_leaves(engine: Engine) -> None:
     ref = await engine.create(body("for i in $(seq 20); do echo $i; sleep 0.01; done"))
-    stream = await engine.attach(ref)
+    stream = await engine.streams.attach(ref)
     await engine.start(ref)
     await stream.read()
     await stream.close()
     async with asyncio.timeout(10):
         assert await engine.wait(ref) == 0
-    lines = [line.data async for line in engine.logs(ref)]
+    lines = [line.data async for line in engine.streams.logs(ref)]
     assert lines[-1] == b"20\n"
 
 
@@ -255,7 +255,7 @@ async def test_an_attached_client_that_does_not_read_delays_only_its_container(
     engine: Engine,
 ) -> None:
     ref = await engine.create(body("head -c 8m /dev/zero; echo done >&2"))
-    stream = await engine.attach(ref)
+    stream = await engine.streams.attach(ref)
     await engine.start(ref)
     other = await engine.create(body("echo free"))
     await engine.start(other)
@@ -271,16 +271,24 @@ async def test_logs_can_be_followed_and_filtered(engine: Engine) -> None:
         body("for i in 1 2 3 4; do echo $i; done; echo e >&2; printf end; sleep 0.3")
     )
     await engine.start(ref)
-    followed = [line.data async for line in engine.logs(ref, LogQuery(follow=True))]
+    followed = [line.data async for line in engine.streams.logs(ref, LogQuery(follow=True))]
     assert followed == [b"1\n", b"2\n", b"3\n", b"4\n", b"e\n", b"end"]
-    assert [line.data async for line in engine.logs(ref, LogQuery(tail=2))] == [b"e\n", b"end"]
-    assert [line.data async for line in engine.logs(ref, LogQuery(stdout=False))] == [b"e\n"]
-    assert [line.data async for line in engine.logs(ref, LogQuery(tail=0))] == []
-    every = [line async for line in engine.logs(ref)]
+    assert [line.data async for line in engine.streams.logs(ref, LogQuery(tail=2))] == [
+        b"e\n",
+        b"end",
+    ]
+    assert [line.data async for line in engine.streams.logs(ref, LogQuery(stdout=False))] == [
+        b"e\n"
+    ]
+    assert [line.data async for line in engine.streams.logs(ref, LogQuery(tail=0))] == []
+    every = [line async for line in engine.streams.logs(ref)]
     first = every[0]
     before = LogQuery(until_ns=first.time_ns - 1)
-    assert [line.data async for line in engine.logs(ref, before)] == []
-    assert len([line async for line in engine.logs(ref, LogQuery(since_ns=first.time_ns))]) == 6
+    assert [line.data async for line in engine.streams.logs(ref, before)] == []
+    assert (
+        len([line async for line in engine.streams.logs(ref, LogQuery(since_ns=first.time_ns))])
+        == 6
+    )
 
 
 async def test_followed_logs_continue_with_the_next_run_of_a_container(engine: Engine) -> None:
@@ -291,7 +299,7 @@ async def test_followed_logs_continue_with_the_next_run_of_a_container(engine: E
     async with (
         asyncio.timeout(20),
         contextlib.aclosing(
-            engine.log_batches(ref, LogQuery(follow=True, restarts=True))
+            engine.streams.log_batches(ref, LogQuery(follow=True, restarts=True))
         ) as batches,
     ):
         assert [line.data for line in await anext(batches)] == [b"one\n"]
@@ -314,12 +322,12 @@ async def test_followed_logs_are_complete_while_the_files_are_rotated(
             host_config=HostConfig(log_config=options),
         )
     )
-    stream = await engine.attach(ref, stdin=True)
+    stream = await engine.streams.attach(ref, stdin=True)
     await engine.start(ref)
     lines: list[bytes] = []
 
     async def follow() -> None:
-        lines.extend([line.data async for line in engine.logs(ref, LogQuery(follow=True))])
+        lines.extend([line.data async for line in engine.streams.logs(ref, LogQuery(follow=True))])
 
     following = asyncio.get_running_loop().create_task(follow())
     await stream.write(b"go\n")
@@ -337,7 +345,9 @@ async def test_followed_logs_are_complete_while_the_files_are_rotated(
     sizes = [path.stat().st_size for path in folder.glob("container.log*")]
     assert len(sizes) == 3
     assert max(sizes) < 100_000
-    kept = [int(line.data.decode()[5:]) async for line in engine.logs(ref, LogQuery(tail=3000))]
+    kept = [
+        int(line.data.decode()[5:]) async for line in engine.streams.logs(ref, LogQuery(tail=3000))
+    ]
     assert kept == list(range(30000 - len(kept) + 1, 30001))
     assert len(kept) > 1000
 
@@ -361,7 +371,7 @@ async def test_non_blocking_output_does_not_wait_for_the_keeper(
     finally:
         os.kill(engine.keeper_pid, signal.SIGCONT)
     await engine.stop(ref, timeout_s=0)
-    written = [len(line.data) async for line in engine.logs(ref, LogQuery())]
+    written = [len(line.data) async for line in engine.streams.logs(ref, LogQuery())]
     assert sum(written) == 900_000
 
 
@@ -372,7 +382,7 @@ async def test_logs_of_the_log_driver_none_cannot_be_read(engine: Engine) -> Non
     await engine.start(ref)
     await engine.wait(ref)
     with pytest.raises(NotSupported, match="does not support reading"):
-        engine.logs(ref)
+        engine.streams.logs(ref)
 
 
 async def test_a_terminal_can_be_used_through_a_websocket(engine: Engine, tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ async def test_root_in_a_container_is_an_unprivileged_user_outside(node: EngineN
     )
     ref = await begin(node, script)
     lines = []
-    async for line in node.engine.logs(ref, LogQuery(follow=True)):
+    async for line in node.engine.streams.logs(ref, LogQuery(follow=True)):
         lines.append(line.data.decode().split())
         if len(lines) == 5:
             break

@@ -93,7 +93,7 @@ async def test_a_volume_stays_mounted_until_its_last_container_ends(node: Engine
     assert not mounting.is_mounted(place)
     first = await begin(node, "echo 1 > /v/f; exec sleep 100", mounts("mem"))
     second = await begin(node, "until cat /v/f; do sleep 0.01; done; exec sleep 100", mounts("mem"))
-    async for line in node.engine.logs(second, LogQuery(follow=True)):
+    async for line in node.engine.streams.logs(second, LogQuery(follow=True)):
         if line.data == b"1\n":
             break
     assert await node.engine.volumes.size("mem") == -1

@@ -123,7 +123,7 @@ async def test_restarts_lose_or_repeat_no_forwarded_log_lines(
     await server.open()
     await until("all came", lambda: b": end" in server.heard)
     await node.restart()
-    lines = [line.data async for line in node.engine.logs(ref)]
+    lines = [line.data async for line in node.engine.streams.logs(ref)]
     assert (len(lines), lines[-1]) == (301, b"end")
     await node.engine.remove(ref)
     assert heard() == list(range(300))
@@ -159,7 +159,7 @@ async def test_gelf_messages_are_sent_by_udp(node: EngineNode) -> None:
     found = {json.loads(event)["short_message"]: json.loads(event)["level"] for event in heard}
     assert found == {"one": 6, "two": 3}
     with pytest.raises(NotSupported, match="does not support reading"):
-        node.engine.logs(ref)
+        node.engine.streams.logs(ref)
 
 
 async def test_log_lines_wait_until_the_journal_is_there(

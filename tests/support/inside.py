@@ -14,7 +14,7 @@ async def inside(
     ref = await begin(node, script, host, **fields)
     async with asyncio.timeout(20):
         await node.engine.wait(ref)
-    return "".join([line.data.decode() async for line in node.engine.logs(ref)])
+    return "".join([line.data.decode() async for line in node.engine.streams.logs(ref)])
 
 
 async def begin(

@@ -291,7 +291,7 @@ class EngineExecutor:
         )
         id = self._must_find(task_id)
         details = options.details(self._engine.find(id).record)
-        lines = self._engine.logs(id, query)
+        lines = self._engine.streams.logs(id, query)
         async with contextlib.aclosing(lines) as open_lines:  # type: ignore[type-var]
             async for line in open_lines:
                 yield LogLine(

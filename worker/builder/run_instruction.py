@@ -118,7 +118,7 @@ async def execute(engine: Engine, ref: str, say: Say, foreign: str = "") -> None
     `foreign`: the platform of the image, if this machine needs an emulator for it. Raises
     ShoalError. If the command fails, the error is CommandFailed.
     """
-    stdio = await engine.attach(ref)
+    stdio = await engine.streams.attach(ref)
     try:
         try:
             await engine.start(ref)

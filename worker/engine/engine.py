@@ -5,9 +5,7 @@ import contextlib
 import functools
 import logging
 import random
-import socket
 from collections.abc import AsyncIterator, Coroutine, Sequence
-from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
@@ -16,7 +14,7 @@ import msgspec
 from common import architecture, generic_resources
 from common.clock import Clock
 from common.config import DaemonConfig
-from common.errors import Conflict, Invalid, NotFound, NotSupported, ShoalError, Unavailable
+from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.ids import Ids
 from common.model.container import ContainerCreate, EndpointConfig
 from common.to_process import run_in_process
@@ -41,7 +39,7 @@ from worker.engine.health import CheckCounts, Monitors
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.logs import options
 from worker.engine.logs.forwarding import Forwarding
-from worker.engine.logs.logs import ALL, Batches, LogLine, LogQuery, Logs, each
+from worker.engine.logs.logs import Logs
 from worker.engine.model.container import (
     Container,
     ContainerRecord,
@@ -58,17 +56,15 @@ from worker.engine.removal import Removal
 from worker.engine.resource_limits import ResourceLimits
 from worker.engine.restore import Recovery
 from worker.engine.statistics import Statistics
-from worker.engine.stdio import Attachment as Attached
-from worker.engine.stdio import NullStdio, Pipes
+from worker.engine.stdio import Pipes
+from worker.engine.streams import Streams
 from worker.network.model import Attachment, HostPort
 from worker.runtime import capabilities, cgroups
-from worker.runtime.shim_client import KeeperClient, KeeperError
+from worker.runtime.shim_client import KeeperClient
 from worker.volumes.disk_errors import disk_errors
 from worker.volumes.driver_registry import DriverRegistry
 from worker.volumes.volume_service import Volumes
 
-# After a container's last output, wait at most this many seconds until its end is recorded.
-_END_S = 2.0
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -205,6 +201,9 @@ class Engine:
             publish=self._lifecycle.publish,
         )
         self._logs = Logs(folder=self._disk.folder, clock=clock, follow=self._follow)
+        self.streams = Streams(
+            find=self.find, keeper=self._keeper, logs=self._logs, lifecycle=self._lifecycle
+        )
         self._forwarding = Forwarding(
             folder=self._disk.folder,
             logs=self._logs,
@@ -625,85 +624,6 @@ class Engine:
         await container.until(lambda c: c.removed or predicate(c))
         return container
 
-    # --- stdio
-
-    def logs(self, ref: str, query: LogQuery = ALL) -> AsyncIterator[LogLine]:
-        """Yield the log lines of a container. Close the generator with `contextlib.aclosing`."""
-        return each(self.log_batches(ref, query))
-
-    def log_batches(self, ref: str, query: LogQuery = ALL) -> Batches:
-        """Yield the log lines of a container in batches. For long logs, `logs` is much slower."""
-        container = self.find(ref)
-        if not options.readable(container.host_config.log_config):
-            raise NotSupported("configured logging driver does not support reading")
-        return self._logs.batches(container, query)
-
-    async def _follow(self, container: Container, on: bool) -> None:
-        if not container.removed and not self._closing:
-            # If the keeper process is lost, `Recovery` repeats this request to the next one.
-            with contextlib.suppress(Unavailable):
-                await self._keeper.request("follow", container=container.id, on=on)
-
-    async def attach(
-        self,
-        ref: str,
-        stdin: bool = False,
-        stdout: bool = True,
-        stderr: bool = True,
-        logs: bool = False,
-        stream: bool = True,
-    ) -> Attached | NullStdio:
-        """Connect to stdin and the output of a container. This is also possible before its start.
-
-        The output ends when the container ends.
-        """
-        container = self.find(ref)
-        if container.state == "paused":
-            raise Conflict(f"container {container.name} is paused, unpause it first")
-        before: tuple[tuple[int, bytes], ...] = ()
-        if logs:
-            lines = each(self._logs.batches(container, LogQuery(stdout=stdout, stderr=stderr)))
-            before = tuple([(line.stream, line.data) async for line in lines])
-        if not stream:
-            return NullStdio(before)
-        streams = [n for n, wanted in ((1, stdout), (2, stderr)) if wanted]
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        try:
-            with theirs:
-                await self._keeper.request(
-                    "attach",
-                    (theirs.fileno(),),
-                    container=container.id,
-                    streams=streams,
-                    stdin=stdin and container.config.open_stdin,
-                )
-        except BaseException:
-            ours.close()
-            raise
-        self._lifecycle.publish(container, "attach")
-        return Attached(ours, before, partial(self._end_recorded, container, container.exits))
-
-    async def _end_recorded(self, container: Container, seen: int) -> None:
-        """Wait until the end of a container is recorded, and its networks can be removed.
-
-        This is for clients that ask for the exit code right after the output has ended. The output
-        also ends if the keeper process is lost. So wait for `_END_S` seconds at most.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_END_S):
-                await container.until(lambda c: c.exits > seen or c.removed)
-                async with container.lock:
-                    pass
-
-    async def resize(self, ref: str, rows: int, columns: int) -> None:
-        container = self.find(ref)
-        if not container.live:
-            raise Conflict(f"container {container.name} is not running")
-        try:
-            await self._keeper.request("resize", container=container.id, rows=rows, columns=columns)
-        except KeeperError:  # the container has just ended
-            return
-
     async def exec_create(self, ref: str, config: ExecConfig) -> str:
         """Prepare an additional process in a container, and return the id of the exec.
 
@@ -752,6 +672,12 @@ class Engine:
             self._execs.on_end(event["exec"], event["code"])
         elif event["event"] == "oom":
             self._lifecycle.publish(container, "oom", oom.attributes(event))
+
+    async def _follow(self, container: Container, on: bool) -> None:
+        if not container.removed and not self._closing:
+            # If the keeper process is lost, `Recovery` repeats this request to the next one.
+            with contextlib.suppress(Unavailable):
+                await self._keeper.request("follow", container=container.id, on=on)
 
     def _on_started(self, container: Container) -> None:
         self._monitors.begin(container)

@@ -200,7 +200,7 @@ class ContainerRoutes:
         height, width = size(request)
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
-        await engine.resize(container.id, height, width)
+        await engine.streams.resize(container.id, height, width)
         engine.publish_event(container, "resize", {"height": str(height), "width": str(width)})
         return web.Response(status=200)
 
@@ -208,7 +208,7 @@ class ContainerRoutes:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
         keys = detach_keys.keys(request.query.get("detachKeys", ""))
-        duplex = await engine.attach(
+        duplex = await engine.streams.attach(
             container.id,
             stdin=params.flag(request, "stdin"),
             stdout=params.flag(request, "stdout"),
@@ -234,7 +234,7 @@ class ContainerRoutes:
         container = engine.find(request.match_info["id"])
         keys = detach_keys.keys(request.query.get("detachKeys", ""))
         older = api_versions.of(request) < (1, 42)
-        duplex = await engine.attach(
+        duplex = await engine.streams.attach(
             container.id,
             stdin=older or params.flag(request, "stdin"),
             stdout=older or params.flag(request, "stdout"),

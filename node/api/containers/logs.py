@@ -56,7 +56,7 @@ async def container_logs(request: web.Request, daemon: Backend) -> web.StreamRes
         tail=tail(request),
         restarts=params.flag(request, "restarts"),
     )
-    batches = daemon.engine.log_batches(container.id, query)
+    batches = daemon.engine.streams.log_batches(container.id, query)
     times, tty = params.flag(request, "timestamps"), container.config.tty
     details = options.details(container.record) if params.flag(request, "details") else None
     response = await start(request, output_type(request, tty))

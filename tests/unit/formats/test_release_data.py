@@ -230,7 +230,7 @@ async def test_containers_and_their_logs_can_be_read(engine: Engine) -> None:
         "waiting": "created",
     }
     assert len(states) == 11
-    assert [line.data async for line in engine.logs("once")] == [b"hello\n"]
+    assert [line.data async for line in engine.streams.logs("once")] == [b"hello\n"]
 
 
 async def test_volumes_can_be_read(engine: Engine) -> None:

@@ -96,7 +96,9 @@ class Node:
     async def serve(self) -> None:
         engine = SimpleNamespace(
             find=self.containers.get,
-            logs=lambda task, query: logs.each(self.logs.batches(self.containers[task], query)),
+            streams=SimpleNamespace(
+                logs=lambda task, query: logs.each(self.logs.batches(self.containers[task], query))
+            ),
         )
         executor = EngineExecutor(engine, None, None, None, None, peers=None, proxy=None)
         executor._must_find = str  # the containers have the ids of their tasks

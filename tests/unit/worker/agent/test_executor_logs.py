@@ -33,6 +33,10 @@ class Engine:
         log = HostConfig(log_config=LogConfig(config={"env": "A"}))
         return SimpleNamespace(id=id, record=SimpleNamespace(config=config, host_config=log))
 
+    @property
+    def streams(self) -> "Engine":
+        return self
+
     async def logs(self, id: str, query: LogQuery) -> AsyncIterator[SimpleNamespace]:
         self.queries.append({"id": id, **msgspec.structs.asdict(query)})
         yield SimpleNamespace(stream=2, time_ns=9, data=b"line\n", mark=None)

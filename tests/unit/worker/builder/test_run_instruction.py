@@ -52,7 +52,10 @@ async def test_the_error_of_a_command_that_cannot_start_names_the_command() -> N
 
     record = SimpleNamespace(path="/bin/sh", args=("-c", "id"))
     found = SimpleNamespace(name="clear_dace", record=record)
-    engine = cast(Any, SimpleNamespace(attach=attach, start=start, find=lambda _: found))
+    engine = cast(
+        Any,
+        SimpleNamespace(streams=SimpleNamespace(attach=attach), start=start, find=lambda _: found),
+    )
     wanted = "^The command '/bin/sh -c id' cannot run: unable to find user nosuch$"
     with pytest.raises(Invalid, match=wanted):
         await execute(engine, "c", cast(Any, None))

@@ -311,7 +311,7 @@ def failing_start(container: str) -> None:
 
 
 async def followed(engine: Engine, container: Container) -> None:
-    async for _ in engine.logs(container.id, LogQuery(follow=True, restarts=True)):
+    async for _ in engine.streams.logs(container.id, LogQuery(follow=True, restarts=True)):
         pass
 
 

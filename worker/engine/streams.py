@@ -1,0 +1,109 @@
+"""Gives clients a container's output and input: its log, attached stdio and terminal size."""
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+
+from common.errors import Conflict, NotSupported
+from worker.engine.lifecycle import Lifecycle
+from worker.engine.logs import options
+from worker.engine.logs.logs import ALL, Batches, LogLine, LogQuery, Logs, each
+from worker.engine.model.container import (
+    Container,
+)
+from worker.engine.stdio import Attachment as Attached
+from worker.engine.stdio import NullStdio
+from worker.runtime.shim_client import KeeperClient, KeeperError
+
+# After a container's last output, wait at most this many seconds until its end is recorded.
+_END_S = 2.0
+
+
+class Streams:
+    """Serves `docker logs` and `docker attach`. `ref` is a container's id or name."""
+
+    def __init__(
+        self,
+        *,
+        find: Callable[[str], Container],
+        keeper: KeeperClient,
+        logs: Logs,
+        lifecycle: Lifecycle,
+    ) -> None:
+        self._find = find
+        self._keeper = keeper
+        self._logs = logs
+        self._lifecycle = lifecycle
+
+    def logs(self, ref: str, query: LogQuery = ALL) -> AsyncIterator[LogLine]:
+        """Yield the log lines of a container. Close the generator with `contextlib.aclosing`."""
+        return each(self.log_batches(ref, query))
+
+    def log_batches(self, ref: str, query: LogQuery = ALL) -> Batches:
+        """Yield the log lines of a container in batches. For long logs, `logs` is much slower."""
+        container = self._find(ref)
+        if not options.readable(container.host_config.log_config):
+            raise NotSupported("configured logging driver does not support reading")
+        return self._logs.batches(container, query)
+
+    async def attach(
+        self,
+        ref: str,
+        stdin: bool = False,
+        stdout: bool = True,
+        stderr: bool = True,
+        logs: bool = False,
+        stream: bool = True,
+    ) -> Attached | NullStdio:
+        """Connect to stdin and the output of a container. This is also possible before its start.
+
+        The output ends when the container ends.
+        """
+        container = self._find(ref)
+        if container.state == "paused":
+            raise Conflict(f"container {container.name} is paused, unpause it first")
+        before: tuple[tuple[int, bytes], ...] = ()
+        if logs:
+            lines = each(self._logs.batches(container, LogQuery(stdout=stdout, stderr=stderr)))
+            before = tuple([(line.stream, line.data) async for line in lines])
+        if not stream:
+            return NullStdio(before)
+        streams = [n for n, wanted in ((1, stdout), (2, stderr)) if wanted]
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        try:
+            with theirs:
+                await self._keeper.request(
+                    "attach",
+                    (theirs.fileno(),),
+                    container=container.id,
+                    streams=streams,
+                    stdin=stdin and container.config.open_stdin,
+                )
+        except BaseException:
+            ours.close()
+            raise
+        self._lifecycle.publish(container, "attach")
+        return Attached(ours, before, partial(self._end_recorded, container, container.exits))
+
+    async def _end_recorded(self, container: Container, seen: int) -> None:
+        """Wait until the end of a container is recorded, and its networks can be removed.
+
+        This is for clients that ask for the exit code right after the output has ended. The output
+        also ends if the keeper process is lost. So wait for `_END_S` seconds at most.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_END_S):
+                await container.until(lambda c: c.exits > seen or c.removed)
+                async with container.lock:
+                    pass
+
+    async def resize(self, ref: str, rows: int, columns: int) -> None:
+        container = self._find(ref)
+        if not container.live:
+            raise Conflict(f"container {container.name} is not running")
+        try:
+            await self._keeper.request("resize", container=container.id, rows=rows, columns=columns)
+        except KeeperError:  # the container has just ended
+            return
