@@ -53,8 +53,8 @@ async def test_apparmor_refuses_mounts_and_allows_signals(node: EngineNode) -> N
 async def test_an_exec_has_the_profile_of_its_container(node: EngineNode) -> None:
     ref = await begin(node, "while ! test -e /tmp/who; do usleep 10000; done; cat /tmp/who")
     command = ("sh", "-c", f"{WHO} > /tmp/new; mv /tmp/new /tmp/who")
-    await node.engine.exec_start(
-        await node.engine.exec_create(ref, ExecConfig(cmd=command)), detach=True
+    await node.engine.execs.start(
+        node.engine.execs.create(node.engine.find(ref), ExecConfig(cmd=command)), detach=True
     )
     await node.engine.wait(ref)
     printed = [line.data async for line in node.engine.streams.logs(ref)]

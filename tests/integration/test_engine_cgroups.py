@@ -82,7 +82,7 @@ async def test_a_container_can_use_only_devices_that_it_was_given(node: EngineNo
 async def test_an_exec_cannot_use_other_devices_than_its_container(node: EngineNode) -> None:
     ref = await begin(node, "sleep 100")
     script = "mknod /tmp/d b 7 7; (: < /tmp/d) && echo disk"
-    code, output = await node.engine._execs.run(
+    code, output = await node.engine.execs.run(
         node.engine.find(ref), ("sh", "-c", script), 10.0, 1000
     )
     assert code == 1
@@ -146,8 +146,8 @@ async def test_exec_works_in_a_container_that_manages_its_own_cgroups(
     assert (await anext(lines)).data == b"ready\n"
     assert (await node.engine.statistics.top(ref))["Processes"]
     command = ("sh", "-c", "cat /proc/self/cgroup > /tmp/new; mv /tmp/new /tmp/seen")
-    started = await node.engine.exec_create(ref, ExecConfig(cmd=command))
-    await node.engine.exec_start(started, detach=True)
+    started = node.engine.execs.create(node.engine.find(ref), ExecConfig(cmd=command))
+    await node.engine.execs.start(started, detach=True)
     assert [line.data async for line in lines][-1] == b"0::/init\n"
 
 

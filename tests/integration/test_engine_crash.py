@@ -57,9 +57,9 @@ async def _commit(engine: Engine, ref: str) -> None:
 
 
 async def _exec(engine: Engine, ref: str) -> None:
-    exec_id = await engine.exec_create(ref, ExecConfig(cmd=("touch", "/by-exec")))
-    await engine.exec_start(exec_id, detach=True)
-    await engine.exec_wait(exec_id)
+    exec_id = engine.execs.create(engine.find(ref), ExecConfig(cmd=("touch", "/by-exec")))
+    await engine.execs.start(exec_id, detach=True)
+    await engine.execs.wait(exec_id)
 
 
 async def _spare_volume(engine: Engine, rng: random.Random) -> None:

@@ -30,7 +30,7 @@ async def node(tmp_path: Path) -> AsyncIterator[EngineNode]:
 
 async def run(node: EngineNode, ref: str, *command: str) -> tuple[int | None, str]:
     found = node.engine.find(ref)
-    code, output = await node.engine._execs.run(found, command, 10.0, 1 << 16)
+    code, output = await node.engine.execs.run(found, command, 10.0, 1 << 16)
     return code, output.decode()
 
 
@@ -134,13 +134,13 @@ async def test_an_exec_cannot_escape_through_its_working_directory(node: EngineN
             cmd=("cat", "../../../etc/shadow"), working_dir=f"/proc/self/fd/{number}"
         )
         with pytest.raises(Invalid):
-            await node.engine.exec_start(await node.engine.exec_create(ref, config))
+            await node.engine.execs.start(node.engine.execs.create(node.engine.find(ref), config))
     for place in ("/proc/1/cwd", "/proc/self/root"):
         config = ExecConfig(cmd=("test", "!", "-e", "../var/lib/dpkg"), working_dir=place)
-        exec_id = await node.engine.exec_create(ref, config)
-        await node.engine.exec_start(exec_id, detach=True)
-        await node.engine.exec_wait(exec_id)
-        assert node.engine.exec_inspect(exec_id)["ExitCode"] == 0
+        exec_id = node.engine.execs.create(node.engine.find(ref), config)
+        await node.engine.execs.start(exec_id, detach=True)
+        await node.engine.execs.wait(exec_id)
+        assert node.engine.execs.inspect(exec_id)["ExitCode"] == 0
 
 
 async def test_signals_do_not_reach_the_keeper(node: EngineNode) -> None:

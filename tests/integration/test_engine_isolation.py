@@ -264,7 +264,7 @@ async def test_a_custom_seccomp_profile_applies_to_container_and_exec(node: Engi
     assert "159" in text.split()  # 128 + 31: the process was killed by SIGSYS
     assert "mounted" in text
     ref = await begin(node, "sleep 100", HostConfig(security_opt=options, privileged=True))
-    code, output = await node.engine._execs.run(
+    code, output = await node.engine.execs.run(
         node.engine.find(ref), ("mkdir", "/y"), timeout_s=10, limit=1000
     )
     assert code == 1

@@ -84,11 +84,13 @@ async def test_containers_can_share_dev_shm(node: EngineNode) -> None:
     text = await inside(node, "cat /dev/shm/word; echo back > /dev/shm/answer", shared)
     assert text == "hello\n"
     script = "cat /dev/shm/answer; umount /dev/shm && rm -r /dev/shm && ln -s /etc /dev/shm"
-    exec_id = await node.engine.exec_create(donor, ExecConfig(cmd=("sh", "-c", script)))
-    await node.engine.exec_start(exec_id, detach=True)
+    exec_id = node.engine.execs.create(
+        node.engine.find(donor), ExecConfig(cmd=("sh", "-c", script))
+    )
+    await node.engine.execs.start(exec_id, detach=True)
     async with asyncio.timeout(10):
-        await node.engine.exec_wait(exec_id)
-    assert node.engine.exec_inspect(exec_id)["ExitCode"] == 0
+        await node.engine.execs.wait(exec_id)
+    assert node.engine.execs.inspect(exec_id)["ExitCode"] == 0
     assert "app:x:1000" in await inside(node, "cat /dev/shm/passwd", shared)
 
 

@@ -116,7 +116,7 @@ async def test_a_new_daemon_works_with_an_old_keeper(upgraded: Upgraded) -> None
     async with asyncio.timeout(10):
         container = await engine.wait_for(ref, lambda c: c.health == "healthy")
     command = ("sh", "-c", "echo in; exit 3")
-    assert await engine._execs.run(container, command, 10.0, 100) == (3, b"in\n")
+    assert await engine.execs.run(container, command, 10.0, 100) == (3, b"in\n")
     await engine.stop(ref, timeout_s=0)
     assert engine.find(ref).exit_code == 137
     assert [line.data async for line in engine.streams.logs(ref)] == [b"got word\n"]

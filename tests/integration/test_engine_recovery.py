@@ -134,14 +134,14 @@ async def test_an_exec_ends_although_its_keeper_has_died(node: EngineNode) -> No
     engine = node.engine
     ref = await started(engine, "sleep 100")
     config = ExecConfig(cmd=("sh", "-c", "read x; exit 3"), attach_stdin=True, attach_stdout=True)
-    exec_id = await engine.exec_create(ref, config)
-    pipes = await engine.exec_start(exec_id)
+    exec_id = engine.execs.create(engine.find(ref), config)
+    pipes = await engine.execs.start(exec_id)
     assert pipes is not None
     await kill_process(engine.keeper_pid)
     await pipes.write(b"go on\n")
     async with asyncio.timeout(20):
-        await engine.exec_wait(exec_id)
-    shown = engine.exec_inspect(exec_id)
+        await engine.execs.wait(exec_id)
+    shown = engine.execs.inspect(exec_id)
     assert not shown["Running"]
     assert is_expected_exit_code(shown["ExitCode"], 3)
     await pipes.close()

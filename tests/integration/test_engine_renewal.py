@@ -218,11 +218,11 @@ async def test_a_new_daemon_gets_the_exit_codes_of_earlier_execs(
 ) -> None:
     ref = await begin(node, "sleep 100", HostConfig(binds=(f"{tmp_path}:/told",)))
     script = "until [ -e /told/end ]; do sleep 0.01; done; exit 8"
-    exec_id = await node.engine.exec_create(ref, ExecConfig(cmd=("sh", "-c", script)))
-    await node.engine.exec_start(exec_id, detach=True)
+    exec_id = node.engine.execs.create(node.engine.find(ref), ExecConfig(cmd=("sh", "-c", script)))
+    await node.engine.execs.start(exec_id, detach=True)
     await upgrade(node)
     ended = asyncio.get_running_loop().create_future()
-    node.engine._execs.on_end = lambda *told: ended.set_result(told)  # type: ignore[method-assign]
+    node.engine.execs.on_end = lambda *told: ended.set_result(told)  # type: ignore[method-assign]
     (tmp_path / "end").touch()
     async with asyncio.timeout(10):
         assert await ended == (exec_id, 8)

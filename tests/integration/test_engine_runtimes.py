@@ -150,7 +150,7 @@ async def test_output_exit_codes_and_execs_work_with_other_runtimes(
     ref = await node.engine.create(body)
     stream = await node.engine.streams.attach(ref, stdin=True)
     await node.engine.start(ref)
-    code, output = await node.engine._execs.run(
+    code, output = await node.engine.execs.run(
         node.engine.find(ref), ("sh", "-c", "echo in $(hostname); exit 3"), 10.0, 100
     )
     assert (code, output) == (3, f"in {ref[:12]}\n".encode())

@@ -64,13 +64,13 @@ def command(*words: str, **fields: object) -> ExecConfig:
 
 
 async def run(engine: Engine, ref: str, config: ExecConfig) -> tuple[dict[int, bytes], int]:
-    exec_id = await engine.exec_create(ref, config)
-    stream = await engine.exec_start(exec_id)
+    exec_id = engine.execs.create(engine.find(ref), config)
+    stream = await engine.execs.start(exec_id)
     assert stream is not None
     found = await read_all(stream)
     async with asyncio.timeout(10):
-        await engine._execs.find(exec_id).ended.wait()
-    code = engine.exec_inspect(exec_id)["ExitCode"]
+        await engine.execs.find(exec_id).ended.wait()
+    code = engine.execs.inspect(exec_id)["ExitCode"]
     assert isinstance(code, int)
     return found, code
 
@@ -91,8 +91,8 @@ async def test_exec_runs_inside_the_container(engine: Engine) -> None:
 async def test_exec_can_use_another_user_and_large_input(engine: Engine) -> None:
     ref = await sleeper(engine)
     config = command("sh", "-c", "id -u; id -G; cat", attach_stdin=True, user="app", env=("X=1",))
-    exec_id = await engine.exec_create(ref, config)
-    stream = await engine.exec_start(exec_id)
+    exec_id = engine.execs.create(engine.find(ref), config)
+    stream = await engine.execs.start(exec_id)
     assert isinstance(stream, Pipes)
     payload = b"x" * 300_000
 
@@ -108,18 +108,18 @@ async def test_exec_can_use_another_user_and_large_input(engine: Engine) -> None
 
 async def test_a_failed_exec_reports_the_reason_and_exit_code(engine: Engine) -> None:
     ref = await sleeper(engine)
-    exec_id = await engine.exec_create(ref, command("nosuch"))
+    exec_id = engine.execs.create(engine.find(ref), command("nosuch"))
     with pytest.raises(Invalid, match="executable file not found"):
-        await engine.exec_start(exec_id)
-    assert engine.exec_inspect(exec_id)["ExitCode"] == 127
+        await engine.execs.start(exec_id)
+    assert engine.execs.inspect(exec_id)["ExitCode"] == 127
     for where, why in (
         ({"working_dir": "/nosuch"}, "working directory /nosuch: No such file"),
         ({"user": "nosuch"}, "unable to find user nosuch"),
     ):
-        exec_id = await engine.exec_create(ref, command("true", **where))
+        exec_id = engine.execs.create(engine.find(ref), command("true", **where))
         with pytest.raises(Invalid, match=why):
-            await engine.exec_start(exec_id)
-        assert engine.exec_inspect(exec_id)["ExitCode"] == 126
+            await engine.execs.start(exec_id)
+        assert engine.execs.inspect(exec_id)["ExitCode"] == 126
 
 
 @pytest.mark.parametrize("left", ["sleep 100", "sleep 0.1; echo late; sleep 100", "yes >&2"])
@@ -132,15 +132,15 @@ async def test_an_exec_ends_although_its_background_process_still_runs(
     """
     ref = await sleeper(engine)
     script = f"head -c 50000 /dev/zero; ({left}) & exit 3"
-    exec_id = await engine.exec_create(ref, command("sh", "-c", script))
-    stream = await engine.exec_start(exec_id)
+    exec_id = engine.execs.create(engine.find(ref), command("sh", "-c", script))
+    stream = await engine.execs.start(exec_id)
     assert isinstance(stream, Pipes)
     async with asyncio.timeout(10):
-        await engine.exec_wait(exec_id)
+        await engine.execs.wait(exec_id)
     stream._until = 0.0  # the time limit for reading the rest of the output is over
     found = await read_all(stream)
     assert found[1][:50000] == bytes(50000)
-    assert engine.exec_inspect(exec_id)["ExitCode"] == 3
+    assert engine.execs.inspect(exec_id)["ExitCode"] == 3
     late, code = await run(engine, ref, command("sh", "-c", "(sleep 0.1; echo late; sleep 100) &"))
     assert (late, code) == ({1: b"late\n"}, 0)
 
@@ -148,10 +148,10 @@ async def test_an_exec_ends_although_its_background_process_still_runs(
 async def test_exec_can_use_a_terminal(engine: Engine) -> None:
     ref = await sleeper(engine)
     config = command("sh", "-c", "tty; stty size; read x; echo got $x", tty=True, attach_stdin=True)
-    exec_id = await engine.exec_create(ref, config)
-    stream = await engine.exec_start(exec_id, tty=True)
+    exec_id = engine.execs.create(engine.find(ref), config)
+    stream = await engine.execs.start(exec_id, tty=True)
     assert isinstance(stream, Pipes)
-    await engine.exec_resize(exec_id, 33, 77)
+    engine.execs.resize(exec_id, 33, 77)
     await stream.write(b"hello\n")
     text = (await read_all(stream))[1].decode()
     assert "/dev/pts/" in text
@@ -161,28 +161,28 @@ async def test_exec_can_use_a_terminal(engine: Engine) -> None:
 async def test_exec_needs_a_running_container(engine: Engine) -> None:
     ref = await engine.create(body("true"))
     with pytest.raises(Conflict, match="is not running"):
-        await engine.exec_create(ref, command("true"))
+        engine.execs.create(engine.find(ref), command("true"))
 
 
 async def test_execs_end_with_their_container(engine: Engine) -> None:
     ref = await sleeper(engine)
-    exec_id = await engine.exec_create(ref, command("sleep", "100"))
-    stream = await engine.exec_start(exec_id)
+    exec_id = engine.execs.create(engine.find(ref), command("sleep", "100"))
+    stream = await engine.execs.start(exec_id)
     assert stream is not None
     await engine.kill(ref)
     await read_all(stream)
-    assert engine.exec_inspect(exec_id)["Running"] is False
+    assert engine.execs.inspect(exec_id)["Running"] is False
 
 
 async def test_execs_that_never_run_are_forgotten(engine: Engine) -> None:
     ref = await sleeper(engine)
     with pytest.raises(Invalid):
         await run(engine, ref, command("/no/such/program"))
-    waiting = await engine.exec_create(ref, command("true"))
+    waiting = engine.execs.create(engine.find(ref), command("true"))
     assert engine.inspect(ref)["ExecIDs"] == [waiting]
     await engine.stop(ref, timeout_s=0)
     with pytest.raises(NotFound):
-        engine.exec_inspect(waiting)
+        engine.execs.inspect(waiting)
     assert engine.inspect(ref)["ExecIDs"] is None
 
 

@@ -61,7 +61,7 @@ async def test_root_in_a_container_is_an_unprivileged_user_outside(node: EngineN
     # The owners of files on the disk do not change, so images and commits stay the same.
     upper = node.config.state_dir / "containers" / ref / "upper/made"
     assert (upper.stat().st_uid, upper.stat().st_gid) == (0, 0)
-    code, output = await node.engine._execs.run(
+    code, output = await node.engine.execs.run(
         node.engine.find(ref),
         ("sh", "-c", "id -u; cat /proc/self/uid_map; touch /by-exec"),
         10,
@@ -171,6 +171,6 @@ async def test_a_user_id_outside_the_range_of_the_namespace_is_refused(node: Eng
 async def test_exec_works_in_a_user_namespace_after_a_daemon_restart(node: EngineNode) -> None:
     ref = await begin(node, "sleep 100")
     engine = await node.restart(orderly=False)
-    code, output = await engine._execs.run(engine.find(ref), ("id", "-u"), 10, 99)
+    code, output = await engine.execs.run(engine.find(ref), ("id", "-u"), 10, 99)
     assert (code, output) == (0, b"0\n")
     assert os.path.exists(f"/proc/{engine.find(ref).pid}")  # noqa: ASYNC240

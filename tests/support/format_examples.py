@@ -303,7 +303,9 @@ def keeper_requests() -> Json:
         body = ContainerCreate(image="img", hostname="web", env=("PATH=/bin",), host_config=host)
         id = await engine.create(body)
         await engine.start(id)
-        await engine.exec_start(await engine.exec_create(id, ExecConfig(cmd=("ls",))), detach=True)
+        await engine.execs.start(
+            engine.execs.create(engine.find(id), ExecConfig(cmd=("ls",))), detach=True
+        )
         await (await engine.streams.attach(id)).close()
         await engine.streams.resize(id, 24, 80)
         await engine.stop(id)

@@ -322,11 +322,13 @@ class EngineExecutor:
             working_dir=request.workdir,
             console_size=request.size,
         )
-        exec_id = await self._engine.exec_create(self._must_find(request.task_id), config)
+        exec_id = self._engine.execs.create(
+            self._engine.find(self._must_find(request.task_id)), config
+        )
         try:
-            pipes = await self._engine.exec_start(exec_id, request.tty, request.detach)
+            pipes = await self._engine.execs.start(exec_id, request.tty, request.detach)
         except ExecFailed as error:
-            code: int = self._engine.exec_inspect(exec_id)["ExitCode"]
+            code: int = self._engine.execs.inspect(exec_id)["ExitCode"]
             raise NotStarted(str(error), code) from error
         return _EngineProcess(self._engine, exec_id, pipes or NullStdio(()), detached=pipes is None)
 
@@ -375,8 +377,8 @@ class _EngineProcess:
     async def exit_code(self) -> int | None:
         if self._detached:
             return None
-        await self._engine.exec_wait(self._exec_id)
-        code: int | None = self._engine.exec_inspect(self._exec_id)["ExitCode"]
+        await self._engine.execs.wait(self._exec_id)
+        code: int | None = self._engine.execs.inspect(self._exec_id)["ExitCode"]
         return code
 
 

@@ -32,7 +32,7 @@ from worker.engine.config.runtimes import Runtimes
 from worker.engine.config.update import ContainerUpdate
 from worker.engine.create import Creation, Names
 from worker.engine.events import EventBus
-from worker.engine.exec import ExecConfig, Execs
+from worker.engine.exec import Execs
 from worker.engine.filesystem.archive import Files
 from worker.engine.filesystem.tmpfs_files import MemoryFiles
 from worker.engine.health import CheckCounts, Monitors
@@ -56,7 +56,6 @@ from worker.engine.removal import Removal
 from worker.engine.resource_limits import ResourceLimits
 from worker.engine.restore import Recovery
 from worker.engine.statistics import Statistics
-from worker.engine.stdio import Pipes
 from worker.engine.streams import Streams
 from worker.network.model import Attachment, HostPort
 from worker.runtime import capabilities, cgroups
@@ -191,11 +190,11 @@ class Engine:
             volumes=self.volumes,
             id_mapping=self._bundles.id_mapping,
         )
-        self._execs = Execs(
+        self.execs = Execs(
             keeper=self._keeper, lifecycle=self._lifecycle, bundles=self._bundles, ids=ids
         )
         self._monitors = Monitors(
-            execs=self._execs,
+            execs=self.execs,
             clock=clock,
             background=self._background,
             publish=self._lifecycle.publish,
@@ -624,29 +623,6 @@ class Engine:
         await container.until(lambda c: c.removed or predicate(c))
         return container
 
-    async def exec_create(self, ref: str, config: ExecConfig) -> str:
-        """Prepare an additional process in a container, and return the id of the exec.
-
-        Raises Conflict if the container is paused or does not run, and Invalid without a command.
-        """
-        return self._execs.create(self.find(ref), config)
-
-    async def exec_start(
-        self, exec_id: str, tty: bool = False, detach: bool = False
-    ) -> Pipes | None:
-        """Start a process that `exec_create` prepared. Return its stdio, or None with `detach`."""
-        return await self._execs.start(exec_id, tty, detach)
-
-    async def exec_wait(self, exec_id: str) -> None:
-        """Wait until the process `exec_id` has ended and its exit code is known."""
-        await self._execs.find(exec_id).ended.wait()
-
-    async def exec_resize(self, exec_id: str, rows: int, columns: int) -> None:
-        self._execs.resize(exec_id, rows, columns)
-
-    def exec_inspect(self, exec_id: str) -> dict[str, Any]:
-        return self._execs.inspect(exec_id)
-
     @property
     def health_checks(self) -> CheckCounts:
         """How many health checks have ended and how many have failed since this daemon started."""
@@ -669,7 +645,7 @@ class Engine:
             self._recovery.ended(container_id)
             self._lifecycle.ended(container, event)
         elif event["event"] == "exec":
-            self._execs.on_end(event["exec"], event["code"])
+            self.execs.on_end(event["exec"], event["code"])
         elif event["event"] == "oom":
             self._lifecycle.publish(container, "oom", oom.attributes(event))
 
@@ -689,11 +665,11 @@ class Engine:
 
     def _on_ended(self, container: Container) -> None:
         self._monitors.end(container)
-        self._execs.container_ended(container)
+        self.execs.container_ended(container)
         self._logs.grown(container.id)
 
     def _on_keeper_lost(self) -> None:
         if not self._closing:
             self._background.start(self._recovery.after_loss(), "shim recovery")
-            for entry in self._execs.running():
-                self._background.start(self._execs.watch_orphan(entry), f"exec {entry.id[:12]}")
+            for entry in self.execs.running():
+                self._background.start(self.execs.watch_orphan(entry), f"exec {entry.id[:12]}")

@@ -106,6 +106,10 @@ class Execs:
             raise NotFound(f"No such exec instance: {exec_id}")
         return self._execs[exec_id]
 
+    async def wait(self, exec_id: str) -> None:
+        """Wait until the process `exec_id` has ended and its exit code is known."""
+        await self.find(exec_id).ended.wait()
+
     async def start(self, exec_id: str, tty: bool = False, detach: bool = False) -> Pipes | None:
         """Start the process. Return its stdio, or None with `detach`.
 

@@ -40,14 +40,16 @@ class ExecRoutes:
         if not config.cmd:
             raise Invalid("Cmd is missing: No exec command specified")
         detach_keys.keys(config.detach_keys)
-        exec_id = await self._daemon.engine.exec_create(request.match_info["id"], config)
+        exec_id = self._daemon.engine.execs.create(
+            self._daemon.engine.find(request.match_info["id"]), config
+        )
         return json_response({"Id": exec_id}, status=201)
 
     async def start(self, request: web.Request) -> web.StreamResponse:
         options = await params.read(request, ExecStart)
         engine, exec_id = self._daemon.engine, request.match_info["id"]
         try:
-            duplex = await engine.exec_start(exec_id, tty=options.tty, detach=options.detach)
+            duplex = await engine.execs.start(exec_id, tty=options.tty, detach=options.detach)
         except (ExecFailed, Conflict) as error:
             if options.detach:
                 raise
@@ -58,19 +60,19 @@ class ExecRoutes:
         if duplex is None:
             return web.Response(status=200)
         if options.tty and options.console_size and api_versions.of(request) >= (1, 42):
-            await engine.exec_resize(exec_id, *options.console_size)
+            engine.execs.resize(exec_id, *options.console_size)
         return await attach_stream(
             request,
             duplex,
             tty=options.tty,
-            ended=lambda: engine.exec_wait(exec_id),
-            detach_keys=detach_keys.keys(engine.exec_inspect(exec_id)["DetachKeys"]),
+            ended=lambda: engine.execs.wait(exec_id),
+            detach_keys=detach_keys.keys(engine.execs.inspect(exec_id)["DetachKeys"]),
         )
 
     async def resize(self, request: web.Request) -> web.StreamResponse:
         height, width = size(request)
-        await self._daemon.engine.exec_resize(request.match_info["id"], height, width)
+        self._daemon.engine.execs.resize(request.match_info["id"], height, width)
         return web.Response(status=200)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
-        return json_response(self._daemon.engine.exec_inspect(request.match_info["id"]))
+        return json_response(self._daemon.engine.execs.inspect(request.match_info["id"]))

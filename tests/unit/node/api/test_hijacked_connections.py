@@ -155,7 +155,7 @@ async def test_starting_an_exec_twice_sends_the_error_as_its_output(
     async def refuse(exec_id: str, **_: bool) -> None:
         raise Conflict(f"exec {exec_id} has been started already")
 
-    daemon: Any = SimpleNamespace(engine=SimpleNamespace(exec_start=refuse))
+    daemon: Any = SimpleNamespace(engine=SimpleNamespace(execs=SimpleNamespace(start=refuse)))
     app = web.Application()
     app.router.add_post("/start/{id}", ExecRoutes(daemon).start)
     runner = web.AppRunner(app)

@@ -26,7 +26,9 @@ async def test_exec_creates_its_seccomp_filter_outside_the_event_loop(
         return tmp_path
 
     monkeypatch.setattr(FilterCache, "path", path)
-    await engine.exec_start(await engine.exec_create(id, ExecConfig(cmd=("true",))), detach=True)
+    await engine.execs.start(
+        engine.execs.create(engine.find(id), ExecConfig(cmd=("true",))), detach=True
+    )
     await engine.close()
     assert len(threads) == 1
     assert threads[0] is not threading.current_thread()

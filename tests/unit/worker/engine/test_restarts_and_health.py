@@ -320,7 +320,7 @@ class Probes:
 
     def __init__(self, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
         self.good, self.took_s, self.at = True, 0.0, list[float]()
-        monkeypatch.setattr(engine._execs, "run", self._run)
+        monkeypatch.setattr(engine.execs, "run", self._run)
 
     async def _run(
         self, container: Container, command: tuple[str, ...], timeout_s: float, limit: int

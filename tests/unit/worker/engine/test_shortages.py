@@ -49,7 +49,7 @@ async def test_a_check_that_the_node_cannot_run_does_not_count(
         return 0, b""
 
     short = Shortage(run, error)
-    monkeypatch.setattr(engine._execs, "run", short)
+    monkeypatch.setattr(engine.execs, "run", short)
     await engine.start("web")
     await container.until(lambda c: c.health == "healthy")
     assert short.calls > 1
