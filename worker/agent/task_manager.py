@@ -2,6 +2,10 @@
 
 state of the container (engine) ─┐
 desired state (assignment) ──────┴─► next_step ─► do it ─► report ─► again
+
+The desired state can change, the container can end, and the daemon can restart in the middle of any
+step. A fixed sequence of steps would need a branch for each of these cases. So each round looks at
+both states anew, and the pure function `next_step` chooses one step.
 """
 
 import asyncio

@@ -1,4 +1,10 @@
-"""Finds results of earlier builds in the build cache, and stores the results of this build."""
+"""Finds results of earlier builds in the build cache, and stores the results of this build.
+
+Running a step again is slow, but reusing the wrong result silently builds a wrong image. So a
+result is stored under a key made of the image before the step and the step itself. For a step that
+adds a layer, only the settings that influence the layer count, so that a changed label does not run
+every later step again.
+"""
 
 import datetime as dt
 import json

@@ -1,4 +1,13 @@
-"""The container engine of one node, which the cluster's agent and the HTTP API use."""
+"""The container engine of one node, which the cluster's agent and the HTTP API use.
+
+Containers outlive the daemon, and requests for the same container arrive at once, from clients that
+may disconnect at any moment. So the engine keeps one list of containers, rebuilds it from the disk
+and the keeper's reports in `open`, and runs creations, updates and removals to their end even if
+the caller is cancelled.
+
+`Engine` connects the parts, and passes the keeper's events to them. Callers use some parts
+directly: `execs`, `files`, `limits`, `references`, `statistics`, `streams` and `volumes`.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,11 @@
-"""Starts, stops and restarts containers, and records how they end."""
+"""Starts, stops and restarts containers, and records how they end.
+
+A container's state changes for three independent reasons: a client asks, its process ends, or the
+delay of its restart policy is over. If these overlapped, a stopped container could start again, or
+a new process could lose its network to the cleanup after the previous one. So a start and the
+handling of an end hold the container's lock. A stop waits for the end without the lock, and watches
+the count of exits, because the container may already run again when the stop wakes up.
+"""
 
 import asyncio
 import contextlib
