@@ -129,7 +129,9 @@ def updates(cluster: Cluster, count: int = 20) -> bool:
         return {"web": service("web.up.test:8000", version=version, replicas=2, cert="tls")}
 
     cluster.leader().api.post("/secrets/create", secret())
-    deploy(cluster, "chat", {"room": service("chat.up.test:8000", cert="tls")})
+    room = service("chat.up.test:8000", cert="tls")
+    room["deploy"]["labels"]["shoal.loss_grace"] = "5m"  # its daemon may be the one that is killed
+    deploy(cluster, "chat", {"room": room})
     deploy(cluster, "up", web(0))
     for name in ("chat.up.test", "web.up.test"):
         answers(cluster, name, tls=True)

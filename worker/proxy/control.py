@@ -45,20 +45,14 @@ class Control:
             path.write_bytes(data)
             path.chmod(0o644)
 
-    async def run(self, command: Command, *, process: str = "") -> None:
-        """Run `command` in the current worker, or in the one with the id `process`.
-
-        Raises Unavailable.
-        """
-        if process:
-            answer = await self.ask(f"@!{process} {command.text}", "master")
-        else:
-            answer = await self.ask(command.text)
+    async def run(self, command: Command) -> None:
+        """Run `command` in the current worker. Raises Unavailable."""
+        answer = await self.ask(command.text)
         if not (command.success in answer if command.success else not answer):
             raise Unavailable(f"HAProxy answered {command!r} with {answer[:300]!r}")
 
     async def info(self) -> dict[str, str]:
-        """Return the facts of the current worker, such as Pid. Raises Unavailable."""
+        """Return the facts of the current worker, such as its description. Raises Unavailable."""
         lines = (await self.ask("show info")).splitlines()
         return {name.lower(): value for name, _, value in (one.partition(": ") for one in lines)}
 

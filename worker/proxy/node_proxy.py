@@ -13,7 +13,6 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -39,17 +38,9 @@ class _Worker(msgspec.Struct, frozen=True, kw_only=True):
     """A worker process of HAProxy."""
 
     token: str  # its description, which no other process has
-    pid: str  # in the container
     installed: tuple[int, ...]  # see `container.installed`
     state: State
     draining: frozenset[str] = frozenset()  # removed servers that may have connections
-
-
-class _Retired(NamedTuple):
-    """A worker after a reload. Each of its idle connections may bring one more request."""
-
-    worker: _Worker
-    until: float  # by the event loop's clock
 
 
 class NodeProxy:
@@ -61,7 +52,6 @@ class NodeProxy:
         self._table = RouteTable()
         self._checked = Checked()
         self._worker: _Worker | None = None
-        self._retired: list[_Retired] = []
         self._installed: tuple[int, ...] = ()  # as of the last two checks, if they agree
         self._lock = asyncio.Lock()
         self._is_known = asyncio.Event()  # whether a manager has sent the table
@@ -86,7 +76,6 @@ class NodeProxy:
     async def start(self, start: Callable[[], Awaitable[None]], runs: Callable[[], bool]) -> None:
         """Start the container with `start`, and wait until it serves, or `runs` returns False."""
         async with self._lock:
-            self._retired = []
             await self._load(await self._wanted(), start, runs)
 
     async def counters(self) -> list[statistics.RouteCounters]:
@@ -134,23 +123,16 @@ class NodeProxy:
     async def _update(self) -> None:
         wanted, worker = await self._wanted(), self._worker
         token = (await self.control.info()).get("description")
-        if worker is not None and worker.token == token:
-            state = plan.next_state(worker.state, wanted)
-            if state is None or self._installed not in ((), worker.installed):
-                until = asyncio.get_running_loop().time() + haproxy_config.KEEP_ALIVE_S + LOAD_S
-                await self._load(wanted, self._reload)
-                self._retired.append(_Retired(worker, until))
-            else:
-                try:
+        if worker and worker.token == token and self._installed in ((), worker.installed):
+            try:
+                if (state := plan.next_state(worker.state, wanted)) is not None:
                     await self._change(worker, state, wanted)
-                except NotRunning:
-                    raise
-                except Unavailable as error:
-                    log.warning("reloading the proxy: %s", error)
-                    await self._load(wanted, self._reload)
-        else:
-            await self._load(wanted, self._reload)
-        await self._update_retired(wanted)
+                    return
+            except NotRunning:
+                raise
+            except Unavailable as error:
+                log.warning("reloading the proxy: %s", error)
+        await self._load(wanted, self._reload)
 
     async def _change(self, worker: _Worker, state: State, wanted: Wanted) -> None:
         if state == worker.state and not worker.draining:
@@ -163,18 +145,6 @@ class NodeProxy:
             if "deleted" in await self.control.ask(f"del server {server}"):
                 draining -= {server}
         await self._set_worker(replace(worker, state=state, draining=draining))
-
-    async def _update_retired(self, wanted: Wanted) -> None:
-        """Tell earlier workers the servers of their routes, as long as they may need them."""
-        retired, self._retired = self._retired, []
-        for worker, until in retired:
-            state = plan.with_servers(worker.state, wanted)
-            if until > asyncio.get_running_loop().time():
-                with contextlib.suppress(Unavailable):  # it has ended
-                    for command in plan.commands(worker.state, state, {}, worker.draining):
-                        await self.control.run(command, process=worker.pid)
-                    changed = replace(worker, state=state, draining=_draining(worker, state))
-                    self._retired.append(_Retired(changed, until))
 
     async def _reload(self) -> None:
         # Depending on its version, HAProxy closes the connection, or answers only when it is done.
@@ -195,21 +165,20 @@ class NodeProxy:
         await asyncio.to_thread(self.control.write, files)
         try:
             await begin()
-            pid = await self._pid_of(token, runs)
+            has_loaded = await self._has_loaded(token, runs)
         finally:
             await asyncio.to_thread(self.control.write, {})
-        if pid:
-            await self._set_worker(_Worker(token=token, pid=pid, installed=installed, state=state))
+        if has_loaded:
+            await self._set_worker(_Worker(token=token, installed=installed, state=state))
 
-    async def _pid_of(self, token: str, runs: Callable[[], bool] | None) -> str:
-        """Wait for the worker with `token`. Return "" if the container has ended before."""
+    async def _has_loaded(self, token: str, runs: Callable[[], bool] | None) -> bool:
+        """Wait for the worker with `token`. Return False if the container has ended before."""
         now = asyncio.get_running_loop().time
         start = now()
         while runs is None or runs():
             try:
-                info = await self.control.info()
-                if info.get("description") == token:
-                    return info["pid"]
+                if (await self.control.info()).get("description") == token:
+                    return True
             except NotRunning:
                 if runs is None and now() > start + SETTLE_S:  # it has ended instead of reloading
                     raise
@@ -218,7 +187,7 @@ class NodeProxy:
             if now() > start + LOAD_S:
                 raise Unavailable(f"HAProxy has not loaded its files: shoal service logs {PROXY}")
             await asyncio.sleep(_POLL_S)
-        return ""
+        return False
 
     async def _set_worker(self, worker: _Worker | None) -> None:
         self._worker = worker

@@ -76,13 +76,6 @@ def next_state(old: State, wanted: Wanted) -> State | None:
     return _state(wanted, backends, old.size, used) if used <= old.size else None
 
 
-def with_servers(old: State, wanted: Wanted) -> State:
-    """Return `old` with the present servers of its routes, and no other change."""
-    servers = {route.host + route.path: route.servers for route in wanted.routes}
-    present = {backend: servers.get(name, ()) for name, backend in old.backends.items()}
-    return msgspec.structs.replace(old, servers=present)
-
-
 def _state(wanted: Wanted, backends: dict[str, str], size: int, used: int) -> State:
     return State(
         size=size,
