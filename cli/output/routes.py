@@ -29,7 +29,7 @@ def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
     while True:
         found: list[Shown] = client.get("/shoal/routes", stack=stack, **{"try": True})
         answers |= {one["Name"]: one["Answer"] for one in found if one["Answer"]}
-        found = [one | {"Answer": answers.get(one["Name"], "")} for one in found]
+        found = _with_answers(found, answers)
         silent = [one for one in found if one["Tasks"] and one["Answer"] not in _SCHEMES]
         failed = [one for one in silent if not one["Proxies"] or one["Answer"] == NO_TASK]
         is_late = time.monotonic() - start >= min(timeout_s, WAIT_S if failed else SILENCE_S)
@@ -39,6 +39,18 @@ def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
             _warn_of_failed_proxies(client)
             return found
         time.sleep(POLL_S)
+
+
+def _with_answers(routes: list[Shown], answers: Mapping[str, str]) -> list[Shown]:
+    """Give each route its last answer. If a port has answered for one route, it does for all."""
+    routes = [one | {"Answer": answers.get(one["Name"], "")} for one in routes]
+    working = {(one["Service"], one["Port"]) for one in routes if one["Answer"] in _SCHEMES}
+    return [
+        one | {"Answer": "http"}
+        if one["Answer"] in ("", NO_TASK) and (one["Service"], one["Port"]) in working
+        else one
+        for one in routes
+    ]
 
 
 def _warn_of_failed_proxies(client: Client) -> None:

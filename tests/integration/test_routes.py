@@ -67,6 +67,11 @@ def data(pem: bytes) -> dict[str, str]:
 def lab(cluster: Cluster) -> Cluster:
     """Return a manager and a worker with the stacks `shop` and `chat`."""
     cluster.up(2, 1)
+    # A daemon that restarts slowly must not count as down, because its tasks would be replaced.
+    api = cluster.machines[0].api
+    swarm = api.get("/swarm")
+    spec = swarm["Spec"] | {"Dispatcher": {"HeartbeatPeriod": 60 * 10**9}}
+    api.post("/swarm/update", spec, version=swarm["Version"]["Index"])
     routes.load_image(cluster)
     cluster.machines[0].api.post("/secrets/create", data(FIRST))
     done = deploy(cluster, "chat", room=service("chat.safe.test:8000", cert="tls"))
