@@ -151,10 +151,10 @@ def _dispatcher(manager: Manager) -> Iterable[Metric]:
     yield counter(
         "shoal_dispatcher_table_mismatches_total",
         "How often a node's endpoint table differed from the one that the leader sent.",
-        dispatcher.mismatches,
+        dispatcher.sender.mismatches,
     )
     yield counter(
         "shoal_dispatcher_stops_unanswered_total",
         "How often a node did not confirm in time that it sends a stopping task no requests.",
-        dispatcher.unanswered,
+        dispatcher.deadlines.unanswered,
     )

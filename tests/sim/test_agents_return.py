@@ -15,7 +15,7 @@ from common.model.node import Node, NodeState
 from common.model.task import TaskState
 from common.protocol.dispatcher import EncodedAssign
 from common.protocol.endpoint_table import EncodedChange
-from manager.dispatcher.dispatcher import Dispatcher
+from manager.dispatcher.assignment_sender import AssignmentSender
 from tests.support.agents_world import AgentsWorld
 
 HOUR_S = 3600.0
@@ -90,9 +90,9 @@ async def test_the_leader_answers_other_requests_while_many_agents_connect(
     """The leader prepares the assignments of one agent in each turn of the event loop."""
     turns = 0
     made: list[int] = []
-    right = Dispatcher._complete
+    right = AssignmentSender.complete
 
-    def note(self: Dispatcher, node_id: str, digest: str):  # type: ignore[no-untyped-def]
+    def note(self: AssignmentSender, node_id: str, digest: str):  # type: ignore[no-untyped-def]
         made.append(turns)
         asyncio.get_running_loop().call_soon(tick)
         return right(self, node_id, digest)
@@ -101,7 +101,7 @@ async def test_the_leader_answers_other_requests_while_many_agents_connect(
         nonlocal turns
         turns += 1
 
-    monkeypatch.setattr(Dispatcher, "_complete", note)
+    monkeypatch.setattr(AssignmentSender, "complete", note)
     world.delay_s = 0.0
     async with world.running():
         await world.until(lambda: len(made) >= NODES, 20)
@@ -112,13 +112,13 @@ async def test_a_new_leader_does_not_send_known_endpoint_tables_again(
     world: AgentsWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: dict[str, EncodedAssign] = {}
-    right = Dispatcher._complete
+    right = AssignmentSender.complete
 
-    def note(self: Dispatcher, node_id: str, digest: str) -> EncodedAssign:
+    def note(self: AssignmentSender, node_id: str, digest: str) -> EncodedAssign:
         sent[node_id] = right(self, node_id, digest)
         return sent[node_id]
 
-    monkeypatch.setattr(Dispatcher, "_complete", note)
+    monkeypatch.setattr(AssignmentSender, "complete", note)
     async with world.running():
         id = await world.create(world.machines[0])
         await world.until_state(id, TaskState.RUNNING)
@@ -130,7 +130,7 @@ async def test_a_new_leader_does_not_send_known_endpoint_tables_again(
         await world.until(lambda: len(sent) == NODES, 20)
         await asyncio.sleep(10)
         assert [assign.network for assign in sent.values()] == [EncodedChange()] * NODES
-        assert world.dispatcher.mismatches == 0
+        assert world.dispatcher.sender.mismatches == 0
         other = await world.create(world.machines[1])
         await world.until(lambda: world.machines[0].networks.active(other), 10)
 

@@ -265,7 +265,7 @@ async def test_agents_of_a_large_cluster_send_fewer_heartbeats(
     world: AgentsWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ten thousand agents with a heartbeat each second would use all of a CPU."""
-    monkeypatch.setattr("manager.dispatcher.dispatcher.BEATS_PER_S", 2)
+    monkeypatch.setattr("manager.dispatcher.store_follower.BEATS_PER_S", 2)
     async with world.running():
         await world.machines[0].stop()
         peer = Peer(world, "node-1")

@@ -59,7 +59,7 @@ class TaskRoutes:
             service = here.store.view().get(Service, id)
             if service and any(name.startswith("traefik.") for name in service.spec.labels):
                 # A forwarded request has the address of the manager that the proxy uses.
-                here.dispatcher.polled(id, request.remote or "")
+                here.dispatcher.sender.polled(id, request.remote or "")
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         task = leading_manager(self._daemon).api.tasks.get(request.match_info["id"])

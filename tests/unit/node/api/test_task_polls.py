@@ -34,7 +34,7 @@ async def test_only_traefik_delays_stops_and_only_of_its_services(
         store=SimpleNamespace(
             view=lambda: SimpleNamespace(count=lambda _: 0, get=lambda *_: service)
         ),
-        dispatcher=SimpleNamespace(polled=lambda id, _: polls.append(id)),
+        dispatcher=SimpleNamespace(sender=SimpleNamespace(polled=lambda id, _: polls.append(id))),
     )
     daemon: Any = SimpleNamespace(manager=manager)
     query = urlencode({"filters": json.dumps({"service": [service.id]})})
