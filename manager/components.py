@@ -50,6 +50,7 @@ class ManagerParts:
 
     def __init__(
         self,
+        *,
         store: Store,
         raft: RaftNode,
         clock: Clock,
@@ -67,9 +68,9 @@ class ManagerParts:
         self._ids = ids
         self._rng = rng
         self.api = Api(
-            store,
-            ids,
-            clock,
+            store=store,
+            ids=ids,
+            clock=clock,
             managers=lambda: managers_of(raft.status),
             new_token=lambda root: new_token(root.encode(), rng),
             new_unlock_key=lambda: new_unlock_key(rng),
@@ -109,12 +110,12 @@ class ManagerParts:
             RootRotation(lambda root: new_token(root.encode(), self._rng)),
         ]
         moves = VolumeMoves(
-            self._store,
-            dispatcher.local_volumes,
-            dispatcher.listener_of,
-            self.api.planner,
-            self._clock,
-            self._ids,
+            store=self._store,
+            asks=dispatcher.local_volumes,
+            listener_of=dispatcher.listener_of,
+            planner=self.api.planner,
+            clock=self._clock,
+            ids=self._ids,
         )
         others = [
             Provisioner(self._store, CSIController(self._storage)),
@@ -124,5 +125,5 @@ class ManagerParts:
             BeforeCommands(self._store, dispatcher.execs),
             Issuer(store=self._store, clock=self._clock, authority=self._authority, probe=probe),
         ]
-        restores = Restores(self._store, moves, self._clock, self._ids)
+        restores = Restores(store=self._store, moves=moves, clock=self._clock, ids=self._ids)
         return Term(dispatcher, loops, others, moves, restores)

@@ -220,7 +220,7 @@ def _make_parts(
     from manager.components import ManagerParts
 
     freeze()
-    return ManagerParts(store, raft, clock, ids, rng, settings)
+    return ManagerParts(store=store, raft=raft, clock=clock, ids=ids, rng=rng, config=settings)
 
 
 def _log_tasks() -> None:

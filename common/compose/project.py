@@ -75,7 +75,7 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     folder = request.folder if files[0] == STDIN else files[0].parent
     if request.files or folder != request.folder:
         environment = _variables(reader, request, folder, environment)
-    loader = _Loader(reader, environment, problems)
+    loader = _Loader(files=reader, environment=environment, problems=problems)
     name = request.name or environment.get(_NAME, "") or loader.name(files)
     loader.environment |= {_NAME: name} if name else {}
     trees = [tree for file in files for tree in loader.whole(file, folder)]
@@ -210,6 +210,7 @@ class _Loader:
 
     def __init__(
         self,
+        *,
         files: _Files,
         environment: Mapping[str, str],
         problems: Problems,
@@ -306,7 +307,7 @@ class _Loader:
         if not env and self._files.exists(there / ".env"):
             env = [there / ".env"]
         own = self._files.variables(env, self.environment)
-        loader = _Loader(self._files, own, self._problems, above)
+        loader = _Loader(files=self._files, environment=own, problems=self._problems, above=above)
         trees = (tree for file in files for tree in loader.whole(file, there))
         return merging.with_contexts(merging.joined(trees), there)
 

@@ -49,7 +49,7 @@ def with_builds(
     top.report_unknown_keys()
     if not chosen:
         top.bad("services", "there is none; write at least one, or choose a profile")
-    made = _Stack(project, top, name, chosen)
+    made = _Stack(project=project, top=top, name=name, chosen=chosen)
     spec = made.spec(build_all=build_all)
     project.problems.check()
     return spec, made.builds
@@ -74,7 +74,7 @@ def text(project: Project, profiles: Iterable[str] = ()) -> str:
 class _Stack:
     """Converts the services of a project, and remembers which networks they use."""
 
-    def __init__(self, project: Project, top: Section, name: str, chosen: merging.Tree) -> None:
+    def __init__(self, *, project: Project, top: Section, name: str, chosen: merging.Tree) -> None:
         self._project = project
         self._top = top
         self._name = name

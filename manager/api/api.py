@@ -27,6 +27,7 @@ class Api:
 
     def __init__(
         self,
+        *,
         store: Store,
         ids: Ids,
         clock: Clock,
@@ -41,9 +42,17 @@ class Api:
         self.networks = Networks(store, ids)
         self.secrets = secrets(store, ids, clock)
         self.configs = configs(store, ids, clock)
-        self.stacks = Stacks(store, ids, clock, self.secrets, self.configs)
+        self.stacks = Stacks(
+            store=store, ids=ids, clock=clock, secrets=self.secrets, configs=self.configs
+        )
         self.volumes = Volumes(store, ids)
         self.homes = VolumeHomes(store)
         self.rebalancing = Rebalancing(store)
         self.planner = Planner(store, clock)
-        self.cluster = Clusters(store, clock, new_token, new_unlock_key, new_root)
+        self.cluster = Clusters(
+            store=store,
+            clock=clock,
+            new_token=new_token,
+            new_unlock_key=new_unlock_key,
+            new_root=new_root,
+        )

@@ -50,6 +50,7 @@ class Clusters:
 
     def __init__(
         self,
+        *,
         store: Store,
         clock: Clock,
         new_token: Callable[[str], str],

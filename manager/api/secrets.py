@@ -60,6 +60,7 @@ class SecretsAndConfigs(Generic[K, S]):
 
     def __init__(
         self,
+        *,
         store: Store,
         ids: Ids,
         clock: Clock,
@@ -297,13 +298,17 @@ def _check_driver(spec: SecretSpec) -> None:
 def secrets(store: Store, ids: Ids, clock: Clock) -> SecretsAndConfigs[Secret, SecretSpec]:
     """Return the operations on secrets."""
     made = lambda id, spec: Secret(id=id, spec=spec)  # noqa: E731
-    return SecretsAndConfigs(store, ids, clock, Secret, made, SECRET_BYTES_MAX)
+    return SecretsAndConfigs(
+        store=store, ids=ids, clock=clock, kind=Secret, made=made, most=SECRET_BYTES_MAX
+    )
 
 
 def configs(store: Store, ids: Ids, clock: Clock) -> SecretsAndConfigs[Config, ConfigSpec]:
     """Return the operations on configs."""
     made = lambda id, spec: Config(id=id, spec=spec)  # noqa: E731
-    return SecretsAndConfigs(store, ids, clock, Config, made, CONFIG_BYTES_MAX)
+    return SecretsAndConfigs(
+        store=store, ids=ids, clock=clock, kind=Config, made=made, most=CONFIG_BYTES_MAX
+    )
 
 
 _TESTS: dict[str, Test[Secret | Config]] = {

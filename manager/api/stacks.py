@@ -62,6 +62,7 @@ class Stacks:
 
     def __init__(
         self,
+        *,
         store: Store,
         ids: Ids,
         clock: Clock,

@@ -40,6 +40,7 @@ class Authority:
         store: Store,
         clock: Clock,
         ids: Ids,
+        *,
         run: Run = run_in_process,
         post: Post = refuse_post,
     ) -> None:

@@ -38,6 +38,7 @@ class Admission:
 
     def __init__(
         self,
+        *,
         store: Store,
         ids: Ids,
         heard: Callable[[str], None],

@@ -33,7 +33,9 @@ Send = Callable[[str, LogRequest | LogCredit | LogCancel], bool]
 class _Part:
     """A request to one node for log lines."""
 
-    def __init__(self, node_id: str, task_ids: tuple[str, ...], since_ns: int, tail: int) -> None:
+    def __init__(
+        self, *, node_id: str, task_ids: tuple[str, ...], since_ns: int, tail: int
+    ) -> None:
         self.node_id = node_id
         self.task_ids = task_ids
         self.since_ns = since_ns
@@ -210,7 +212,15 @@ class LogRelay:
                 reader.tasks.add(task.id)
                 by_node.setdefault(task.node_id, []).append(task.id)
         for node_id, ids in by_node.items():
-            self._open(reader, _Part(node_id, tuple(ids), reader.request.since_ns, tail))
+            self._open(
+                reader,
+                _Part(
+                    node_id=node_id,
+                    task_ids=tuple(ids),
+                    since_ns=reader.request.since_ns,
+                    tail=tail,
+                ),
+            )
 
     def _open(self, reader: _Subscription, part: _Part) -> None:
         now_ns = self._clock_ns()

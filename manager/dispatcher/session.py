@@ -53,6 +53,7 @@ class Connection:
 
     def __init__(
         self,
+        *,
         node_id: str,
         session_id: str,
         stream: Stream,

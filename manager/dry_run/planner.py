@@ -81,7 +81,7 @@ class Planner:
 
     def _calculate(self, view: View, change: Callable[[Tx], object], stop: threading.Event) -> Plan:
         ids = Ids(random.Random(view.version))
-        simulation = Simulation(view, ids, self._clock.now(), stop)
+        simulation = Simulation(view=view, ids=ids, now=self._clock.now(), stop=stop)
         written = simulation.attempt(change)
         # First start the tasks that already wait for a node: `change` does not cause their start.
         simulation.run()

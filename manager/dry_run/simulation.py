@@ -44,7 +44,7 @@ class Simulation:
     `stop`, the calculation ends soon with Unavailable.
     """
 
-    def __init__(self, view: View, ids: Ids, now: dt.datetime, stop: threading.Event) -> None:
+    def __init__(self, *, view: View, ids: Ids, now: dt.datetime, stop: threading.Event) -> None:
         self._stop = stop
         self._tables = view.fork()
         self._version = view.version

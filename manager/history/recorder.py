@@ -31,7 +31,7 @@ class _Saved(msgspec.Struct, frozen=True):
 class HistoryRecorder:
     """Adds the changes in the store to `timeline`, while this manager runs."""
 
-    def __init__(self, store: Store, clock: Clock, path: Path, keyring: Keyring) -> None:
+    def __init__(self, *, store: Store, clock: Clock, path: Path, keyring: Keyring) -> None:
         """The timeline is saved in the file `path`, encrypted with a key of `keyring`."""
         self.timeline = Timeline()
         self._store = store

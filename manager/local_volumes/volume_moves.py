@@ -103,6 +103,7 @@ class VolumeMoves:
 
     def __init__(
         self,
+        *,
         store: Store,
         asks: VolumeRequests,
         listener_of: Callable[[str], str],

@@ -69,6 +69,7 @@ class Raft:
 
     def __init__(
         self,
+        *,
         member_id: str,
         config: RaftConfig,
         rng: random.Random,
@@ -460,7 +461,12 @@ class Raft:
         self.role = Role.LEADER
         self.leader_id = self.id
         self.leadership = Leadership(
-            self.id, self.term, self.config, self.log, self._send, self._now
+            member_id=self.id,
+            term=self.term,
+            config=self.config,
+            log=self.log,
+            send=self._send,
+            now=self._now,
         )
         # Thesis 6.4: a leader knows which entries are committed only after it has committed an
         # entry of its own term.

@@ -53,6 +53,7 @@ class Leadership:
 
     def __init__(
         self,
+        *,
         member_id: str,
         term: int,
         config: RaftConfig,
@@ -92,7 +93,13 @@ class Leadership:
         config = self._config
         next_index = self._log.last_index + 1
         chunks_bytes = config.chunk_window * config.chunk_bytes
-        return Progress(next_index, self._now, config.window, config.window_bytes, chunks_bytes)
+        return Progress(
+            next_index=next_index,
+            now=self._now,
+            window=config.window,
+            window_bytes=config.window_bytes,
+            chunks_bytes=chunks_bytes,
+        )
 
     # Time
 

@@ -93,7 +93,9 @@ class RaftNode:
         self._rng = rng
         self._stored = stored
         self._wake = asyncio.Event()
-        self._use_core(Raft(member_id, config, rng, Log(), HardState()))
+        self._use_core(
+            Raft(member_id=member_id, config=config, rng=rng, log=Log(), hard_state=HardState())
+        )
         self._running = False
         self._stopping = False
         # True: a snapshot was requested, perhaps before the member's start
@@ -328,7 +330,16 @@ class RaftNode:
         else:
             log = Log(entries=stored.entries)
         config = self._raft.config
-        self._use_core(Raft(self.member_id, config, self._rng, log, stored.hard_state, meta))
+        self._use_core(
+            Raft(
+                member_id=self.member_id,
+                config=config,
+                rng=self._rng,
+                log=log,
+                hard_state=stored.hard_state,
+                snapshot=meta,
+            )
+        )
         if meta:
             await self._snapshots.become(meta)
         self._running = True
@@ -338,7 +349,9 @@ class RaftNode:
 
     def _use_core(self, raft: Raft) -> None:
         self._raft = raft
-        self._snapshots = Snapshotter(raft, self._disk, self._machine, self._send_one, self._wake)
+        self._snapshots = Snapshotter(
+            raft=raft, disk=self._disk, machine=self._machine, send=self._send_one, wake=self._wake
+        )
 
     async def _run_tasks(self) -> None:
         try:

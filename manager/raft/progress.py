@@ -29,7 +29,7 @@ class Progress:
     """The leader's information about one follower."""
 
     def __init__(
-        self, next_index: int, now: int, window: int, window_bytes: int, chunks_bytes: int
+        self, *, next_index: int, now: int, window: int, window_bytes: int, chunks_bytes: int
     ) -> None:
         """All times are in ticks.
 

@@ -28,6 +28,7 @@ class Snapshotter:
 
     def __init__(
         self,
+        *,
         raft: Raft,
         disk: Storage,
         machine: StateMachine,

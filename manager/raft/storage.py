@@ -150,7 +150,9 @@ class FileDisk:
         """
         self._folder = folder
         self.keyring = keyring or Keyring(folder / "keyring")
-        self._segments = Segments(folder, member_id, segment_bytes, self.keyring)
+        self._segments = Segments(
+            folder=folder, member_id=member_id, segment_bytes=segment_bytes, keyring=self.keyring
+        )
         self._snapshots = SnapshotStore(folder, self.keyring)
         self._lock = -1
         self._closing = False

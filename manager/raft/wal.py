@@ -116,9 +116,18 @@ class Writer:
         self.chain = zlib.crc32(payload, head_crc)
         out += bytes(gap)
         out += HEAD.pack(
-            _ARRAY5, _UINT64, head_crc, self.chain, record.kind,
-            _UINT64, record.term, _UINT64, record.index, _BIN32, size,
-        )  # fmt: skip
+            _ARRAY5,
+            _UINT64,
+            head_crc,
+            self.chain,
+            record.kind,
+            _UINT64,
+            record.term,
+            _UINT64,
+            record.index,
+            _BIN32,
+            size,
+        )
         out += payload
         self.position += gap + HEAD.size + size
 

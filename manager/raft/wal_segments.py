@@ -59,7 +59,9 @@ class _Segment(msgspec.Struct):
 class Segments:
     """All segments of one member, oldest first. Records are written to the last segment."""
 
-    def __init__(self, folder: Path, member_id: str, segment_bytes: int, keyring: Keyring) -> None:
+    def __init__(
+        self, *, folder: Path, member_id: str, segment_bytes: int, keyring: Keyring
+    ) -> None:
         self._folder = folder
         self._member_id = member_id
         self._segment_bytes = segment_bytes

@@ -29,7 +29,7 @@ class SortedNodes:
     usually left out until it changes.
     """
 
-    def __init__(self, nodes: NodeSet, rank: RankAt, fits: Fits, now: dt.datetime) -> None:
+    def __init__(self, *, nodes: NodeSet, rank: RankAt, fits: Fits, now: dt.datetime) -> None:
         self._nodes = nodes
         self._rank = rank
         self._fits = fits

@@ -55,20 +55,22 @@ def place(
         return placed, reason
     # If the task has volumes, `tasks` contains no other task.
     if homes := [i for i in _homes(nodes, first, now) if among is None or i in among]:
-        placed = _Group(nodes, first, must, now, None, pack=False, among=homes).place(tasks[:1])
+        placed = _Group(
+            nodes=nodes, first=first, rules=must, now=now, choices=None, pack=False, among=homes
+        ).place(tasks[:1])
         if placed:
             return placed, ""
     placed = {}
     left = list(tasks)
     group = functools.partial(
-        _Group, nodes, first, now=now, choices=choices, pack=placing.pack, among=among
+        _Group, nodes=nodes, first=first, now=now, choices=choices, pack=placing.pack, among=among
     )
     while left:
         rules = must
         for rule in should:
-            if group((*rules, rule)).has_place():
+            if group(rules=(*rules, rule)).has_place():
                 rules = (*rules, rule)
-        found = group(rules).place(left)
+        found = group(rules=rules).place(left)
         if not found:
             asked = filters(first, nodes.demand(first), nodes, must)
             return placed, explain(asked, nodes.all() if among is None else among)
@@ -123,12 +125,12 @@ class _Group:
 
     def __init__(
         self,
+        *,
         nodes: NodeSet,
         first: Task,
         rules: tuple[Rule, ...],
         now: dt.datetime,
         choices: NodeOrderCache | None,
-        *,
         pack: bool,
         among: list[NodeInfo] | None = None,
     ) -> None:
@@ -155,7 +157,7 @@ class _Group:
         if self._choices is not None and self._is_one_of_many:
             kept = self._choices.find(
                 self._order,
-                lambda: SortedNodes(nodes, self._rank, self._fits, self._now),
+                lambda: SortedNodes(nodes=nodes, rank=self._rank, fits=self._fits, now=self._now),
                 self._now,
             )
             if kept is not None:

@@ -44,7 +44,7 @@ class PreparedRestore(msgspec.Struct, frozen=True):
 class Restores:
     """Restores volumes from backups, while this manager leads."""
 
-    def __init__(self, store: Store, moves: VolumeMoves, clock: Clock, ids: Ids) -> None:
+    def __init__(self, *, store: Store, moves: VolumeMoves, clock: Clock, ids: Ids) -> None:
         self._store = store
         self._moves = moves
         self._clock = clock

@@ -182,7 +182,13 @@ def _a_committed_entry_is_lost() -> bool:
     committed = cores["a"].log.commit >= index
     kept = cores["a"].log.slice(1, index - 1)
     state = HardState(cores["a"].term, "a", 1)
-    cores.rafts["a"] = Raft("a", CONFIG, random.Random("a"), Log(entries=kept), state)
+    cores.rafts["a"] = Raft(
+        member_id="a",
+        config=CONFIG,
+        rng=random.Random("a"),
+        log=Log(entries=kept),
+        hard_state=state,
+    )
     cores.tick("c", CONFIG.election_max_ticks)
     cores.settle(without("b"))
     assert cores["c"].role is Role.LEADER

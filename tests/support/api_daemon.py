@@ -63,7 +63,15 @@ async def _at_once(*_: object) -> None: ...
 def manager_on(store: Any, ids: Ids) -> Any:
     """Return a leader that has the real API for `store`."""
     return SimpleNamespace(
-        api=Api(store, ids, LoopClock(), list, lambda root: "token", lambda: "key", _refuse),
+        api=Api(
+            store=store,
+            ids=ids,
+            clock=LoopClock(),
+            managers=list,
+            new_token=lambda root: "token",
+            new_unlock_key=lambda: "key",
+            new_root=_refuse,
+        ),
         store=store,
         dispatcher=SimpleNamespace(
             execs=ExecRelay(ids, lambda *_: False),

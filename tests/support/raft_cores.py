@@ -41,7 +41,13 @@ def core(
         entries.append(Entry(index, term, EntryKind.DATA, b"%d/%d" % (index, term)))
     last_term = entries[-1].term if entries else 0
     state = hard_state or HardState(last_term, "", min(len(entries), 1))
-    return Raft(member_id, config, random.Random(member_id), Log(entries=entries), state)
+    return Raft(
+        member_id=member_id,
+        config=config,
+        rng=random.Random(member_id),
+        log=Log(entries=entries),
+        hard_state=state,
+    )
 
 
 class Cores:

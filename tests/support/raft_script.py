@@ -124,7 +124,16 @@ class _Conversation:
         fresh = Log(base, log.base_term, log.configuration_at(base), entries)
         state = HardState(old.term, old.voted_for)
         rng = core(name)._rng
-        self._put(Raft(name, SCRIPT_CONFIG, rng, fresh, state, old.snapshot))
+        self._put(
+            Raft(
+                member_id=name,
+                config=SCRIPT_CONFIG,
+                rng=rng,
+                log=fresh,
+                hard_state=state,
+                snapshot=old.snapshot,
+            )
+        )
         del self._cores.applied[name][:]
 
     def _do_tick(self, name: str, count: str) -> None:

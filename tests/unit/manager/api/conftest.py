@@ -23,13 +23,13 @@ class World:
         self.managers: list[ManagerInfo] = []
         rng = self.rng = random.Random(1)
         self.api = Api(
-            store,
-            Ids(rng),
-            LoopClock(),
-            lambda: self.managers,
-            lambda root: f"token-of-{root}-{rng.random()}",
-            lambda: new_unlock_key(rng),
-            self._new_root,
+            store=store,
+            ids=Ids(rng),
+            clock=LoopClock(),
+            managers=lambda: self.managers,
+            new_token=lambda root: f"token-of-{root}-{rng.random()}",
+            new_unlock_key=lambda: new_unlock_key(rng),
+            new_root=self._new_root,
         )
 
     async def _new_root(self, cluster_id: str, certificate: str, key: str) -> tuple[str, str]:

@@ -77,7 +77,7 @@ async def authority(*objects: Node, cluster: Cluster = CLUSTER) -> tuple[Authori
             tx.put(object)
 
     await store.update(write)
-    return Authority(store, FixedClock(), Ids(RNG), run_inline), store
+    return Authority(store, FixedClock(), Ids(RNG), run=run_inline), store
 
 
 def asked(token: str, request: bytes = REQUEST) -> IssueRequest:
@@ -200,7 +200,7 @@ async def test_abandon_removes_only_nodes_that_never_connected() -> None:
 
 
 async def test_there_is_no_root_ca_before_a_manager_has_the_state() -> None:
-    ca = Authority(Store(FixedClock()), FixedClock(), Ids(RNG), run_inline)
+    ca = Authority(Store(FixedClock()), FixedClock(), Ids(RNG), run=run_inline)
     ca.check(Identity("x", "worker", CLUSTER.id))
     with pytest.raises(Unavailable, match="does not have the cluster's state yet"):
         _ = ca.root

@@ -21,7 +21,12 @@ HELLO = Hello(description=NodeDescription(hostname="m1"), address="")
 def _admission(store: Store) -> Admission:
     twins = Twins({}, Liveness(1.0), lambda *_: None)
     return Admission(
-        store, Ids(random.Random(1)), lambda _: None, lambda: (), LoopClock().now, twins.refusal
+        store=store,
+        ids=Ids(random.Random(1)),
+        heard=lambda _: None,
+        managers=lambda: (),
+        now=LoopClock().now,
+        twin_refusal=twins.refusal,
     )
 
 

@@ -35,7 +35,12 @@ class World:
         self.asked: list[Connection] = []
         self.digests: list[str] = []
         self.connection = Connection(
-            "node-1", "session", self.peer, self._complete, self.asked.append, digest="its own"
+            node_id="node-1",
+            session_id="session",
+            stream=self.peer,
+            complete=self._complete,
+            ask=self.asked.append,
+            digest="its own",
         )
         self.running = asyncio.get_running_loop().create_task(self.connection.run(HeartbeatAck()))
 

@@ -170,14 +170,18 @@ async def until(condition):
 
 async def test_the_timeline_is_kept_over_a_restart(store, tmp_path: Path):
     keys = Keyring(tmp_path / "keyring")
-    first = HistoryRecorder(store, LoopClock(), tmp_path / "timeline", keys)
+    first = HistoryRecorder(
+        store=store, clock=LoopClock(), path=tmp_path / "timeline", keyring=keys
+    )
     async with running(first):
         await put(store, build.node("m1"))
         await recorded(first, 1)
     await put(store, build.node("m2"))  # at this moment, no recorder runs
 
     assert b"m1" not in (tmp_path / "timeline").read_bytes()
-    second = HistoryRecorder(store, LoopClock(), tmp_path / "timeline", keys)
+    second = HistoryRecorder(
+        store=store, clock=LoopClock(), path=tmp_path / "timeline", keyring=keys
+    )
     async with running(second):
         await recorded(second, 2)
     assert [entry.name for entry in second.timeline] == ["m1", "m2"]
@@ -189,7 +193,11 @@ async def test_a_failed_save_of_the_timeline_is_repeated(
     """The timeline is saved as soon as the disk works again, even if nothing has changed since."""
     monkeypatch.setattr("manager.history.recorder.SAVE_EVERY_S", 0.01)
     path = tmp_path / "missing" / "timeline"
-    async with running(HistoryRecorder(store, LoopClock(), path, Keyring(tmp_path / "keyring"))):
+    async with running(
+        HistoryRecorder(
+            store=store, clock=LoopClock(), path=path, keyring=Keyring(tmp_path / "keyring")
+        )
+    ):
         await put(store, build.node("m1"))
         async with asyncio.timeout(10):
             await until(lambda: "cannot save the timeline" in caplog.text)
@@ -199,7 +207,9 @@ async def test_a_failed_save_of_the_timeline_is_repeated(
 
 async def test_a_damaged_timeline_is_replaced_by_an_empty_timeline(store, tmp_path: Path, caplog):
     (tmp_path / "timeline").write_bytes(b"\x93\x01")
-    recorder = HistoryRecorder(store, LoopClock(), tmp_path / "timeline", Keyring(tmp_path / "k"))
+    recorder = HistoryRecorder(
+        store=store, clock=LoopClock(), path=tmp_path / "timeline", keyring=Keyring(tmp_path / "k")
+    )
     async with running(recorder):
         await put(store, build.node("m1"))
         await recorded(recorder, 1)

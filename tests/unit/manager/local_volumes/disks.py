@@ -54,8 +54,15 @@ class Disks:
         ids, store = Ids(random.Random(9)), world.store
         asks: Any = self
         planner = Planner(store, LoopClock())
-        self.moves = VolumeMoves(store, asks, lambda _: "192.0.2.1:1", planner, LoopClock(), ids)
-        self.restores = Restores(store, self.moves, LoopClock(), ids)
+        self.moves = VolumeMoves(
+            store=store,
+            asks=asks,
+            listener_of=lambda _: "192.0.2.1:1",
+            planner=planner,
+            clock=LoopClock(),
+            ids=ids,
+        )
+        self.restores = Restores(store=store, moves=self.moves, clock=LoopClock(), ids=ids)
         self.homes = VolumeHomes(store)
         self._loops = [HomeKeeper(), BackupJobs(ids)]
 

@@ -111,7 +111,12 @@ class Moving:
         volumes: Any = self.volumes
         listener = "192.0.2.1:2377"
         self.moves = VolumeMoves(
-            self.world.store, volumes, lambda _: listener, planner, LoopClock(), ids
+            store=self.world.store,
+            asks=volumes,
+            listener_of=lambda _: listener,
+            planner=planner,
+            clock=LoopClock(),
+            ids=ids,
         )
         self._running = asyncio.get_running_loop().create_task(self.moves.run())
 

@@ -294,12 +294,14 @@ async def test_a_crash_between_new_key_and_new_segment_loses_no_entry(
 
 def test_each_segment_contains_the_id_of_its_key(tmp_path: Path) -> None:
     keyring = Keyring(tmp_path / "keyring")
-    log = Segments(tmp_path, "m1", SMALL, keyring)
+    log = Segments(folder=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
     log.append([entry_record(entry) for entry in entries(1, 2)])
     log.close()
     header = read_header(scan(segments(tmp_path)[0].read_bytes()).records[0])
     assert (header.version, header.key_id) == (VERSION, keyring.current_id)
-    again = Segments(tmp_path, "m1", SMALL, Keyring(tmp_path / "other"))
+    again = Segments(
+        folder=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=Keyring(tmp_path / "other")
+    )
     with pytest.raises(KeyMissing):
         again.load(Replay())
     again.close()

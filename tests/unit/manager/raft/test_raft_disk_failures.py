@@ -287,7 +287,7 @@ def test_a_full_disk_prevents_only_the_spare_file(
 
 def test_the_files_of_old_segments_are_used_for_new_segments(tmp_path: Path) -> None:
     keyring = Keyring(tmp_path / "keyring")
-    log = Segments(tmp_path, "m1", SMALL, keyring)
+    log = Segments(folder=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
     used: set[int] = set()
     index = 0
     for _ in range(30):
@@ -301,7 +301,7 @@ def test_the_files_of_old_segments_are_used_for_new_segments(tmp_path: Path) -> 
         assert len(list(tmp_path.iterdir())) <= 3 + SPARES_MAX
     log.close()
     found = Replay()
-    again = Segments(tmp_path, "m1", SMALL, keyring)
+    again = Segments(folder=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
     again.load(found)
     again.close()
     assert [entry.index for entry in found.entries][-5:] == list(range(index - 4, index + 1))

@@ -43,7 +43,7 @@ def test_after_a_large_snapshot_the_next_snapshot_is_taken_later(
 
 def sending() -> Progress:
     """Start to send a snapshot of 100 bytes, with at most 30 unconfirmed bytes."""
-    progress = Progress(10, 0, window=4, window_bytes=100, chunks_bytes=30)
+    progress = Progress(next_index=10, now=0, window=4, window_bytes=100, chunks_bytes=30)
     progress.send_snapshot(META, 0)
     return progress
 

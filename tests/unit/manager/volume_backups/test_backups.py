@@ -244,7 +244,9 @@ def test_invalid_backup_labels_are_refused(
 
 @pytest.fixture
 def restores(moving: Moving) -> Restores:
-    return Restores(moving.world.store, moving.moves, LoopClock(), Ids(random.Random(7)))
+    return Restores(
+        store=moving.world.store, moves=moving.moves, clock=LoopClock(), ids=Ids(random.Random(7))
+    )
 
 
 async def restore(restores: Restores) -> list[str]:
