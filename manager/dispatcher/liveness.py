@@ -1,5 +1,10 @@
 """Decides which nodes are alive, by the time of their last message.
 
+The leader cannot tell a dead node from a slow or unreachable one. If it waits too long, the tasks
+of a dead node are missing for that time. If it decides too early, it replaces healthy tasks, which
+adds load just when the cluster may be overloaded. So the usual time is short, and it is longer
+wherever silence has another likely cause.
+
 Does no I/O. All times are in seconds.
 
                register                silent for three periods

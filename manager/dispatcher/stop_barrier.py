@@ -1,5 +1,10 @@
 """Delays a task's stop until no node sends it new requests any more (timeout: 10 s).
 
+Each node balances requests by its own copy of the endpoint table, and learns of a change a moment
+after the leader. If a task stopped at once, requests from nodes with an old copy would fail in
+every rolling update. So the task is first taken out of the tables, and stopped afterwards. The
+timeout keeps one slow node from holding up the update.
+
     begin ── nodes have confirmed, and proxies have polled (or are late) ──► drain ──► released
 
 Does no I/O. Nodes are identified by id, and times are in seconds. A node's sequence numbers

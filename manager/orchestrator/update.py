@@ -1,5 +1,10 @@
 """Replaces the tasks of a service by tasks with its current spec, a few slots at a time.
 
+Replacing all tasks at once would interrupt the service, and a faulty spec would leave nothing that
+works. So an update replaces only `parallelism` slots at a time and watches the new tasks. If too
+many fail, it can pause or roll back while the other slots still serve. This may take longer than
+one leader stays in office.
+
 The progress of an update is stored in the tasks and in `update_status`, so a new leader continues
 where the last one stopped.
 

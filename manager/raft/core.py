@@ -1,5 +1,10 @@
 """The Raft algorithm as a pure state machine, without I/O.
 
+The managers must agree on one order of changes, although any of them may crash, and messages may be
+lost, late or repeated. Raft elects one leader for each term, and commits an entry when a majority
+has it on disk. Any two majorities share a member, and that member votes for no candidate whose log
+is behind its own, so a committed entry survives each change of the leader.
+
 Section numbers refer to Ongaro's thesis.
 
 There is no clock, disk, network or await here. Time passes by calls of `tick`, messages arrive by

@@ -1,5 +1,9 @@
 """Writes the leader's transactions to the Raft log in order, without waiting for each commit.
 
+A commit takes a round trip to other managers and a write to their disks. If each transaction waited
+for the one before, that delay would limit the writes of the whole cluster. Yet each transaction has
+to see the results of all earlier ones, and its caller must get no answer before the commit.
+
 Transactions that are ready at the same time share an entry (group commit). A few entries may be
 proposed at the same time, while further transactions are collected for the next entry. New
 transactions see the overlay: the committed state plus all writes in progress. When an entry is
