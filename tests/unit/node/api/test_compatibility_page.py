@@ -1,4 +1,4 @@
-"""Checks that docs/compatibility.md lists each request in Docker's reference correctly."""
+"""Checks that docs/compatibility.md lists each unsupported request of Docker's reference."""
 
 import contextlib
 import re
@@ -20,13 +20,16 @@ ROW = re.compile(r"^\| `([A-Z]+ /[^`]*)` \| (yes|no) \|", re.MULTILINE)
 LISTED = dict(ROW.findall((ROOT / "docs/compatibility.md").read_text()))
 
 
-def test_the_page_lists_every_request_in_dockers_api_reference() -> None:
-    assert sorted(LISTED) == sorted(REQUESTS)
+def test_the_page_lists_only_requests_of_dockers_api_reference() -> None:
+    assert set(LISTED) - set(REQUESTS) == set()
 
 
 @pytest.mark.parametrize("prefix", ["", "/v1.56"])
 async def test_the_page_says_correctly_which_requests_are_supported(prefix: str) -> None:
-    """A request counts as unsupported if its answer always has status 501."""
+    """A request counts as unsupported if its answer always has status 501.
+
+    A request that the page does not list has to be supported.
+    """
     app = make_app(cast(Any, SimpleNamespace(config=DaemonConfig())))
     differing = []
     for line in REQUESTS:
@@ -34,7 +37,7 @@ async def test_the_page_says_correctly_which_requests_are_supported(prefix: str)
         request = make_mocked_request(method, prefix + re.sub(r"\{\w+\}", "x", path), app=app)
         found = await app.router.resolve(request)
         assert found.http_exception is None, f"{line} is not answered at all"
-        if ("yes" if not await _refuses(found.handler, request) else "no") != LISTED[line]:
+        if await _refuses(found.handler, request) != (LISTED.get(line) == "no"):
             differing.append(line)
     assert differing == [], "change docs/compatibility.md for these"
 
