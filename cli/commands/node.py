@@ -1,7 +1,9 @@
 """Implements `shoal node`, which manages the machines of the cluster."""
 
+from __future__ import annotations
+
 import shlex
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -27,6 +29,9 @@ from cli.output.pretty import pretty_node
 from cli.output.tasks import show_tasks, task_list_options
 from common.node_labels import slips
 from common.releases import release_of
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import ListedNode, Node
 
 
 @click.group()
@@ -214,7 +219,7 @@ def _find(client: Client, ref: str) -> Any:
     return client.get(f"/nodes/{ref}")
 
 
-def _show_plan(client: Client, found: dict[str, Any], spec: dict[str, Any], output: str) -> None:
+def _show_plan(client: Client, found: Node, spec: dict[str, Any], output: str) -> None:
     """Show how the node's new spec would affect tasks.
 
     If the spec drains the node, also show which volumes would stay on it.
@@ -245,11 +250,11 @@ def _change(client: Client, ref: str, fields: dict[str, str]) -> None:
     client.post(f"/nodes/{found['ID']}/update", spec, version=found["Version"]["Index"])
 
 
-def _hostname(item: dict[str, Any]) -> str:
+def _hostname(item: Node) -> str:
     return str(item.get("Description", {}).get("Hostname", ""))
 
 
-def _tls_status(item: dict[str, Any], trusted: Any) -> str:
+def _tls_status(item: Node, trusted: Any) -> str:
     """Return "Ready" if the node uses the cluster's current root certificate.
 
     Otherwise, return "Needs Rotation", or "Unknown" if the node has not reported its certificate.
@@ -258,7 +263,7 @@ def _tls_status(item: dict[str, Any], trusted: Any) -> str:
     return "Unknown" if not found else "Ready" if found == trusted else "Needs Rotation"
 
 
-def _row(item: dict[str, Any], *, mark: bool) -> tuple[str, ...]:
+def _row(item: ListedNode, *, mark: bool) -> tuple[str, ...]:
     manager = item.get("ManagerStatus") or {}
     status = "Leader" if manager.get("Leader") else fmt.state(manager.get("Reachability", ""))
     return (

@@ -1,8 +1,10 @@
 """Implements `shoal service`, which manages the services of the cluster."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -39,6 +41,9 @@ from cli.output.service_logs import LogQuery, Names, show_logs
 from cli.output.service_progress import wait_converged
 from cli.output.setbacks import TasksFailed
 from cli.output.tasks import show_tasks, task_list_options
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Service
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -225,7 +230,7 @@ def list_services(client: Client, wanted: tuple[str, ...], quiet: bool, output: 
     show_services(services, quiet=quiet, output=output)
 
 
-def show_services(services: list[dict[str, Any]], *, quiet: bool, output: str) -> None:
+def show_services(services: list[Service], *, quiet: bool, output: str) -> None:
     """Print services, sorted by name. They must include the field `ServiceStatus`."""
     services.sort(key=lambda item: item["Spec"]["Name"])
     headings = ("ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS")
@@ -326,7 +331,7 @@ def _with_image(flags: dict[str, Any], *, required: bool) -> dict[str, Any]:
 
 def _send(
     client: Client,
-    found: dict[str, Any],
+    found: Service,
     spec: dict[str, Any],
     dry_run: str | None = None,
     *,
@@ -381,7 +386,7 @@ def _network_id(client: Client, name: str) -> str:
     return str(client.get(f"/networks/{name}")["Id"])
 
 
-def replicas(item: dict[str, Any]) -> str:
+def replicas(item: Service) -> str:
     """Return the numbers of running and wanted tasks as text. For a job, add the completed ones."""
     status = item.get("ServiceStatus") or {}
     desired = status.get("DesiredTasks", 0)
@@ -394,7 +399,7 @@ def replicas(item: dict[str, Any]) -> str:
     return f"{text} ({completed}/{total} completed)"
 
 
-def _row(item: dict[str, Any]) -> tuple[str, ...]:
+def _row(item: Service) -> tuple[str, ...]:
     ports = (item.get("Endpoint") or {}).get("Ports") or []
     return (
         fmt.short(item["ID"]),

@@ -31,6 +31,7 @@ from common.errors import Invalid
 from common.model import extension_labels
 
 if TYPE_CHECKING:
+    from cli.daemon.answers import Service
     from common.compose.builds import Build
 
 P = ParamSpec("P")
@@ -418,7 +419,7 @@ def _show_parts(parts: list[dict[str, Any]], otherwise: str = "") -> None:
         click.echo(otherwise)
 
 
-def _services(client: Client, name: str, wanted: tuple[str, ...] = ()) -> list[dict[str, Any]]:
+def _services(client: Client, name: str, wanted: tuple[str, ...] = ()) -> list["Service"]:
     """Return the services of a stack that match the filters.
 
     Raises ApiError if the stack is missing.

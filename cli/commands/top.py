@@ -1,11 +1,13 @@
 """Implements `shoal top`, which shows nodes, services, tasks and their resource use."""
 
+from __future__ import annotations
+
 import os
 import shutil
 import sys
 import time
 from http.client import HTTPException
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -18,6 +20,9 @@ from cli.flags.types import DURATION
 from cli.output import format as fmt
 from cli.output.screen import Screen, screen
 from cli.output.tasks import slot
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Node, Service, Task
 
 PERIOD_NS = 2 * fmt.SECOND_NS
 # Seconds between the first requests. The managers know the CPU use only after several requests.
@@ -34,9 +39,9 @@ class ClusterState(NamedTuple):
     `usage` is the resource use of tasks, by their ids.
     """
 
-    nodes: list[dict[str, Any]]
-    services: list[dict[str, Any]]
-    tasks: list[dict[str, Any]]
+    nodes: list[Node]
+    services: list[Service]
+    tasks: list[Task]
     usage: dict[str, dict[str, Any]]
 
 
@@ -124,7 +129,7 @@ def lines(state: ClusterState, order: str, *, width: int = 0, colours: bool = Fa
 
 
 def _service_row(
-    service: dict[str, Any], running: list[dict[str, Any]], usage: dict[str, dict[str, Any]]
+    service: Service, running: list[Task], usage: dict[str, dict[str, Any]]
 ) -> tuple[object, ...]:
     spec = service["Spec"]
     own = [task for task in running if task.get("ServiceID") == service["ID"]]
@@ -138,7 +143,7 @@ def _service_row(
 
 
 def _task_row(
-    task: dict[str, Any],
+    task: Task,
     names: dict[str, str],
     hosts: dict[str, str],
     usage: dict[str, dict[str, Any]],
@@ -154,17 +159,17 @@ def _task_row(
     )
 
 
-def _task_name(task: dict[str, Any], names: dict[str, str], hosts: dict[str, str]) -> str:
+def _task_name(task: Task, names: dict[str, str], hosts: dict[str, str]) -> str:
     service = names.get(task.get("ServiceID", ""), "?")
     return f"{service}.{slot(task) or hosts.get(task.get('NodeID', ''), '?')}"
 
 
 def _sorted(
-    tasks: list[dict[str, Any]],
+    tasks: list[Task],
     order: str,
     usage: dict[str, dict[str, Any]],
     names: dict[str, str],
-) -> list[dict[str, Any]]:
+) -> list[Task]:
     """Return the tasks, sorted by `order`.
 
     Tasks that do not run come first, because a small screen cuts off the end.
@@ -181,7 +186,7 @@ def _sorted(
     )
 
 
-def _used(tasks: list[dict[str, Any]], usage: dict[str, dict[str, Any]]) -> tuple[str, str]:
+def _used(tasks: list[Task], usage: dict[str, dict[str, Any]]) -> tuple[str, str]:
     """Return the total CPU and memory use of tasks as text, with dashes for unknown values."""
     figures = [usage[task["ID"]] for task in tasks if task["ID"] in usage]
     cpus = [figure["CPUs"] for figure in figures if figure["CPUs"] is not None]
@@ -191,7 +196,7 @@ def _used(tasks: list[dict[str, Any]], usage: dict[str, dict[str, Any]]) -> tupl
     return (f"{100 * sum(cpus):.1f}%" if cpus else "-"), memory
 
 
-def _hostname(node: dict[str, Any]) -> str:
+def _hostname(node: Node) -> str:
     return str(node.get("Description", {}).get("Hostname") or node["ID"])
 
 

@@ -1,14 +1,19 @@
 """Shows which tasks are still on a node, for `node drain --wait`."""
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.output import format as fmt
 from cli.output.live_line import LiveLine
 from cli.output.manager_wait import ManagerWait
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Task
 
 POLL_S = 0.2
 _GONE = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
@@ -51,13 +56,13 @@ def wait_drained(
         pause(POLL_S)
 
 
-def _left(client: Client, node_id: str, managers: ManagerWait) -> list[dict[str, Any]] | None:
+def _left(client: Client, node_id: str, managers: ManagerWait) -> list[Task] | None:
     """Return the tasks that are still on the node, or None if no manager can answer now.
 
     Raises CliError, also if no manager has answered for a long time.
     """
     try:
-        tasks: list[dict[str, Any]] = client.get("/tasks", filters={"node": [node_id]})
+        tasks: list[Task] = client.get("/tasks", filters={"node": [node_id]})
     except ApiError as error:
         managers.check(error)
         return None
@@ -65,7 +70,7 @@ def _left(client: Client, node_id: str, managers: ManagerWait) -> list[dict[str,
     return [task for task in tasks if task["Status"]["State"] not in _GONE]
 
 
-def _what(left: list[dict[str, Any]]) -> str:
+def _what(left: list[Task]) -> str:
     names = sorted(task.get("Name", "").rpartition(".")[0] or task["ID"] for task in left)
     stopping = sum(task["DesiredState"] in ("shutdown", "remove") for task in left)
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""

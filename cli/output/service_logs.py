@@ -3,6 +3,8 @@
 The lines of several logs are mixed, as by `docker compose logs`.
 """
 
+from __future__ import annotations
+
 import heapq
 import http.client
 import itertools
@@ -12,7 +14,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -21,6 +23,9 @@ from cli.daemon.errors import ApiError, CliError
 from cli.output.format import printable
 from cli.output.logs import frames, moment
 from cli.output.safe_terminal import draw
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Task
 
 # The text that managers add before a line if the request has `details`.
 _ORIGIN = re.compile(
@@ -158,7 +163,7 @@ def show_logs(
         raise CliError("\nError: ".join(errors))
 
 
-def last_lines(client: Client, task: dict[str, Any], count: int) -> list[str]:
+def last_lines(client: Client, task: Task, count: int) -> list[str]:
     """Return the last `count` lines of a task's log, shortened and safe for a terminal.
 
     If the log cannot be read, such as when the node is down, a last line says so.

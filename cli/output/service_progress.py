@@ -1,10 +1,12 @@
 """Waits until a service's tasks match its spec, and shows the progress."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -16,6 +18,9 @@ from cli.output.live_line import LiveLine
 from cli.output.manager_wait import ManagerWait
 from cli.output.service_logs import last_lines
 from cli.output.setbacks import Activity, Setbacks, TasksFailed, is_updating, place, update_waits
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Node, Service, Task, UpdateStatus
 
 POLL_S = 0.2  # seconds between two requests, as in the docker CLI
 # Tasks without a health check count as stable if none starts or ends for this many seconds
@@ -73,9 +78,9 @@ class Watch:
 
     def progress(
         self,
-        service: dict[str, Any],
-        tasks: list[dict[str, Any]],
-        nodes: list[dict[str, Any]],
+        service: Service,
+        tasks: list[Task],
+        nodes: list[Node],
         around: Activity | None = None,
     ) -> Progress:
         """Return the progress of `service`.
@@ -94,9 +99,7 @@ class Watch:
         now = self._of_job(service, tasks) if is_job else self._of_service(service, tasks, nodes)
         return now if now.over or hopeless is None else Progress(now.text, True, hopeless)
 
-    def _of_service(
-        self, service: dict[str, Any], tasks: list[dict[str, Any]], nodes: list[dict[str, Any]]
-    ) -> Progress:
+    def _of_service(self, service: Service, tasks: list[Task], nodes: list[Node]) -> Progress:
         status, counts = service.get("UpdateStatus") or {}, service.get("ServiceStatus") or {}
         running, wanted, trouble = count(service, tasks, nodes)
         is_global = "Global" in service["Spec"]["Mode"]
@@ -126,7 +129,7 @@ class Watch:
             return Progress(text, over=True, failure=_failure(gone))
         return Progress(text)
 
-    def _of_job(self, service: dict[str, Any], tasks: list[dict[str, Any]]) -> Progress:
+    def _of_job(self, service: Service, tasks: list[Task]) -> Progress:
         wanted = [t for t in tasks if t["DesiredState"] in ("ready", "running", "complete")]
         completed = sum(task["Status"]["State"] == "complete" for task in wanted)
         mode = service["Spec"]["Mode"]
@@ -143,7 +146,7 @@ class Watch:
         failed = f", {fmt.counted(attempts, 'failed attempt')}" if attempts else ""
         return head + failed + (f": {trouble}" if trouble else "")
 
-    def _are_stable(self, service: dict[str, Any], tasks: list[dict[str, Any]]) -> bool:
+    def _are_stable(self, service: Service, tasks: list[Task]) -> bool:
         """Whether the running tasks are stable.
 
         Running tasks with a known health check always count as stable. Other tasks count as stable
@@ -161,7 +164,7 @@ class Watch:
             self._running = running, self._clock()
         return not running or self._clock() - self._running[1] >= STABLE_S
 
-    def _ended_badly(self, status: dict[str, Any]) -> UpdateFailed | None:
+    def _ended_badly(self, status: UpdateStatus) -> UpdateFailed | None:
         """Return the error if the update was paused, or rolled back without the user's request."""
         state = status.get("State", "")
         if state == "rollback_started":
@@ -267,7 +270,7 @@ def explained(client: Client, service_id: str, failure: CliError) -> CliError:
     return type(failure)("\n".join(lines))
 
 
-def _converged(running: int, wanted: int, status: dict[str, Any]) -> Progress:
+def _converged(running: int, wanted: int, status: UpdateStatus) -> Progress:
     """Return the progress of a service whose tasks all run.
 
     The result has a failure if some tasks should have moved to other nodes, but did not.
@@ -277,12 +280,12 @@ def _converged(running: int, wanted: int, status: dict[str, Any]) -> Progress:
     return Progress(f"{running} of {wanted} tasks running: converged", over=True)
 
 
-def ended_for_good(service: dict[str, Any], tasks: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def ended_for_good(service: Service, tasks: list[Task]) -> list[Task]:
     """Return the last task of each slot that stays empty because of the restart policy."""
     policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
     if policy.get("Condition", "") in ("", "any") and not policy.get("MaxAttempts"):
         return []
-    latest: dict[tuple[int, str], dict[str, Any]] = {}
+    latest: dict[tuple[int, str], Task] = {}
     for task in sorted(tasks, key=lambda task: str(task["CreatedAt"])):
         latest[place(task)] = task
     return [
@@ -293,7 +296,7 @@ def ended_for_good(service: dict[str, Any], tasks: list[dict[str, Any]]) -> list
     ]
 
 
-def _failure(over: list[dict[str, Any]]) -> TasksFailed | None:
+def _failure(over: list[Task]) -> TasksFailed | None:
     failed = [task for task in over if task["Status"]["State"] != "complete"]
     if not failed:
         return None
@@ -302,9 +305,7 @@ def _failure(over: list[dict[str, Any]]) -> TasksFailed | None:
     return TasksFailed(text.rstrip(": "), _troubled(failed))
 
 
-def count(
-    service: dict[str, Any], tasks: list[dict[str, Any]], nodes: list[dict[str, Any]]
-) -> tuple[int, int, str]:
+def count(service: Service, tasks: list[Task], nodes: list[Node]) -> tuple[int, int, str]:
     """Return the numbers of running and wanted tasks, and the newest error of a task."""
     up = {node["ID"] for node in nodes if node["Status"]["State"] == "ready"}
     running = sum(
@@ -324,18 +325,18 @@ def count(
     return running, wanted, _trouble(tasks)
 
 
-def _trouble(tasks: list[dict[str, Any]]) -> str:
+def _trouble(tasks: list[Task]) -> str:
     """Return the newest reason why one of `tasks` does not run, or ""."""
     task = _troubled(tasks)
     return "" if task is None else fmt.printable(_reason(task))
 
 
-def _troubled(tasks: list[dict[str, Any]]) -> dict[str, Any] | None:
+def _troubled(tasks: list[Task]) -> Task | None:
     troubled = [task for task in tasks if _reason(task) and task["Status"]["State"] != "running"]
     return max(troubled, key=lambda task: str(task["Status"]["Timestamp"]), default=None)
 
 
-def _reason(task: dict[str, Any]) -> str:
+def _reason(task: Task) -> str:
     """Return a task's error, or else its message if this says what the task waits for."""
     message = task["Status"].get("Message", "")
     return str(task["Status"].get("Err") or (message if message.startswith("wait") else ""))

@@ -3,16 +3,21 @@
 The cluster never gives up on them, unless the restart policy says so. But a deployment has to end.
 """
 
+from __future__ import annotations
+
 import enum
 import re
-from typing import Any
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 from cli.daemon.errors import CliError
 from cli.flags.service.spec import mode_name
 from cli.output import format as fmt
 from cli.output.tasks import slot
 
-Json = dict[str, Any]
+if TYPE_CHECKING:
+    from cli.daemon.answers import Service, Task
+
 
 ATTEMPTS = 3  # a slot must fail at least this often
 REJECTED_S = 5.0  # seconds for which nodes must have rejected the tasks of a slot
@@ -33,7 +38,7 @@ _NO_NODE = "no node is available that matches the service's constraints"
 class TasksFailed(CliError):
     """Tasks have failed or cannot start. The log of `task` may say why."""
 
-    def __init__(self, message: str, task: Json | None = None) -> None:
+    def __init__(self, message: str, task: Task | None = None) -> None:
         super().__init__(message)
         self.task = task
 
@@ -54,7 +59,7 @@ class Setbacks:
     def __init__(self) -> None:
         self.activity = Activity.TRYING
         self.blocked_s = 0.0  # for how many seconds waiting has seemed useless
-        self._template: Json | None = None
+        self._template: dict[str, Any] | None = None
         self._seen: set[str] = set()  # ids of ended tasks
         # By slot: the number of failures, and the time of the first one. They are counted here,
         # because managers keep only a few old tasks.
@@ -68,7 +73,7 @@ class Setbacks:
         return max((count for count, _ in self._failures.values()), default=0)
 
     def look(
-        self, service: Json, tasks: list[Json], now: float, around: Activity | None
+        self, service: Service, tasks: list[Task], now: float, around: Activity | None
     ) -> TasksFailed | None:
         """Take note of the tasks with the current spec. Return an error if waiting is useless.
 
@@ -102,8 +107,8 @@ class Setbacks:
         return None
 
     def _note_failures(
-        self, service: Json, tasks: list[Json], now: float, *, is_job: bool
-    ) -> list[Json]:
+        self, service: Service, tasks: list[Task], now: float, *, is_job: bool
+    ) -> list[Task]:
         """Count the tasks that have failed since the last look, and return them."""
         # A task of a service that exits with 0 is restarted like any other.
         policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
@@ -123,7 +128,7 @@ class Setbacks:
             self._failures[place(task)] = count + 1, since
         return new
 
-    def _keeps_failing(self, task: Json, now: float) -> bool:
+    def _keeps_failing(self, task: Task, now: float) -> bool:
         count, since = self._failures[place(task)]
         if count < ATTEMPTS:
             return False
@@ -134,7 +139,7 @@ class Setbacks:
             or now - max(since, self._pulling_at) >= CRASHING_MAX_S
         )
 
-    def _state(self, task: Json, *, is_job: bool) -> tuple[Activity, str]:
+    def _state(self, task: Task, *, is_job: bool) -> tuple[Activity, str]:
         """Return what a wanted task is doing, and the reason if it may wait in vain."""
         state, reason = task["Status"]["State"], task["Status"].get("Err", "")
         if state == "complete" or (state == "running" and not is_job):
@@ -146,13 +151,13 @@ class Setbacks:
         return (Activity.PULLING if state == "preparing" else Activity.STARTING), ""
 
 
-def place(task: Json) -> tuple[int, str]:
+def place(task: Task) -> tuple[int, str]:
     """Return the slot of a task, or its node if the service is global."""
     number = slot(task)
     return (number, "") if number else (0, task.get("NodeID", ""))
 
 
-def update_waits(service: Json) -> str:
+def update_waits(service: Service) -> str:
     """Return why the update of a service waits for another service or a volume, or ""."""
     status = service.get("UpdateStatus") or {}
     reason = status.get("Message", "").partition(" ")[2]  # it begins with update or rollback
@@ -160,12 +165,12 @@ def update_waits(service: Json) -> str:
     return reason if waits and is_updating(service) else ""
 
 
-def is_updating(service: Json) -> bool:
+def is_updating(service: Service) -> bool:
     """Whether an update, a rollback or a rebalancing is in progress."""
     return (service.get("UpdateStatus") or {}).get("State") in ("updating", "rollback_started")
 
 
-def _service_state(service: Json, *, is_empty: bool) -> tuple[Activity, str]:
+def _service_state(service: Service, *, is_empty: bool) -> tuple[Activity, str]:
     """Return what a service is doing beside its tasks, and the reason if it may wait in vain."""
     if reason := update_waits(service):
         return _waiting({}, reason)
@@ -177,7 +182,7 @@ def _service_state(service: Json, *, is_empty: bool) -> tuple[Activity, str]:
     return Activity.IDLE, ""
 
 
-def _waiting(task: Json, reason: str) -> tuple[Activity, str]:
+def _waiting(task: Mapping[str, Any], reason: str) -> tuple[Activity, str]:
     if _DEPENDENCY.match(reason):
         return (Activity.BLOCKED if "does not exist" in reason else Activity.IDLE), reason
     if _HOME.match(reason):
@@ -189,11 +194,11 @@ def _waiting(task: Json, reason: str) -> tuple[Activity, str]:
     return Activity.BLOCKED, reason
 
 
-def _is_wanted(task: Json) -> bool:
+def _is_wanted(task: Task) -> bool:
     return task["DesiredState"] in ("ready", "running", "complete")
 
 
-def _ending(task: Json) -> str:
+def _ending(task: Task) -> str:
     reason = (
         task["Status"].get("Err") or "its command ended with exit code 0, but has to keep running"
     )

@@ -1,10 +1,12 @@
 """Waits until several services match their specs, and shows their progress."""
 
+from __future__ import annotations
+
 import shutil
 import sys
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -22,6 +24,9 @@ from cli.output.service_progress import (
     interruptible,
 )
 from cli.output.setbacks import Activity
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Node, Service, Task
 
 # Maximum number of ids in a request's filter. For a larger stack, all services are requested.
 _NAMED_MAX = 100
@@ -129,17 +134,14 @@ def named(names: list[str]) -> str:
     return ", ".join(names[:_NAMES_MAX]) + more
 
 
-State = tuple[dict[str, Any], list[dict[str, Any]], list[dict[str, Any]]]
-
-
-def _states(client: Client, ids: list[str]) -> dict[str, State]:
+def _states(client: Client, ids: list[str]) -> dict[str, tuple[Service, list[Task], list[Node]]]:
     """Return each service with its tasks and all nodes, for `Watch.progress`."""
     few = len(ids) <= _NAMED_MAX
     services = client.get("/services", filters={"id": ids} if few else None, status=True)
     wanted = {"service": ids} if few else {}
     tasks = client.get("/tasks", filters=wanted | {"_up-to-date": ["true"]})
     nodes = client.get("/nodes")
-    by_service: dict[str, list[dict[str, Any]]] = {}
+    by_service: dict[str, list[Task]] = {}
     for task in tasks:
         by_service.setdefault(task.get("ServiceID", ""), []).append(task)
     return {item["ID"]: (item, by_service.get(item["ID"], []), nodes) for item in services}

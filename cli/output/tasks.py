@@ -1,7 +1,9 @@
 """Shows lists of tasks, for services and for nodes."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -10,6 +12,9 @@ from cli.daemon.errors import ApiError
 from cli.flags.resolve_image import short_image
 from cli.output import format as fmt
 from cli.output.command import list_options
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Task
 
 F = TypeVar("F", bound=Callable[..., Any])
 _HEADINGS = ("ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS")
@@ -31,7 +36,7 @@ def task_list_options(command: F) -> F:
 
 def show_tasks(
     client: Client,
-    tasks: list[dict[str, Any]],
+    tasks: list[Task],
     *,
     quiet: bool,
     output: str,
@@ -59,7 +64,7 @@ def show_tasks(
     fmt.show(_HEADINGS, rows, tasks, quiet=quiet, output=output)
 
 
-def slot(task: dict[str, Any]) -> int:
+def slot(task: Task) -> int:
     """Return the number of a task's slot, or 0 if the service is global.
 
     The first slot has the number 1. For replicated jobs, the API counts slots from 0, as in Docker,
@@ -69,16 +74,14 @@ def slot(task: dict[str, Any]) -> int:
     return number + 1 if "Slot" in task and "JobIteration" in task else number
 
 
-def _all(client: Client, path: str) -> list[dict[str, Any]]:
+def _all(client: Client, path: str) -> list[Any]:
     try:
         return list(client.get(path))
     except ApiError:
         return []  # the list shows ids instead of names
 
 
-def _sort_key(
-    task: dict[str, Any], services: dict[str, str], nodes: dict[str, str]
-) -> tuple[str, int, str]:
+def _sort_key(task: Task, services: dict[str, str], nodes: dict[str, str]) -> tuple[str, int, str]:
     """Return the service, slot and node by which a list of tasks is sorted.
 
     The node is "" except for the tasks of a global service, which have no slots.
@@ -89,13 +92,13 @@ def _sort_key(
     return services.get(task.get("ServiceID", ""), task.get("ServiceID", "")), number, node
 
 
-def _slot_name(task: dict[str, Any], services: dict[str, str], nodes: dict[str, str]) -> str:
+def _slot_name(task: Task, services: dict[str, str], nodes: dict[str, str]) -> str:
     service = services.get(task.get("ServiceID", ""), task.get("ServiceID", ""))
     return f"{service}.{slot(task) or task.get('NodeID', '')}"
 
 
 def _row(
-    task: dict[str, Any], name: str, nodes: dict[str, str], down: set[str], whole: bool
+    task: Task, name: str, nodes: dict[str, str], down: set[str], whole: bool
 ) -> tuple[str, ...]:
     status = task["Status"]
     node_id = task.get("NodeID", "")

@@ -1,0 +1,111 @@
+"""Types of the API's answers about services, tasks and nodes: the fields that commands read.
+
+Import this module only under TYPE_CHECKING, so that it adds nothing to the command's start time.
+Specs stay plain dictionaries, because commands edit them by paths and send all fields back.
+"""
+
+from typing import Any, NotRequired, TypedDict
+
+
+class Version(TypedDict):
+    Index: int
+
+
+class _Object(TypedDict):
+    ID: str
+    Version: Version
+    CreatedAt: str
+    Spec: dict[str, Any]
+
+
+class Port(TypedDict):
+    Protocol: str
+    TargetPort: int
+    PublishedPort: int
+    PublishMode: str
+    HostIp: NotRequired[str]
+
+
+class Ports(TypedDict, total=False):
+    Ports: list[Port]
+
+
+class UpdateStatus(TypedDict, total=False):
+    State: str
+    Message: str
+    Rebalancing: bool
+
+
+class JobStatus(TypedDict, total=False):
+    JobIteration: Version
+    NextExecution: str
+
+
+class ServiceStatus(TypedDict, total=False):
+    RunningTasks: int
+    DesiredTasks: int
+    CompletedTasks: int
+
+
+class Service(_Object, total=False):
+    PreviousSpec: dict[str, Any]
+    Endpoint: Ports
+    UpdateStatus: UpdateStatus
+    JobStatus: JobStatus
+    ServiceStatus: ServiceStatus  # only in a list that was requested with `status`
+
+
+class ContainerStatus(TypedDict, total=False):
+    ContainerID: str
+    ExitCode: int
+
+
+class TaskStatus(TypedDict):
+    State: str
+    Timestamp: str
+    Message: NotRequired[str]
+    Err: NotRequired[str]
+    ContainerStatus: NotRequired[ContainerStatus]
+    PortStatus: NotRequired[Ports]
+
+
+class Task(_Object):
+    Status: TaskStatus
+    DesiredState: str
+    Name: NotRequired[str]
+    ServiceID: NotRequired[str]
+    NodeID: NotRequired[str]
+    Slot: NotRequired[int]
+    JobIteration: NotRequired[Version]
+
+
+class Engine(TypedDict, total=False):
+    EngineVersion: str
+
+
+class NodeDescription(TypedDict, total=False):
+    Hostname: str
+    Engine: Engine
+    TLSInfo: dict[str, str]
+
+
+class NodeStatus(TypedDict):
+    State: str
+
+
+class ManagerStatus(TypedDict, total=False):
+    Leader: bool
+    Reachability: str
+
+
+class Node(_Object):
+    Status: NodeStatus
+    Description: NotRequired[NodeDescription]
+    ManagerStatus: NotRequired[ManagerStatus]
+
+
+class ListedNode(Node):
+    """A node with the fields that `node ls` adds."""
+
+    Self: bool
+    TLSStatus: str
