@@ -16,6 +16,7 @@ from manager.scheduler.task_demand import demand
 from manager.specs import extensions, homes
 from manager.specs.homes import name_of
 from manager.specs.local_volumes import has_local_data
+from manager.specs.node_release import SHARED_IMAGES
 from manager.store.view import View
 
 GROUPS_MAX = 2  # advice is given for so many groups of nodes that lack the same
@@ -188,6 +189,13 @@ def _encryption(case: Case) -> Advice:
     )
 
 
+def _release(case: Case) -> Advice:
+    return Advice(
+        (f"its image is shared, and Shoal is too old for that on {case.names}",),
+        (f"install release {SHARED_IMAGES} or a later one on {name_of(case.nodes[0])}",),
+    )
+
+
 def _host_ports(case: Case) -> Advice:
     wanted = set(demand(case.task).ports)
     users = [
@@ -287,6 +295,7 @@ ADVISERS: Mapping[Need, Callable[[Case], Advice]] = {
     Need.CONSTRAINTS: _constraints,
     Need.PLATFORM: _platform,
     Need.ENCRYPTION: _encryption,
+    Need.RELEASE: _release,
     Need.HOST_PORTS: _host_ports,
     Need.MAX_REPLICAS: _max_replicas,
     Need.VOLUMES: cluster_volume_advice.unusable,

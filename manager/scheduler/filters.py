@@ -11,8 +11,10 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from common.errors import Invalid
+from common.image_reference import is_shared
 from common.model.node import Node
 from common.model.task import Platform, Task
+from common.releases import is_older
 from manager.scheduler.affinity import Rule, zone_of
 from manager.scheduler.lacking_resources import lacking
 from manager.scheduler.nodeinfo import NodeInfo
@@ -20,6 +22,7 @@ from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.task_demand import TaskResources
 from manager.specs import constraint
 from manager.specs.cluster_volumes import mounts
+from manager.specs.node_release import SHARED_IMAGES
 
 PORTS_TAKEN = "host-mode port already in use on {}"
 SHOWN_MAX = 3  # maximum number of constraints in an explanation
@@ -38,6 +41,7 @@ class Need(enum.Enum):
     CONSTRAINTS = enum.auto()
     PLATFORM = enum.auto()
     ENCRYPTION = enum.auto()
+    RELEASE = enum.auto()
     HOST_PORTS = enum.auto()
     MAX_REPLICAS = enum.auto()
     VOLUMES = enum.auto()
@@ -80,6 +84,7 @@ def filters(
         _network_configs(task),
         _platforms(task),
         _encryption(task),
+        _release(task),
         _resources(need),
         _constraints(task),
         _host_ports(need, nodes),
@@ -166,6 +171,18 @@ def _encryption(task: Task) -> Filter | None:
         return None
     text = "no WireGuard in the kernel, for encrypted networks, on {}"
     return Filter(Need.ENCRYPTION, lambda info, node: bool(node.description.tunnel_key), text)
+
+
+def _release(task: Task) -> Filter | None:
+    """Keep a shared image from older nodes, which would ask a registry for it."""
+    spec = task.spec.container_spec
+    if spec is None or not is_shared(spec.image):
+        return None
+    return Filter(
+        Need.RELEASE,
+        lambda info, node: not is_older(node.description.engine.engine_version, SHARED_IMAGES),
+        "release too old for shared images on {}",
+    )
 
 
 def _max_replicas(task: Task) -> Filter | None:
