@@ -38,7 +38,8 @@ def build_all(
 
     Raises CliError. The cluster's objects are not changed.
     """
-    for spec, before, sources in _compared(client, stack, builds):
+    compared = _compared(client, stack, builds)
+    for spec, before, sources in compared:
         name = spec["Name"]
         try:
             shared = _still_shared(client, _image(before)) if sources and not again else None
@@ -56,6 +57,12 @@ def build_all(
         spec["Labels"] = spec.get("Labels", {}) | {SOURCES: _label(sources, shared["Image"])}
         if not quiet:
             click.echo(f"{name}: {text}")
+    # No service names the earlier images yet, so they may have expired during the later builds.
+    for spec, _, _ in compared[:-1]:
+        try:
+            share(client, [_image(spec)], None)
+        except CliError as error:
+            raise CliError(f"{spec['Name']}: {error}; the stack was not changed") from error
 
 
 def plan_all(client: Client, stack: Spec, builds: Mapping[str, Build]) -> None:
