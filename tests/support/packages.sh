@@ -93,7 +93,7 @@ if [ -n "$(apt-cache show docker-cli 2>/dev/null)" ]; then # a package that is o
     missing=("${missing[@]/#docker.io/docker-cli}")
 fi
 # Keep Debian from starting these programs as services.
-if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|nginx-light|postgresql|prometheus|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then
+if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|nginx-light|openssh-server|pebble|postgresql|prometheus|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then
     printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
     chmod +x /usr/sbin/policy-rc.d
     trap 'rm -f /usr/sbin/policy-rc.d' EXIT
