@@ -131,10 +131,16 @@ class NodeRoutes:
 
     async def update(self, request: web.Request) -> web.StreamResponse:
         spec = (await params.read(request, NodeUpdate)).spec()
-        api = leading_manager(self._daemon).api
+        manager = leading_manager(self._daemon)
+        api = manager.api
         asked = request.match_info["id"], params.version(request), spec
         if params.strict_flag(request, "dryRun"):
             return json_response(await api.planner.plan(api.nodes.change(*asked)))
+        node = api.nodes.get(asked[0])
+        if node.spec.role is Role.MANAGER and spec.role is Role.WORKER:
+            member = self._daemon.swarm.member
+            if member is not None and member.images is not None:
+                await member.images.hand_over(manager, node.id)
         await api.nodes.update(*asked)
         return web.Response(status=200)
 
