@@ -3,7 +3,7 @@
 Nothing is remembered between runs: each step looks at what is there, so a second run goes on.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -99,8 +99,7 @@ class Adding:
                 f"each machine needs an address of its own, but they would get {', '.join(chosen)}"
                 "; give --advertise-addr"
             )
-        # Two managers would stop when either of them fails.
-        voters = (_MANAGERS if len(surveys) >= _MANAGERS else 1) if self._wishes.new_cluster else 0
+        voters = first_managers(surveys, self._nodes) if self._wishes.new_cluster else 0
         for number, (login, survey) in enumerate(zip(self._logins, surveys, strict=True)):
             is_manager = self._wishes.manager or number < voters or survey.is_manager
             advertise = (self._wishes.advertise or chosen)[number]
@@ -183,10 +182,9 @@ class Adding:
         results = _each(prepare.check, [one.login for one in machines])
         for machine, found in zip(machines, results, strict=True):
             name = machine.login.name
-            rules = prepare.firewall_rules(found, sorted(everybody - {machine.address}), port)
-            question = "\n    # ".join([f"{name}: its firewall keeps other nodes out", *rules])
-            if rules and self._confirm(f"{question}\nRun these commands there?"):
-                machine.login.run(" && ".join(rules), deadline_s=600)
+            programs, peers = set(map(prepare.closes, found)), sorted(everybody - {machine.address})
+            rules = prepare.firewall_rules(programs, peers, port)
+            if self._open(machine.login, "keeps other nodes out", rules):
                 found = prepare.check(machine.login)
             for finding in found:
                 if finding.level == "error" and (len(everybody) > 1 or not prepare.closes(finding)):
@@ -195,6 +193,19 @@ class Adding:
                     self._say(f"warning: {prepare.shown(name, finding)}")
         if errors:
             raise CliError("\n".join(errors))
+        # `shoal check` is content with rules for the earlier nodes, so it cannot tell this.
+        new = sorted(one.address for one in machines)
+        for login in (one.login for one in self._machines if new and one.survey.node_id):
+            rules = prepare.firewall_rules(prepare.firewalls(login), new, port)
+            self._open(login, "may keep the new nodes out", rules)
+
+    def _open(self, login: Login, why: str, rules: Sequence[str]) -> bool:
+        """Run the firewall commands `rules` if the user agrees. Return whether they were run."""
+        question = "\n    # ".join([f"{login.name}: its firewall {why}", *rules])
+        if not rules or not self._confirm(f"{question}\nRun these commands there?"):
+            return False
+        login.run(" && ".join(rules), deadline_s=600)
+        return True
 
     def _join(self) -> list[str]:
         """Make the first machine of a new cluster a manager, and the others workers. Return ids."""
@@ -224,6 +235,15 @@ class Adding:
                 self._say(f"{login.name}: {login.user} is now in the group shoal, for ssh://")
             else:
                 self._say(f"{login.name}: to use ssh:// as {login.user}, run there: sudo {command}")
+
+
+def first_managers(surveys: Sequence[Survey], nodes: Mapping[str, Any]) -> int:
+    """Return how many of the first machines become managers of the new cluster that has `nodes`."""
+    given = {one.node_id for one in surveys}
+    has_grown = any(node["Status"].get("Addr") for id, node in nodes.items() if id not in given)
+    if has_grown or sum(one.is_manager for one in surveys) >= _MANAGERS:
+        return 0  # the cluster was complete once, so its roles are the user's choice
+    return _MANAGERS if len(surveys) >= _MANAGERS else 1  # two would stop when either fails
 
 
 def _each(do: Callable[[S], T], items: Iterable[S]) -> list[T]:

@@ -61,13 +61,11 @@ class Login:
 
     def run(self, script: str, *arguments: str, data: bytes = b"", deadline_s: float = 120) -> str:
         """Run a shell script as root with the input `data`. Return its output. Raises CliError."""
-        script = f"export LC_ALL=C PATH=$PATH:/usr/sbin:/sbin; {script}"
-        remote = shlex.join([*self._sudo, "sh", "-c", script, "sh", *arguments])
-        return self._run(self._ssh(remote), self._password + data, deadline_s)
+        return self._run(self._as_root(script, *arguments), self._password + data, deadline_s)
 
     def command(self) -> list[str]:
         """Return the ssh command whose standard input and output are connected to the daemon."""
-        return self._ssh(shlex.join([*self._sudo, "shoal", "system", "dial-stdio"]))
+        return self._as_root("exec shoal system dial-stdio")
 
     @property
     def daemon(self) -> Client:
@@ -90,6 +88,11 @@ class Login:
             end = ["ssh", "-S", str(self._control), "-O", "exit", *self.destination.login()]
             with contextlib.suppress(CliError):
                 self._run(end, b"", 10)
+
+    def _as_root(self, script: str, *arguments: str) -> list[str]:
+        # Always sh: for another program, sudo may want no password, and would pass it on as input.
+        script = f"export LC_ALL=C PATH=$PATH:/usr/sbin:/sbin; {script}"
+        return self._ssh(shlex.join([*self._sudo, "sh", "-c", script, "sh", *arguments]))
 
     def _ssh(self, remote: str, *, may_ask: bool = False) -> list[str]:
         if self._is_closed:

@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from cli.daemon.errors import CliError
 from cli.host_check.facts import Port
@@ -12,6 +12,7 @@ from cli.machines.login import Login
 _INSTALL_S = 3600
 # apt writes to a file and ignores the end of the connection, so that Ctrl-C cannot leave dpkg half
 # done. The next run waits for its lock. If `update` fails, `install` says what is missing.
+# Routes need haproxy, which the package recommends; apt may be set to leave such packages out.
 _INSTALL = """
 directory=$(mktemp -d) || exit
 trap 'rm -rf "$directory"' EXIT
@@ -21,9 +22,14 @@ echo "$1  shoal.deb" | sha256sum --check --quiet >&2 || exit
 export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
 {
     apt-get update -q
-    apt-get install -q -y --no-remove -o DPkg::Lock::Timeout=900 \
+    apt-get install -q -y --no-remove --install-recommends -o DPkg::Lock::Timeout=900 \
 -o Dpkg::Options::=--force-confold "$directory/shoal.deb" && timeout 600 systemctl start shoald
 } >log 2>&1 </dev/null || { tail -n 12 log >&2; echo "the installation failed" >&2; exit 1; }
+"""
+_FIREWALLS = """
+grep -qsx ENABLED=yes /etc/ufw/ufw.conf && echo ufw
+firewall-cmd --state >/dev/null 2>&1 && echo firewalld
+true
 """
 
 
@@ -50,9 +56,13 @@ def closes(finding: Finding) -> str:
     return program if finding.level == "error" and program in ("ufw", "firewalld") else ""
 
 
-def firewall_rules(findings: Sequence[Finding], peers: Sequence[str], data_port: int) -> list[str]:
-    """Return the commands that admit `peers`, if ufw or firewalld keeps the nodes' ports closed."""
-    programs = set(map(closes, findings))
+def firewalls(login: Login) -> list[str]:
+    """Return which of "ufw" and "firewalld" are active on the machine. Raises CliError."""
+    return login.run(_FIREWALLS).split()
+
+
+def firewall_rules(programs: Collection[str], peers: Sequence[str], data_port: int) -> list[str]:
+    """Return the commands with which the firewalls `programs` admit `peers` to the nodes' ports."""
     # The port after that of the overlays is for encrypted networks.
     ports = Port(2377, "tcp", ""), Port(data_port, "udp", ""), Port(data_port + 1, "udp", "")
     commands = [

@@ -219,7 +219,10 @@ def test_a_firewall_is_opened_only_after_a_yes(cluster: Cluster, laptop: Laptop)
     said = laptop.shoal(*REMOTE, *ADD, f"root@{M4}", code=1)
     assert f"# ufw allow from {M3} to any port 4789 proto udp" in said
     assert machine.exec("cat", "/etc/ufw/user.rules") == "#\n"
-    said = laptop.shoal(*REMOTE, *ADD, f"root@{M4}", typed="y\n")
+    joined = cluster.machine("m1")
+    joined.exec("sh", "-c", "echo ENABLED=yes >/etc/ufw/ufw.conf")
+    said = laptop.shoal(*REMOTE, *ADD, f"root@{M1}", f"root@{M4}", typed="y\ny\n")
+    assert f"allow tcp 2377 0.0.0.0/0 any {M4} in" in joined.exec("cat", "/etc/ufw/user.rules")
     assert "is the worker m4; reaches 3 other nodes" in said
     opened = re.findall(
         r"allow \w+ (\d+) \S+ any (\S+)", machine.exec("cat", "/etc/ufw/user.rules")

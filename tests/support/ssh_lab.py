@@ -115,6 +115,7 @@ def rent(machine: Machine, laptop: Laptop) -> None:
     sudoers = (
         f'Defaults !lecture, !syslog, !pam_session, !admin_flag, secure_path="{home}/bin:{_PATH}"\n'
         "free ALL=(ALL) NOPASSWD: ALL\ncareful ALL=(ALL) ALL\n"
+        f"careful ALL=(ALL) NOPASSWD: {home}/bin/shoal\n"  # which must not get the password
     )
     _write(home / "etc", {"sudoers": sudoers}, 0o440)
     daemon = shlex.join(machine.daemon_command())

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from cli.daemon.errors import CliError
 from cli.machines import addresses, package_file
+from cli.machines.adding import first_managers
 from cli.machines.refusals import cluster_refusals, refusals
 from cli.machines.survey import Survey
 from cli.main import shoal
@@ -72,6 +73,15 @@ def test_new_cluster_adds_nothing_to_a_cluster_that_has_other_nodes() -> None:
     assert cluster_refusals([first], grown, is_new=True) == []
     assert "leave out --new-cluster" in cluster_refusals([first, bare], grown, is_new=True)[0]
     assert "has Shoal 0.2.0" in cluster_refusals([bare], {"1": node("0.2.0")}, is_new=False)[0]
+
+
+def test_new_cluster_promotes_only_in_a_cluster_that_is_not_complete() -> None:
+    three = [machine(node_id=id, is_manager=id == "1") for id in "123"]
+    nodes = {id: node() for id in "123"}
+    assert first_managers(three, nodes | {"never came": node(address="")}) == 3
+    assert first_managers(three, nodes | {"4": node()}) == 0
+    four = [machine(node_id=id, is_manager=id != "2") for id in "1234"]
+    assert first_managers(four, nodes | {"4": node()}) == 0
 
 
 def test_private_addresses_must_lead_to_the_right_machine_in_both_directions() -> None:
