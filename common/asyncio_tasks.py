@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -35,6 +35,39 @@ async def cancel_and_wait(*tasks: "asyncio.Task[Any]") -> None:
 def _ignore_error(task: "asyncio.Task[Any]") -> None:
     if not task.cancelled():
         task.exception()  # read the error; otherwise, asyncio logs that nobody has read it
+
+
+@contextlib.asynccontextmanager
+async def race(
+    work: Coroutine[Any, Any, T],
+    rival: "Coroutine[Any, Any, object] | asyncio.Task[Any]",
+    *,
+    timeout_s: float | None = None,
+    cancel_once: bool = False,
+    name: str | None = None,
+) -> AsyncIterator[tuple["asyncio.Task[T]", "asyncio.Task[Any]"]]:
+    """Run `work` until it ends, `rival` ends, or `timeout_s` is over. Then yield both tasks.
+
+    The end of the block cancels what still runs, as `cancel_and_wait` does. With `cancel_once`, a
+    clean-up is never interrupted, however long it takes. A `rival` that already is a task belongs
+    to the caller, and is not cancelled. `name` is the name of the new tasks.
+    """
+    loop = asyncio.get_running_loop()
+    working = loop.create_task(work, name=name)
+    own: list[asyncio.Task[Any]] = [working]
+    if not isinstance(rival, asyncio.Task):
+        rival = loop.create_task(rival, name=name)
+        own.append(rival)
+    try:
+        await asyncio.wait([working, rival], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        yield working, rival
+    finally:
+        if cancel_once:
+            for task in own:
+                task.cancel()
+            await asyncio.gather(*own, return_exceptions=True)
+        else:
+            await cancel_and_wait(*own)
 
 
 async def run_in_thread_shielded(work: Callable[..., T], *arguments: Any) -> T:

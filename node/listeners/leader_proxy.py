@@ -16,7 +16,7 @@ import aiohttp
 from aiohttp import web
 
 from common import rpc
-from common.asyncio_tasks import cancel_and_wait
+from common.asyncio_tasks import race
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
 from common.tls import MANAGER
 from common.transports import abort
@@ -118,20 +118,16 @@ async def _ask(
         name: value for name, value in request.headers.items() if name.lower() not in _HOP_BY_HOP
     }
     headers[FORWARDED_HEADER] = "1"
-    asking = asyncio.get_running_loop().create_task(
-        client.request(
-            leader,
-            request.method,
-            f"/forward{request.rel_url.raw_path_qs}",
-            body,
-            headers=headers,
-            host=MANAGER,
-            attempt=attempt,
-        )
+    ask = client.request(
+        leader,
+        request.method,
+        f"/forward{request.rel_url.raw_path_qs}",
+        body,
+        headers=headers,
+        host=MANAGER,
+        attempt=attempt,
     )
-    losing = asyncio.get_running_loop().create_task(manager.wait_other_leader(leader))
-    try:
-        await asyncio.wait([asking, losing], return_when=asyncio.FIRST_COMPLETED, timeout=ANSWER_S)
+    async with race(ask, manager.wait_other_leader(leader), timeout_s=ANSWER_S) as (asking, losing):
         if not asking.done():
             raise _Lost if losing.done() else _Silent
         answer = asking.result()
@@ -139,8 +135,6 @@ async def _ask(
             answer.close()
             raise _Refused
         return answer
-    finally:
-        await cancel_and_wait(asking, losing)
 
 
 async def _relay(

@@ -13,13 +13,14 @@ import asyncio
 import contextlib
 import logging
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
+from typing import Any
 
 import msgspec
 
 from common import rpc, tls
-from common.asyncio_tasks import cancel_and_wait, first_error, run_in_thread_shielded
+from common.asyncio_tasks import cancel_and_wait, first_error, race, run_in_thread_shielded
 from common.backoff import Backoff
 from common.csr import new_csr
 from common.errors import (
@@ -550,18 +551,13 @@ class Swarm(LocalNodeState):
                 "`shoal info`"
             ) from error
 
-    async def _while_running(self, doing: Awaitable[object]) -> None:
+    async def _while_running(self, doing: Coroutine[Any, Any, object]) -> None:
         """Wait for `doing`. If the membership ends first, raise Unavailable with the reason."""
-        running = self._running
-        assert running is not None
-        waiting = asyncio.get_running_loop().create_task(_await(doing))
-        try:
-            await asyncio.wait([waiting, running], return_when=asyncio.FIRST_COMPLETED)
+        assert self._running is not None
+        async with race(doing, self._running) as (waiting, _):
             if not waiting.done():
                 raise Unavailable(self.error or "this node's membership in the cluster has ended")
             await waiting
-        finally:
-            await cancel_and_wait(waiting)
 
     # --- unlocking a manager
 
@@ -726,10 +722,6 @@ class Swarm(LocalNodeState):
                 yield
             except OSError as error:
                 raise self._unavailable(error, "try again") from error
-
-
-async def _await(doing: Awaitable[object]) -> None:
-    await doing
 
 
 def _remotes(given: tuple[str, ...], default_port: int) -> list[str]:

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from common import volume_wait
+from common.asyncio_tasks import race
 from common.backoff import Backoff
 from common.clock import Clock
 from common.errors import PortTaken, ShoalError, Unavailable, describe
@@ -321,20 +322,10 @@ class TaskManager:
         if event.is_set():
             work.close()
             return
-        loop = asyncio.get_running_loop()
-        tasks: list[asyncio.Task[object]] = [
-            loop.create_task(work),
-            loop.create_task(event.wait()),
-        ]
-        try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in tasks:
-                if not task.done():
-                    task.cancel()
-            results = await asyncio.gather(*tasks, return_exceptions=True)
-        if isinstance(results[0], Exception):
-            raise results[0]
+        async with race(work, event.wait(), cancel_once=True) as (working, _):
+            pass
+        if not working.cancelled():
+            working.result()  # only now, because its clean-up may fail, too
 
 
 async def remove_leftover(task_id: str, executor: Executor) -> None:

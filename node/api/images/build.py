@@ -11,6 +11,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from common.asyncio_tasks import race
 from common.errors import Invalid, ShoalError, machine_errors
 from common.image_reference import Reference, parse
 from common.model.container import HostConfig
@@ -168,25 +169,16 @@ async def _streamed(
             response = await start(request, "application/json")
         await response.write(msgspec.json.encode(item) + b"\r\n")
 
-    loop = asyncio.get_running_loop()
-    tasks = [
-        loop.create_task(work(report), name="build"),
-        loop.create_task(_gone(request), name="client of a build"),
-    ]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in tasks:
-            if task.done():
-                with machine_errors():
-                    task.result()
-    except ShoalError as error:
-        if response is None:
-            raise
-        await report(failure(error))
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    async with race(work(report), _gone(request), cancel_once=True, name="build") as tasks:
+        try:
+            for task in tasks:
+                if task.done():
+                    with machine_errors():
+                        task.result()
+        except ShoalError as error:
+            if response is None:
+                raise
+            await report(failure(error))
     assert response is not None
     await response.write_eof()
     return response
