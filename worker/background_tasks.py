@@ -20,6 +20,10 @@ class BackgroundTasks:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
+    @property
+    def count(self) -> int:
+        return len(self._tasks)
+
     def start(self, work: Coroutine[Any, Any, Any], name: str) -> "asyncio.Task[Any]":
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
@@ -52,6 +56,13 @@ class BackgroundTasks:
             _log.error("%s failed: %s", task.get_name(), error)
         else:
             _log.error("%s failed", task.get_name(), exc_info=error)
+
+    async def wait(self) -> None:
+        """Wait until all coroutines have ended, including those that they start."""
+        # Leave out those that have ended: since Python 3.12, `gather` returns at once for them, so
+        # the loop would never end.
+        while running := [task for task in self._tasks if not task.done()]:
+            await asyncio.gather(*running, return_exceptions=True)
 
     async def close(self) -> None:
         tasks = list(self._tasks)

@@ -423,7 +423,7 @@ async def abandon(networks: NetworkController) -> None:
     for timer in (networks._saving, networks._retrying, networks._looking):
         if timer is not None:
             timer.cancel()
-    await asyncio.gather(*networks._running, return_exceptions=True)
+    await asyncio.gather(*networks._running._tasks, return_exceptions=True)
     await asyncio.gather(*(item.stop() for item in networks._resolvers.served.values()))
     machine = networks._machine
     for part in (*machine._namespaces.values(), *machine._networks.overlays.values()):

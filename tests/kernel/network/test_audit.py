@@ -142,7 +142,7 @@ async def test_network_state_that_others_remove_is_repaired_at_once(
         sh("nsenter", f"--net=/run/netns/{task.netns}", *command.split())
         async with asyncio.timeout(DEADLINE_S):
             while task.networks.counts.repairs < count:
-                await asyncio.gather(*task.networks._running)
+                await asyncio.gather(*task.networks._running._tasks)
                 await asyncio.sleep(0)
         assert await ask(f"{lab.prefix}-client", other.address, 8080, 5) == {"web.10": 5}, command
 

@@ -25,6 +25,7 @@ from common.errors import Forbidden, NotFound, ShoalError, Unavailable
 from common.model.network import NetworkSpec
 from common.protocol.endpoint_table import NetworkChange, OverlayNetwork
 from common.protocol.path_checks import PathCheck, PathReport
+from worker.background_tasks import BackgroundTasks
 from worker.network.controller.attachable import Attachments, Lost
 from worker.network.controller.attached_networks import Membership
 from worker.network.controller.auditor import Auditor
@@ -122,7 +123,7 @@ class NetworkController:
             self._table, self.local, upstream, self._node_networks.bridge_id, rng
         )
         self._lock = asyncio.Lock()
-        self._running: set[asyncio.Task[Any]] = set()
+        self._running = BackgroundTasks()
         self._saving: asyncio.TimerHandle | None = None
         self._retrying: asyncio.TimerHandle | None = None
         self._looking: asyncio.TimerHandle | None = None
@@ -260,10 +261,7 @@ class NetworkController:
             return
         self._opened = False
         self._auditor.close()
-        # An operation can start another one, such as `_prepare_spare`. Leave out those that have
-        # ended: since Python 3.12, `gather` returns at once for them, so the loop would never end.
-        while running := [task for task in self._running if not task.done()]:
-            await asyncio.gather(*running, return_exceptions=True)
+        await self._running.wait()
         async with self._lock:
             for timer in (self._saving, self._retrying, self._looking):
                 if timer is not None:
@@ -923,7 +921,7 @@ class NetworkController:
             raise Unavailable(
                 "the networks of this node are not ready; try again when shoald has started"
             )
-        return await asyncio.shield(self._start(self._locked(work)))
+        return await self._running.finish(self._locked(work), "network operation")
 
     async def _locked(self, work: Coroutine[Any, Any, R]) -> R:
         async with self._lock:
@@ -932,11 +930,8 @@ class NetworkController:
             finally:
                 self._sweeper.wake()
 
-    def _start(self, work: Coroutine[Any, Any, R]) -> asyncio.Task[R]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._running.add(task)
-        task.add_done_callback(self._running.discard)
-        return task
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        self._running.start(work, "network upkeep")
 
 
 def _refused(what: str, error: OSError) -> Unavailable:

@@ -9,10 +9,10 @@ import asyncio
 import logging
 import random
 import socket
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
 
+from worker.background_tasks import BackgroundTasks
 from worker.network.dns import budget, message, names, tcp
 from worker.network.dns.forwarder import Forwarder
 from worker.network.dns.message import Malformed, Query
@@ -45,7 +45,7 @@ class Resolver:
         self._upstream = upstream
         self._servers = tuple(servers)
         self._rng = rng
-        self._pending: set[asyncio.Task[None]] = set()
+        self._pending = BackgroundTasks()
         self._budget = budget.Budget()
         self._turn = asyncio.Lock()  # of the TCP connections
         self._readers: dict[socket.socket, Callable[[socket.socket], None]] = {}
@@ -63,9 +63,7 @@ class Resolver:
         for timer in self._paused.values():
             timer.cancel()
         self._readers, self._paused = {}, {}
-        for task in self._pending:
-            task.cancel()
-        await asyncio.gather(*self._pending, return_exceptions=True)
+        await self._pending.close()
 
     def _watch(self, sock: socket.socket) -> None:
         asyncio.get_running_loop().add_reader(sock, self._readable, sock)
@@ -98,8 +96,10 @@ class Resolver:
         else:
             reply = self._own(query, stream=False)
             if reply is None:
-                if len(self._pending) < _MOST_PENDING:
-                    self._start(self._forward_datagram(sock, query, data, asker))
+                if self._pending.count < _MOST_PENDING:
+                    self._pending.start(
+                        self._forward_datagram(sock, query, data, asker), "DNS query"
+                    )
                     return
                 reply = message.refuse(query, message.SERVFAIL)
         if reply is not None:
@@ -134,12 +134,13 @@ class Resolver:
             connection, _ = listener.accept()
         except OSError:
             return
-        if len(self._pending) >= _MOST_PENDING:
+        if self._pending.count >= _MOST_PENDING:
             connection.close()
             return
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._start(self._serve_stream(connection)).add_done_callback(lambda _: connection.close())
+        serving = self._pending.start(self._serve_stream(connection), "DNS connection")
+        serving.add_done_callback(lambda _: connection.close())
 
     async def _serve_stream(self, connection: socket.socket) -> None:
         with suppress(OSError, TimeoutError):
@@ -164,12 +165,6 @@ class Resolver:
         async with asyncio.timeout(_TCP_IDLE_S):
             await tcp.send(connection, reply)
         return True
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        task = asyncio.get_running_loop().create_task(work)
-        self._pending.add(task)
-        task.add_done_callback(self._pending.discard)
-        return task
 
 
 def _send(sock: socket.socket, reply: bytes, asker: tuple[str, int]) -> None:
