@@ -147,6 +147,9 @@ class Daemon:
         if self._swarm is None:
             from node.api.cluster.events import relay
             from node.make_agent import make_agent
+
+            # The commands are loaded now, because an upgrade may replace their files later.
+            from node.membership import create_cluster, join_cluster, leave_cluster, recover_cluster  # noqa: F401
             from node.membership.identity import IdentityFiles
             from node.membership.image_keeper import ImageKeeper
             from node.membership.member import MembershipDeps

@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 class LocalNodeState:
     """The state of this node's cluster membership.
 
-    This class itself stands for a node in no cluster. The subclass `Swarm` can create and join
-    clusters.
+    This class itself stands for a node in no cluster. The subclass `Swarm` runs a
+    membership.
     """
 
     def __init__(self) -> None:
         self._member: ClusterMembership | None = None
-        self._joining = False
-        self._locked = False
+        self.joining = False
+        self.locked = False
         self._error = ""
 
     @property
@@ -40,10 +40,10 @@ class LocalNodeState:
         """The state in Docker's terms: inactive, pending, active, locked or error."""
         if self.error:
             return "error"
-        if self._locked:
+        if self.locked:
             return "locked"
-        if self._member is None or (self._joining and not self._member.welcomed.is_set()):
-            return "pending" if self._joining else "inactive"
+        if self._member is None or (self.joining and not self._member.welcomed.is_set()):
+            return "pending" if self.joining else "inactive"
         return "active"
 
     @property
@@ -79,5 +79,5 @@ class LocalNodeState:
 
     def check_unlocked(self) -> None:
         """Raise Locked if this manager needs the unlock key before it can do anything."""
-        if self._locked:
+        if self.locked:
             raise Locked

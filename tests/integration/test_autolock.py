@@ -19,6 +19,7 @@ from common.model.node import Role
 from manager.manager import Manager
 from manager.raft.keyring import Keyring, LockedGuard, is_locked, new_unlock_key
 from node.membership.autolock import LockFollower
+from node.membership.leave_cluster import leave_cluster
 from tests.support.formation import Machine, machines, until
 
 RNG = random.SystemRandom()
@@ -29,7 +30,7 @@ def cluster(machine: Machine) -> Cluster:
 
 
 def keyring(machine: Machine) -> Keyring:
-    return machine.swarm._deps.files.keyring
+    return machine.swarm.deps.files.keyring
 
 
 def locked_on_disk(machine: Machine) -> bool:
@@ -190,9 +191,9 @@ async def test_a_locked_manager_can_leave_only_with_force(tmp_path: Path) -> Non
         await machine.init(autolock=True)
         await machine.restart()
         with pytest.raises(Unavailable, match="Please unlock it first or use `--force`"):
-            await machine.swarm.leave(force=False)
+            await leave_cluster(machine.swarm, force=False)
         assert machine.swarm.state == "locked"
-        await machine.swarm.leave(force=True)
+        await leave_cluster(machine.swarm, force=True)
         assert machine.swarm.state == "inactive"
         await machine.init()
 

@@ -31,8 +31,12 @@ from manager.manager import Manager
 from manager.raft.storage import FileDisk
 from manager.store.store import Tx
 from node.listeners.leader_proxy import forward
+from node.membership.create_cluster import create_cluster
 from node.membership.identity import IdentityFiles
+from node.membership.join_cluster import join_cluster
 from node.membership.layer_route import ask
+from node.membership.leave_cluster import leave_cluster
+from node.membership.recover_cluster import force_new_cluster, force_prospect
 from node.membership.requests import InitRequest, JoinRequest
 from node.membership.swarm import WELCOME_S
 from tests.support.formation import Machine, machines, until
@@ -258,9 +262,9 @@ async def test_managers_can_leave_only_with_force(tmp_path: Path) -> None:
     async with machines(tmp_path, 3) as made:
         await form_cluster(made)
         with pytest.raises(Unavailable, match="--force"):
-            await made[2].swarm.leave(force=False)
+            await leave_cluster(made[2].swarm, force=False)
         left = made[2].swarm.node_id
-        await made[2].swarm.leave(force=True)
+        await leave_cluster(made[2].swarm, force=True)
         assert made[2].swarm.state == "inactive"
         assert made[2].forgotten == 1
         await until("two vote", lambda: voters(made[0]) == 2)
@@ -268,11 +272,11 @@ async def test_managers_can_leave_only_with_force(tmp_path: Path) -> None:
         assert node is not None
         assert node.spec.role is Role.WORKER
         assert node.status.state is NodeState.DOWN
-        await made[0].swarm.leave(force=True)
+        await leave_cluster(made[0].swarm, force=True)
         await until("the other leads alone", lambda: made[1].leads and voters(made[1]) == 1)
         with pytest.raises(Unavailable, match="erases all"):
-            await made[1].swarm.leave(force=False)
-        await made[1].swarm.leave(force=True)
+            await leave_cluster(made[1].swarm, force=False)
+        await leave_cluster(made[1].swarm, force=True)
         assert not (made[1].folder / "swarm").exists()
         await made[1].init()  # the node can create a new cluster
 
@@ -283,7 +287,7 @@ async def test_a_manager_that_does_not_run_leaves_the_raft_group_with_force(tmp_
         await form_cluster(made)
         await made[2].crash()
         assert not made[2].swarm.is_manager
-        await made[2].swarm.leave(force=True)
+        await leave_cluster(made[2].swarm, force=True)
         await until("only the others vote", lambda: voters(made[0]) == 2)
 
 
@@ -296,13 +300,13 @@ async def test_a_node_that_is_killed_while_it_leaves_can_leave_again(tmp_path: P
         async def forget() -> None:
             await asyncio.to_thread(shutil.copytree, machine.folder, copy)
 
-        machine.swarm._forget = forget
-        await machine.swarm.leave(force=True)
+        machine.swarm.forget = forget
+        await leave_cluster(machine.swarm, force=True)
         # as if the daemon was killed while it removed the containers
         shutil.copytree(copy, machine.folder, dirs_exist_ok=True)
         await machine.restart()
         assert machine.swarm.state == "active"
-        await machine.swarm.leave(force=True)
+        await leave_cluster(machine.swarm, force=True)
         assert (machine.swarm.state, machine.forgotten) == ("inactive", 1)
 
 
@@ -311,7 +315,7 @@ async def test_a_worker_that_leaves_is_down_at_once(tmp_path: Path) -> None:
         await form_cluster([manager, second])
         await worker.join(cluster(manager).root_ca.join_token_worker, second)
         left = worker.swarm.node_id
-        await worker.swarm.leave(force=False)
+        await leave_cluster(worker.swarm, force=False)
         node = manager.node(left)
         assert node is not None
         assert node.status.state is NodeState.DOWN
@@ -332,7 +336,7 @@ async def test_a_promoted_worker_that_leaves_before_it_is_a_manager_is_demoted(
         assert member is not None
         monkeypatch.setattr(member.trust, "renew", fail)
         await manager.set_role(left, Role.MANAGER)
-        await worker.swarm.leave(force=False)
+        await leave_cluster(worker.swarm, force=False)
 
         def roles() -> set[Role]:
             node = manager.node(left)
@@ -383,7 +387,7 @@ async def test_a_shutdown_does_not_wait_for_unreachable_managers(
         ):
             addresses = [*[f"127.0.0.1:{off.getsockname()[1]}"] * 3, manager.address]
             monkeypatch.setattr(type(member.state), "manager_addresses", addresses)
-            monkeypatch.setattr("node.membership.swarm.CONNECT_S", 0.1)
+            monkeypatch.setattr("node.membership.tell_managers.CONNECT_S", 0.1)
             await worker.swarm.halt()
         assert state() is NodeState.DOWN
 
@@ -400,17 +404,17 @@ async def test_one_of_three_managers_can_force_a_new_cluster(tmp_path: Path) -> 
         node_id, before = survivor.swarm.node_id, cluster(lost[0])
         raft_id = survivor.swarm.member.state.raft_id if survivor.swarm.member else ""
         with pytest.raises(Conflict, match="has a leader"):
-            await survivor.swarm.prospect()
+            await force_prospect(survivor.swarm)
         for machine in lost:
             await machine.crash()
             machine.swarm._member = None
-        found = await survivor.swarm.prospect()
+        found = await force_prospect(survivor.swarm)
         assert {one.addr for one in found.dropped_managers} == {one.address for one in lost}
         assert found.committed_index <= found.last_index
         assert found.objects == {"cluster": 1, "node": 3}
 
         assert (
-            await survivor.swarm.force_new_cluster(InitRequest(force_new_cluster=True)) == node_id
+            await force_new_cluster(survivor.swarm, InitRequest(force_new_cluster=True)) == node_id
         )
         assert voters(survivor) == 1
         assert survivor.leads
@@ -499,7 +503,7 @@ async def test_a_node_with_a_full_disk_stays_in_the_cluster(
         state = worker.folder / "swarm" / "state.json"
         with monkeypatch.context() as patch:
             refused = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
-            patch.setattr(worker.swarm._deps.files, "save_state", refused)
+            patch.setattr(worker.swarm.deps.files, "save_state", refused)
             await second.join(cluster(first).root_ca.join_token_manager, first)
             await until("it tries again", lambda: refused.call_count > 1)
         await until("the address is saved", lambda: second.address in state.read_text())
@@ -516,7 +520,7 @@ async def test_a_join_can_be_repeated_after_the_disk_was_full(
         token = getattr(cluster(first).root_ca, f"join_token_{role.value}")
         with monkeypatch.context() as patch:
             refused = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
-            patch.setattr(second.swarm._deps.files, "save_state", refused)
+            patch.setattr(second.swarm.deps.files, "save_state", refused)
             with pytest.raises(Unavailable, match="Free some space on the disk"):
                 await second.join(token, first)
         await second.join(token, first)
@@ -618,7 +622,7 @@ async def test_a_manager_that_cannot_reach_its_own_address_has_a_session(tmp_pat
     async with machines(tmp_path, 1) as (alone,):
         asked = InitRequest(listen_addr=alone.address, advertise_addr=f"{alone.host}:1")
         async with asyncio.timeout(WELCOME_S / 2):
-            await alone.swarm.init(asked)
+            await create_cluster(alone.swarm, asked)
 
 
 async def test_a_join_with_an_invalid_token_is_refused(tmp_path: Path) -> None:
@@ -638,8 +642,9 @@ async def test_a_join_with_an_invalid_token_is_refused(tmp_path: Path) -> None:
         with pytest.raises(Invalid, match="not a join token"):
             await joiner.join("let me in", manager)
         with pytest.raises(Unavailable, match="cannot reach"):
-            await joiner.swarm.join(
-                JoinRequest(remote_addrs=("127.0.0.9:1",), join_token=root.join_token_worker)
+            await join_cluster(
+                joiner.swarm,
+                JoinRequest(remote_addrs=("127.0.0.9:1",), join_token=root.join_token_worker),
             )
         assert joiner.swarm.state == "inactive"
         assert not (joiner.folder / "swarm").exists()
@@ -651,12 +656,13 @@ async def test_a_join_with_an_invalid_token_is_refused(tmp_path: Path) -> None:
 async def test_a_join_skips_managers_whose_name_cannot_be_resolved(tmp_path: Path) -> None:
     async with machines(tmp_path, 2) as (manager, joiner):
         await manager.init()
-        await joiner.swarm.join(
+        await join_cluster(
+            joiner.swarm,
             JoinRequest(
                 listen_addr=joiner.address,
                 remote_addrs=("no..name:2377", manager.address),
                 join_token=cluster(manager).root_ca.join_token_worker,
-            )
+            ),
         )
         assert joiner.swarm.state == "active"
 
@@ -665,13 +671,14 @@ async def test_a_new_manager_that_the_leader_cannot_reach_is_refused(tmp_path: P
     async with machines(tmp_path, 2) as (manager, joiner):
         await manager.init()
         with pytest.raises(Invalid, match="cannot reach the new manager"):
-            await joiner.swarm.join(
+            await join_cluster(
+                joiner.swarm,
                 JoinRequest(
                     listen_addr=joiner.address,
                     advertise_addr="127.0.0.77:1",
                     remote_addrs=(manager.address,),
                     join_token=cluster(manager).root_ca.join_token_manager,
-                )
+                ),
             )
         assert joiner.swarm.state == "inactive"
         assert len(manager.store.view().find(Node)) == 1
@@ -770,7 +777,7 @@ async def test_a_removed_node_reports_its_removal_after_a_restart(tmp_path: Path
         await until("it says so", lambda: worker.swarm.state == "error")
         assert f"{node} was removed from the cluster" in worker.swarm.error
         assert "swarm leave --force, then join again" in worker.swarm.error
-        await worker.swarm.leave(force=True)
+        await leave_cluster(worker.swarm, force=True)
         await worker.join(cluster(manager).root_ca.join_token_worker, manager)
         assert worker.swarm.state == "active"
 
@@ -836,9 +843,9 @@ async def test_a_node_with_damaged_files_reports_them_and_can_leave(tmp_path: Pa
         with pytest.raises(Unavailable, match="already part of a swarm"):
             await machine.init()
         with pytest.raises(Unavailable, match="may hold the last copy of the cluster's state"):
-            await machine.swarm.leave(force=False)
+            await leave_cluster(machine.swarm, force=False)
         assert list((machine.folder / "swarm" / "raft").glob("*.wal"))
-        await machine.swarm.leave(force=True)
+        await leave_cluster(machine.swarm, force=True)
         assert (machine.swarm.state, machine.forgotten) == ("inactive", 1)
         await machine.init()
 
@@ -911,13 +918,14 @@ async def test_a_manager_restores_its_state_file_from_the_raft_log(
     tmp_path: Path, unlock: bool
 ) -> None:
     async with machines(tmp_path, 1) as (machine,):
-        await machine.swarm.init(
+        await create_cluster(
+            machine.swarm,
             InitRequest(
                 listen_addr=machine.address,
                 advertise_addr=machine.address,
                 data_path_addr="127.0.0.99",
                 auto_lock_managers=unlock,
-            )
+            ),
         )
         key = cluster(machine).unlock_key
         member = machine.swarm.member
@@ -972,7 +980,7 @@ async def test_a_damaged_raft_log_stops_the_manager_with_an_error(tmp_path: Path
         await until("the damage shows", lambda: machine.swarm.state == "error")
         assert "the Raft log is damaged" in machine.swarm.error
         with pytest.raises(Unavailable, match="may hold the last copy"):
-            await machine.swarm.leave(force=False)
+            await leave_cluster(machine.swarm, force=False)
 
 
 async def add_config(machine: Machine, name: str) -> None:
@@ -999,9 +1007,9 @@ async def test_a_forced_new_cluster_has_the_undamaged_part_of_the_log(tmp_path: 
         await machine.restart()
         await until("the damage shows", lambda: machine.swarm.state == "error")
         with pytest.raises(Conflict, match="keeps the damaged log"):
-            await machine.swarm.prospect()
+            await force_prospect(machine.swarm)
         asked = InitRequest(data_path_addr="127.0.0.9")
-        assert await machine.swarm.force_new_cluster(asked) == id
+        assert await force_new_cluster(machine.swarm, asked) == id
         assert machine.swarm.member is not None
         assert machine.swarm.member.state.data_path == "127.0.0.9"
         found = configs(machine)
@@ -1024,7 +1032,7 @@ async def test_a_leader_with_a_failing_component_hands_over(tmp_path: Path) -> N
         assert member.manager is not None
         member.manager.dispatcher.fail()
         await until("the other leads", lambda: made[1].leads)
-        await made[0].swarm.leave(force=True)
+        await leave_cluster(made[0].swarm, force=True)
         await until("it leads alone", lambda: voters(made[1]) == 1 and made[1].leads)
         member = made[1].swarm.member
         assert member is not None

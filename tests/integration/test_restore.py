@@ -19,6 +19,7 @@ from manager.backup.key import make_key
 from manager.backup.live import live_backup
 from manager.backup.restore import Backup, read_backup
 from node.membership.identity import IdentityFiles
+from node.membership.recover_cluster import restore_cluster, restore_plan
 from node.membership.requests import InitRequest
 from tests.support.formation import Machine, machines, until
 
@@ -52,7 +53,7 @@ async def test_a_cluster_can_be_restored_on_another_machine(tmp_path: Path) -> N
         await first.store.update(lambda tx: tx.put(secret))
         backup = await backed_up(second, first)
         with pytest.raises(Conflict, match=f"still run: {first.address}, {second.address}"):
-            await new.swarm.restore(backup, asked(new))
+            await restore_cluster(new.swarm, backup, asked(new))
         assert new.swarm.state == "inactive"
         assert IdentityFiles(new.folder).load() is None
 
@@ -60,14 +61,14 @@ async def test_a_cluster_can_be_restored_on_another_machine(tmp_path: Path) -> N
         before = first.store.version
         await first.swarm.close()
         with pytest.raises(Conflict, match=f"still run: {second.address}"):
-            await new.swarm.restore(backup, asked(new))
+            await restore_cluster(new.swarm, backup, asked(new))
         await second.swarm.close()
-        plan = await new.swarm.restore_plan(backup, asked(new))
+        plan = await restore_plan(new.swarm, backup, asked(new))
         assert plan.against == ()
         assert {one.node_id for one in plan.lost_managers} == lost
         assert new.swarm.state == "inactive"
 
-        await new.swarm.restore(backup, asked(new))
+        await restore_cluster(new.swarm, backup, asked(new))
         await until("it leads", lambda: new.leads)
         view = new.store.view()
         assert view.find(Secret)[0].spec == secret.spec

@@ -19,6 +19,7 @@ from common.protocol.dispatcher import Revoked
 from common.protocol.manager_notice import ManagerNotice
 from manager.api.nodes import Nodes
 from manager.ca.certificates import BACK_DATE
+from node.membership.recover_cluster import force_new_cluster
 from node.membership.requests import InitRequest
 from tests.support.formation import Machine, machines, until
 
@@ -99,7 +100,7 @@ async def test_all_nodes_refuse_a_demoted_and_then_removed_manager(tmp_path: Pat
                 with pytest.raises(Forbidden, match="was removed"):
                     await call(machine, LAYER)
 
-            files = worker.swarm._deps.files
+            files = worker.swarm.deps.files
             await until("it is saved", lambda: bool(files.load()[0].revoked.removed))
             for machine in (former, follower, leader):
                 await machine.swarm.close()
@@ -123,5 +124,5 @@ async def test_workers_follow_a_demoted_manager_that_forces_a_new_cluster(tmp_pa
             await member.connect(manager.address)
         # Certificates count whole seconds.
         await until("the next second", lambda: (manager.clock.now() - BACK_DATE - start).seconds)
-        await manager.swarm.force_new_cluster(InitRequest())
+        await force_new_cluster(manager.swarm, InitRequest())
         await until("the worker has a session", lambda: member.state.revoked == Revoked())

@@ -39,7 +39,7 @@ from worker.task_needs import TaskNeeds
 LEADING = RaftStatus(role="leader", term=1, leader_id="", members=(), commit=1, applied=1)
 
 
-async def _refuse(*_: object, **__: object) -> None:
+def _refuse(*_: object, **__: object) -> None:
     raise Conflict("this node stays in its cluster")
 
 
@@ -123,8 +123,8 @@ async def api_daemon(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[B
     await builds.open()
     swarm = SimpleNamespace(
         state="active", is_manager_starting_or_stopping=False, node_id="n1", address="", error="",
-        managers=[], is_manager=True, member=None, check_unlocked=lambda: None, prospect=dict,
-        init=_refuse, join=_refuse, leave=_refuse, unlock=_refuse, force_new_cluster=_refuse,
+        managers=[], is_manager=True, member=None, check_unlocked=lambda: None,
+        damage=None, exclusively=_refuse, unlock=_refuse,
     )  # fmt: skip
     yield cast(
         Backend,

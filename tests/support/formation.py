@@ -34,7 +34,9 @@ from manager.component_types import Term
 from manager.raft.node import RaftNode
 from manager.store.store import Store
 from node.api.cluster.events import relay
+from node.membership.create_cluster import create_cluster
 from node.membership.identity import IdentityFiles
+from node.membership.join_cluster import join_cluster
 from node.membership.member import AgentMembership, MembershipDeps
 from node.membership.requests import InitRequest, JoinRequest
 from node.membership.swarm import Swarm
@@ -261,23 +263,25 @@ class Machine:
         self.forgotten += 1
 
     async def init(self, *, autolock: bool = False, spec: ClusterSpec | None = None) -> str:
-        return await self.swarm.init(
+        return await create_cluster(
+            self.swarm,
             InitRequest(
                 listen_addr=self.address,
                 advertise_addr=self.address,
                 auto_lock_managers=autolock,
                 spec=spec or ClusterSpec(),
-            )
+            ),
         )
 
     async def join(self, token: str, *remotes: "Machine") -> None:
-        await self.swarm.join(
+        await join_cluster(
+            self.swarm,
             JoinRequest(
                 listen_addr=self.address,
                 advertise_addr=self.address,
                 remote_addrs=tuple(remote.address for remote in remotes),
                 join_token=token,
-            )
+            ),
         )
 
     async def restart(self) -> None:
@@ -337,7 +341,7 @@ def certificates_without_child_processes() -> Iterator[None]:
         for module in (
             "node.membership.security_config",
             "node.membership.restore",
-            "node.membership.swarm",
+            "node.membership.join_cluster",
             "node.membership.root_ca",
             "node.membership.expired_certificate",
         ):

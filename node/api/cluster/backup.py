@@ -112,8 +112,10 @@ class BackupRoutes:
                 await asyncio.to_thread(_append, file, chunk)
             file.seek(0)
             backup = await asyncio.to_thread(read_backup, file, "the backup", key)
+        from node.membership.recover_cluster import restore_cluster, restore_plan
+
         swarm = self._daemon.load_swarm()
-        plan = await (swarm.restore_plan if is_dry_run else swarm.restore)(backup, asked)
+        plan = await (restore_plan if is_dry_run else restore_cluster)(swarm, backup, asked)
         return json_response(plan)
 
 

@@ -37,19 +37,24 @@ class SwarmRoutes:
         ]
 
     async def init(self, request: web.Request) -> web.StreamResponse:
+        from node.membership.create_cluster import create_cluster
+        from node.membership.recover_cluster import force_new_cluster, force_prospect
+
         asked = await params.read(request, InitRequest)
         if params.strict_flag(request, "dryRun"):
             if not asked.force_new_cluster:
                 raise Invalid("dryRun can only be used with ForceNewCluster")
-            return json_response(await self._daemon.load_swarm().prospect())
+            return json_response(await force_prospect(self._daemon.load_swarm()))
         if asked.force_new_cluster and self._daemon.swarm.state != "inactive":
-            return json_response(await self._daemon.load_swarm().force_new_cluster(asked))
+            return json_response(await force_new_cluster(self._daemon.load_swarm(), asked))
         self._refuse_member()
-        return json_response(await self._daemon.load_swarm().init(asked))
+        return json_response(await create_cluster(self._daemon.load_swarm(), asked))
 
     async def join(self, request: web.Request) -> web.StreamResponse:
+        from node.membership.join_cluster import join_cluster
+
         self._refuse_member()
-        await self._daemon.load_swarm().join(await params.read(request, JoinRequest))
+        await join_cluster(self._daemon.load_swarm(), await params.read(request, JoinRequest))
         return web.Response(status=200)
 
     def _refuse_member(self) -> None:
@@ -61,9 +66,11 @@ class SwarmRoutes:
             )
 
     async def leave(self, request: web.Request) -> web.StreamResponse:
+        from node.membership.leave_cluster import leave_cluster
+
         if self._daemon.swarm.state == "inactive":
             raise Unavailable("This node is not part of a swarm")
-        await self._daemon.load_swarm().leave(force=params.flag(request, "force"))
+        await leave_cluster(self._daemon.load_swarm(), force=params.flag(request, "force"))
         return web.Response(status=200)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:

@@ -20,9 +20,13 @@ from manager.ca.authority import removed
 from manager.ca.certificates import sign
 from manager.raft.errors import LogCorrupted
 from manager.raft.keyring import Keyring
-from node.membership import swarm as swarm_module
+from node.membership import create_cluster as creation
+from node.membership import recover_cluster as recovery
+from node.membership.create_cluster import create_cluster
 from node.membership.identity import IdentityFiles, NodeIdentity
+from node.membership.leave_cluster import leave_cluster
 from node.membership.member import ClusterMembership, MembershipDeps
+from node.membership.recover_cluster import force_new_cluster
 from node.membership.requests import InitRequest
 from node.membership.swarm import Swarm
 from tests.support.memory_proposer import LoopClock
@@ -86,7 +90,7 @@ async def test_only_disk_errors_of_swarm_commands_are_blamed_on_the_disk(
     swarm = Swarm(deps, forget)
     swarm.error = "this node cannot take part in its cluster"
     with pytest.raises(Unavailable, match=says):
-        await swarm.leave(force=True)
+        await leave_cluster(swarm, force=True)
 
 
 async def test_a_manager_that_continues_with_a_part_of_its_log_counts_as_recovered(
@@ -95,15 +99,15 @@ async def test_a_manager_that_continues_with_a_part_of_its_log_counts_as_recover
     """Otherwise, it would assume that the other nodes are just starting, and wait for them."""
     started: list[ClusterMembership] = []
 
-    monkeypatch.setattr(swarm_module, "machine_interfaces", list)
-    monkeypatch.setattr(swarm_module, "continue_with_rest", no_work)
+    monkeypatch.setattr(recovery, "machine_interfaces", list)
+    monkeypatch.setattr(recovery, "continue_with_rest", no_work)
     swarm = Swarm(deps, no_work)
     state = replace(STATE, managers=(Manager(node_id=STATE.node_id, address=STATE.address),))
     swarm._member = before = ClusterMembership(deps, state, CREDENTIALS)
-    swarm._damage = LogCorrupted(deps.files.raft_folder, 0, "damaged")
-    monkeypatch.setattr(swarm, "_run", started.append)
-    monkeypatch.setattr(swarm, "_wait_leader", no_work)
-    await swarm.force_new_cluster(InitRequest())
+    swarm.damage = LogCorrupted(deps.files.raft_folder, 0, "damaged")
+    monkeypatch.setattr(swarm, "run", started.append)
+    monkeypatch.setattr(swarm, "wait_leader", no_work)
+    await force_new_cluster(swarm, InitRequest())
     for member in (before, *started):
         await member.close()
     assert [member._recovered for member in started] == [True]
@@ -117,20 +121,20 @@ async def test_a_failed_swarm_init_closes_its_socket_after_the_listener_has_ende
     sockets: list[socket.socket] = []
     was_open: list[bool] = []
 
-    async def create(_: object, __: object, bound: socket.socket) -> None:
+    async def create(_: Swarm, __: object, ___: object, bound: socket.socket) -> None:
         sockets.append(bound)
         raise Unavailable("the manager did not start in time")
 
     async def end_membership() -> None:
         was_open.extend(each.fileno() >= 0 for each in sockets)
 
-    monkeypatch.setattr(swarm, "_create", create)
-    monkeypatch.setattr(swarm, "_end_membership", end_membership)
-    monkeypatch.setattr(swarm_module, "check_data_port", lambda _: None)
+    monkeypatch.setattr(creation, "_create", create)
+    monkeypatch.setattr(swarm, "end_membership", end_membership)
+    monkeypatch.setattr(creation, "check_data_port", lambda _: None)
     with socket.create_server(("127.0.0.1", 0)) as free:
         listen = f"127.0.0.1:{free.getsockname()[1]}"
     with pytest.raises(Unavailable, match="did not start in time"):
-        await swarm.init(InitRequest(listen_addr=listen, advertise_addr="127.0.0.1"))
+        await create_cluster(swarm, InitRequest(listen_addr=listen, advertise_addr="127.0.0.1"))
     assert was_open == [True]
     assert [each.fileno() for each in sockets] == [-1]
 
@@ -215,7 +219,7 @@ async def test_an_error_in_the_usage_history_does_not_end_the_membership(
 
 async def test_a_membership_that_ends_at_once_closes_its_connections(deps: MembershipDeps) -> None:
     swarm, member = Swarm(deps, no_work), ClusterMembership(deps, STATE, HELD)
-    swarm._run(member)
+    swarm.run(member)
     await swarm.close()
     assert member.trust.client._calls.closed
 

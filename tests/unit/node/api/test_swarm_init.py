@@ -12,16 +12,17 @@ from node.api.cluster.swarm import SwarmRoutes
 
 @pytest.mark.parametrize(("state", "expect"), [("inactive", b'"made"'), ("active", b'"forced"')])
 async def test_force_new_cluster_outside_a_cluster_is_a_normal_swarm_init(
-    state: str, expect: bytes
+    state: str, expect: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def made(_: object) -> str:
+    async def made(*_: object) -> str:
         return "made"
 
-    async def forced(_: object) -> str:
+    async def forced(*_: object) -> str:
         return "forced"
 
-    swarm = SimpleNamespace(init=made, force_new_cluster=forced)
-    daemon: Any = SimpleNamespace(swarm=SimpleNamespace(state=state), load_swarm=lambda: swarm)
+    monkeypatch.setattr("node.membership.create_cluster.create_cluster", made)
+    monkeypatch.setattr("node.membership.recover_cluster.force_new_cluster", forced)
+    daemon: Any = SimpleNamespace(swarm=SimpleNamespace(state=state), load_swarm=object)
     request = make_mocked_request(
         "POST", "/swarm/init", headers={"Content-Type": "application/json"}
     )

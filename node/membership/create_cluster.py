@@ -1,0 +1,89 @@
+"""Carries out `swarm init`. If it fails, the node deletes its new files."""
+
+import asyncio
+import contextlib
+import logging
+import socket
+from functools import partial
+
+from common.asyncio_tasks import run_in_thread_shielded
+from common.errors import (
+    Unavailable,
+)
+from manager.manager import make_log
+from manager.raft.keyring import guard_of
+from manager.raft.message import Member as RaftMember
+from node.host.address import (
+    machine_interfaces,
+)
+from node.membership.asked_addresses import bind_asked, bind_in_thread, check_data_port
+from node.membership.identity import NodeIdentity
+from node.membership.init import (
+    check_init,
+    first_cluster,
+    first_identity,
+    first_node,
+    unlock_key,
+)
+from node.membership.member import ClusterMembership
+from node.membership.requests import InitRequest
+from node.membership.root_ca import first_certificate
+from node.membership.swarm import WELCOME_S, Swarm
+
+log = logging.getLogger(__name__)
+
+
+async def create_cluster(swarm: Swarm, asked: InitRequest) -> str:
+    """Create a cluster with this node as its first manager. Return the node's id."""
+    async with swarm.exclusively():
+        check_init(asked, swarm.deps.config)
+        interfaces = await asyncio.to_thread(machine_interfaces)
+        config, ids = swarm.deps.config, swarm.deps.ids
+        state = first_identity(asked, config, ids, interfaces, ids.new())
+        await asyncio.to_thread(check_data_port, asked.data_path_port or config.data_path_port)
+        bound = await bind_in_thread(partial(bind_asked, state.listen, config))
+        try:
+            await _create(swarm, asked, state, bound)
+        except BaseException:
+            await swarm.end_membership()
+            bound.close()  # not before, because the cluster listener may still wait for it
+            raise
+        return state.node_id
+
+
+async def _create(
+    swarm: Swarm, asked: InitRequest, state: NodeIdentity, bound: socket.socket
+) -> None:
+    files = swarm.deps.files
+    credentials, root = await first_certificate(
+        state,
+        asked.spec.ca_config,
+        swarm.deps.clock.now(),
+        swarm.deps.rng,
+        swarm.deps.config.proxies,
+    )
+    await run_in_thread_shielded(files.begin)
+    key = unlock_key(asked, swarm.deps.rng)
+    await run_in_thread_shielded(files.keyring.set_guard, guard_of(key))
+    await run_in_thread_shielded(partial(files.save_credentials, credentials, sealed=True))
+    raft_member = RaftMember(state.raft_id, state.node_id, state.address)
+    await make_log(files.raft_folder, raft_member, files.keyring)
+    member = ClusterMembership(swarm.deps, state, credentials, new=True)
+    await member.listen(bound)
+    swarm.run(member)
+    cluster = first_cluster(asked, state, root, swarm.deps.config, key)
+    node = first_node(asked, state, swarm.deps.clock.now())
+    try:
+        await swarm.while_running(member.create_cluster(cluster, node))
+    except TimeoutError as error:
+        raise Unavailable(
+            "the new cluster's manager did not start in time, so there is no cluster: try "
+            "again when this machine has less to do"
+        ) from error
+    await run_in_thread_shielded(files.save_state, state)
+    member.start_agent()
+    # The cluster exists, even if the agent of this node has no session yet.
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(WELCOME_S):
+            await swarm.while_running(member.welcomed.wait())
+    log.info("created a cluster", extra={"cluster": state.cluster_id, "node": state.node_id})

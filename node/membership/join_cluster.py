@@ -1,0 +1,161 @@
+"""Carries out `swarm join`.
+
+If it fails before the node is in the cluster, the node deletes its new files. It also asks the
+managers to forget the node.
+"""
+
+import asyncio
+import contextlib
+import logging
+from functools import partial
+
+from common import rpc, tls
+from common.asyncio_tasks import run_in_thread_shielded
+from common.csr import new_csr
+from common.errors import (
+    Invalid,
+    ShoalError,
+    Unavailable,
+)
+from common.protocol.ca import IssueRequest
+from common.protocol.dispatcher import Manager as ManagerAddress
+from common.tls import MANAGER, Credentials
+from common.to_process import run_in_process
+from manager.ca import join_tokens
+from node.host.address import (
+    join_address,
+    machine_interfaces,
+    source_address,
+    split_port,
+)
+from node.membership.asked_addresses import addresses, bind_asked, bind_in_thread
+from node.membership.identity import NodeIdentity
+from node.membership.init import (
+    availability,
+)
+from node.membership.join import request_certificate
+from node.membership.member import ClusterMembership
+from node.membership.requests import JoinRequest
+from node.membership.swarm import WELCOME_S, Swarm
+
+log = logging.getLogger(__name__)
+
+
+async def join_cluster(swarm: Swarm, asked: JoinRequest) -> None:
+    """Join the cluster of `asked.join_token`. The token decides the node's role."""
+    async with swarm.exclusively():
+        token = join_tokens.parse(asked.join_token)
+        config = swarm.deps.config
+        remotes = _remotes(asked.remote_addrs, config.listen_port)
+        interfaces = await asyncio.to_thread(machine_interfaces)
+        source = ""
+        if not (asked.advertise_addr or config.advertise_addr):
+            source = await asyncio.to_thread(_source, remotes)
+        own = addresses(asked, config, interfaces, source)
+        key, request = await run_in_process(new_csr)
+        body = IssueRequest(
+            token=asked.join_token.strip(),
+            request=request.decode(),
+            availability=availability(asked.availability),
+        )
+        swarm.joining = True
+        try:
+            remote, root, issued = await request_certificate(remotes, token, body)
+            state = NodeIdentity(
+                node_id=issued.node_id,
+                cluster_id=issued.cluster_id,
+                managers=(ManagerAddress(node_id="", address=remote),),
+                **own._asdict(),
+            )
+            credentials = Credentials(
+                root=issued.roots.encode() or root,
+                certificate=issued.certificate.encode(),
+                key=key,
+            )
+            await _complete_join(swarm, state, credentials)
+        finally:
+            swarm.joining = False
+
+
+async def _complete_join(swarm: Swarm, state: NodeIdentity, credentials: Credentials) -> None:
+    files, member = swarm.deps.files, None
+    try:
+        member = ClusterMembership(swarm.deps, state, credentials)
+        await run_in_thread_shielded(files.begin)
+        sealed = member.trust.role == MANAGER
+        await run_in_thread_shielded(partial(files.save_credentials, credentials, sealed=sealed))
+        if member.trust.role == MANAGER:
+            config = swarm.deps.config
+            await member.listen(await bind_in_thread(partial(bind_asked, state.listen, config)))
+            await member.join_raft()
+        else:
+            await run_in_thread_shielded(files.save_state, state)
+    except BaseException:
+        is_manager = member is not None and member.trust.role == MANAGER
+        await _abandon(state, credentials, is_manager=is_manager)
+        if member is not None:
+            await member.close()
+        await swarm.end_membership()
+        raise
+    swarm.run(member)
+    await _wait_joined(swarm, member)
+    log.info("joined a cluster", extra={"cluster": state.cluster_id, "node": state.node_id})
+
+
+async def _wait_joined(swarm: Swarm, member: ClusterMembership) -> None:
+    """Wait until the agent has a session and, for some seconds, until the manager has a vote.
+
+    Raises Unavailable if the agent gets no session in time. The agent then continues to try.
+    """
+    try:
+        async with asyncio.timeout(WELCOME_S):
+            await swarm.while_running(member.welcomed.wait())
+    except TimeoutError as error:
+        raise Unavailable(
+            "Timeout was reached before node joined. The attempt to join the swarm will "
+            'continue in the background. Use the "docker info" command to see the current '
+            "swarm status of your node."
+        ) from error
+    # Wait until this manager has a vote in the Raft group. Before that, the loss of another
+    # manager may stop the cluster.
+    if member.trust.role == MANAGER:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(WELCOME_S / 2):
+                await swarm.while_running(member.wait_until_voter())
+
+
+def _remotes(given: tuple[str, ...], default_port: int) -> list[str]:
+    if not given:
+        raise Invalid("the address of a manager is missing: shoal swarm join --token T HOST:PORT")
+    return [join_address(*split_port(one, default_port, "remote address")) for one in given]
+
+
+def _source(remotes: list[str]) -> str:
+    """Return the address of this machine from which it can reach one of `remotes`.
+
+    The first one that can be resolved and has a route counts. Call it in a thread: it blocks.
+    Raises Invalid if there is none.
+    """
+    *others, last = remotes
+    for remote in others:
+        with contextlib.suppress(Invalid):
+            return source_address(remote)
+    return source_address(last)
+
+
+async def _abandon(state: NodeIdentity, credentials: Credentials, *, is_manager: bool) -> None:
+    """Tell the managers to remove a node that could not complete its join.
+
+    A manager may already be in the Raft group. It has to leave the group, because the leader would
+    refuse another manager with the same address.
+    """
+    with contextlib.suppress(ShoalError, OSError):  # OSError: the certificate is damaged
+        client = rpc.Client(tls.client_context(credentials.root, credentials))
+        manager = state.managers[0].address
+        try:
+            if is_manager:
+                with contextlib.suppress(ShoalError):
+                    await client.call(manager, "POST", "/raft/leave", {})
+            await client.call(manager, "POST", "/ca/abandon", {})
+        finally:
+            await client.close()

@@ -1,0 +1,151 @@
+"""Continues a cluster that has lost its managers for good.
+
+If all are lost, `restore_cluster` starts from a backup. If this manager is left without a quorum,
+`force_new_cluster` starts from its Raft log. Either way, this node becomes the only manager.
+"""
+
+import asyncio
+import logging
+
+import msgspec
+
+from common.errors import (
+    Conflict,
+    ShoalError,
+    Unavailable,
+)
+from manager.backup.restore import Backup
+from manager.force_new_cluster import Prospect, check_lost, prospect, wait_until_leader_lost
+from manager.manager import Manager
+from manager.raft.errors import LogCorrupted
+from node.host.address import (
+    machine_interfaces,
+)
+from node.membership.force_new_cluster import (
+    check_force,
+    continue_alone,
+    continue_with_rest,
+    readdressed,
+)
+from node.membership.member import ClusterMembership
+from node.membership.requests import IN_A_CLUSTER, InitRequest
+from node.membership.restore import RestorePlan, prepare, write_files
+from node.membership.swarm import Swarm
+
+log = logging.getLogger(__name__)
+
+
+async def restore_plan(swarm: Swarm, backup: Backup, asked: InitRequest) -> RestorePlan:
+    """Return the effects that `restore_cluster` would have, and the reasons against it."""
+    deps = swarm.deps
+    found = await prepare(backup, asked, deps.config, deps.clock, deps.ids)
+    if swarm.state == "inactive":
+        return found.plan
+    return msgspec.structs.replace(found.plan, against=(IN_A_CLUSTER,))
+
+
+async def restore_cluster(swarm: Swarm, backup: Backup, asked: InitRequest) -> RestorePlan:
+    """Continue the cluster in `backup` with this node as its only manager.
+
+    Raises Unavailable if this node is in a cluster. Raises Conflict if `restore_plan` would
+    return other reasons against it, for example because a manager of the cluster still answers.
+    If the daemon crashes while it writes the files, this node is in no cluster, as before.
+    """
+    deps = swarm.deps
+    async with swarm.exclusively():
+        found = await prepare(backup, asked, deps.config, deps.clock, deps.ids)
+        if found.plan.against or found.state is None or found.credentials is None:
+            raise Conflict(". ".join(found.plan.against))
+        state, credentials = found.state, found.credentials
+        try:
+            await write_files(deps.files, backup, state, credentials, deps.clock.now())
+        except BaseException:
+            await swarm.end_membership()
+            raise
+        member = ClusterMembership(deps, state, credentials, recovered=True)
+        swarm.run(member)
+        await swarm.wait_leader(member)
+        log.warning("restored the cluster from a backup", extra={"cluster": state.cluster_id})
+        return found.plan
+
+
+async def force_prospect(swarm: Swarm) -> Prospect:
+    """Return what `force_new_cluster` would keep and what it would lose.
+
+    Raises ShoalError if `force_new_cluster` would be refused, or if the Raft log is damaged.
+    """
+    if swarm.damage is not None:
+        raise Conflict(
+            "the contents of a damaged Raft log cannot be shown beforehand; without --dry-run "
+            "this manager continues with all readable entries, and keeps the damaged log"
+        )
+    await wait_until_leader_lost(_running_manager(swarm))
+    return prospect(_running_manager(swarm))
+
+
+async def force_new_cluster(swarm: Swarm, asked: InitRequest) -> str:
+    """Continue this node's cluster with this node as its only manager. Return the node's id.
+
+    Raises ShoalError. If the Raft log could not be changed, the cluster stays as it was.
+    """
+    async with swarm.exclusively(member=True):
+        check_force(asked)
+        if swarm.damage is not None:
+            return await _continue_with_rest(swarm, asked, swarm.damage)
+        await wait_until_leader_lost(_running_manager(swarm))
+        check_lost(_running_manager(swarm))
+        before = swarm.member
+        assert before is not None
+        interfaces = await asyncio.to_thread(machine_interfaces)
+        state = before.state
+        alone = readdressed(asked, state, swarm.deps.config, interfaces)
+        await swarm.close()
+        try:
+            await continue_alone(swarm.deps.files, alone, swarm.deps.clock)
+            await asyncio.to_thread(swarm.deps.files.save_state, alone)
+            state = alone
+        finally:
+            member = ClusterMembership(swarm.deps, state, before.trust.credentials, recovered=True)
+            swarm.run(member)
+        member.trust.renew_soon()  # in case one of the next two steps fails
+        await swarm.wait_leader(member)
+        try:
+            await member.trust.renew()
+        except ShoalError as error:
+            log.warning("cannot renew the certificate", extra={"reason": str(error)})
+        log.warning("continued the cluster with this node as its only manager (force-new-cluster)")
+        return state.node_id
+
+
+async def _continue_with_rest(swarm: Swarm, asked: InitRequest, damage: LogCorrupted) -> str:
+    """Continue with the readable part of a damaged log.
+
+    Raises Conflict if there are other managers, because they may have the complete log.
+    """
+    before = swarm.member
+    assert before is not None
+    state, deps = before.state, swarm.deps
+    if any(one.node_id != state.node_id for one in state.managers):
+        raise Conflict(f"other managers may have all of the log. {damage}")
+    interfaces = await asyncio.to_thread(machine_interfaces)
+    state = readdressed(asked, state, deps.config, interfaces)
+    await continue_with_rest(deps.files, state, deps.clock)
+    await asyncio.to_thread(deps.files.save_state, state)
+    member = ClusterMembership(deps, state, before.trust.credentials, recovered=True)
+    swarm.run(member)
+    await swarm.wait_leader(member)
+    return state.node_id
+
+
+def _running_manager(swarm: Swarm) -> Manager:
+    swarm.check_unlocked()
+    if swarm.member is None and not swarm.error:
+        raise Unavailable(
+            "This node is not part of a swarm, so there is no cluster to continue; leave out "
+            "--force-new-cluster"
+        )
+    manager = swarm.member.manager if swarm.member else None
+    if manager is None:
+        why = f": {swarm.error}" if swarm.error else ""
+        raise Conflict(f"this node runs no manager, so it cannot force a new cluster{why}")
+    return manager
