@@ -26,7 +26,7 @@ from tests.support.network_world import NetMachine, NetworkWorld
 from worker.network import endpoint_table as table
 from worker.network.controller import vips
 from worker.network.controller.attachable import Attachments
-from worker.network.controller.controller import NetworkController
+from worker.network.controller.cluster_networks import ClusterNetworks
 from worker.network.controller.vips import Vips
 from worker.network.dns.resolver import Resolver
 from worker.network.ingress.nat_table import NatTable
@@ -98,9 +98,9 @@ class Chaos:
                 await node.end_box(rng.choice(sorted(node.boxes)))
             case "forget":  # release its containers' addresses, as after a day's absence
                 await world.store.update(lambda tx: attachments.delete_all(tx, node.id))
-            case "audit" if node.networks._opened:
+            case "audit" if node.networks._operations.opened:
                 await node.networks.audit()
-                for box in node.networks._resolvers.served:
+                for box in node.networks._state.resolvers.served:
                     node.names(box)  # containers send DNS queries all the time
 
     async def _create(self, node: NetMachine) -> None:
@@ -114,7 +114,7 @@ class Chaos:
 
     async def _end(self, node: NetMachine) -> None:
         live = [id for id in node.engine.tasks() if (s := node.engine.observe(id)) and s.live]
-        if live and node.networks._opened:
+        if live and node.networks._operations.opened:
             await node.engine.end(self.rng.choice(live), 1)  # type: ignore[attr-defined]
 
     async def _serve(self, name: str) -> None:
@@ -248,12 +248,12 @@ def old_public_keys_stay(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(encryption.Device, "program", remembered)
 
 
-async def _nothing(self: NetworkController) -> None:
+async def _nothing(self: ClusterNetworks) -> None:
     pass
 
 
 def refused_changes_are_not_repeated(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(NetworkController, "_repair", _nothing)
+    patch.setattr(ClusterNetworks, "_repair", _nothing)
 
 
 def dns_answers_are_cached_forever(patch: pytest.MonkeyPatch) -> None:

@@ -187,7 +187,7 @@ class Lab:
             await self.stop_server(server)
         differences = await self.differences()
         for node in self.nodes:
-            for name in node.networks.sandboxes() if node.networks._opened else ():
+            for name in node.networks.sandboxes() if node.networks._operations.opened else ():
                 await node.networks.close_sandbox(name)
             await node.networks.close()
         for descriptor in self._descriptors:
@@ -200,7 +200,7 @@ class Lab:
         """Return all differences between the nodes' kernels and endpoint tables, now or earlier."""
         found = []
         for node in self.nodes:
-            if node.networks._opened:
+            if node.networks._operations.opened:
                 found += [f"n{node.number}: {item}" for item in await node.networks.audit()]
                 counts = node.networks.counts
                 if not found and counts.differences and not self.broken:

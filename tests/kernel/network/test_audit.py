@@ -142,7 +142,7 @@ async def test_network_state_that_others_remove_is_repaired_at_once(
         sh("nsenter", f"--net=/run/netns/{task.netns}", *command.split())
         async with asyncio.timeout(DEADLINE_S):
             while task.networks.counts.repairs < count:
-                await asyncio.gather(*task.networks._running._tasks)
+                await asyncio.gather(*task.networks._operations.running._tasks)
                 await asyncio.sleep(0)
         assert await ask(f"{lab.prefix}-client", other.address, 8080, 5) == {"web.10": 5}, command
 
@@ -156,7 +156,7 @@ async def test_the_audit_also_repairs_wrong_data_in_memory(make_lab: MakeLab) ->
     await lab.put(NETWORK, web.entry)
     await web.add(lab.nodes[0], "10.0.1.10")
     networks = lab.nodes[0].networks
-    machine = networks._machine
+    machine = networks._state.machine
     machine._table.publish((), {("tcp", 9999): {("10.192.4.9", 80)}})
     assert {item.part for item in await networks.audit()} == {"ports"}
     machine.vips._groups[NETWORK.id].members.clear()
@@ -167,6 +167,6 @@ async def test_the_audit_also_repairs_wrong_data_in_memory(make_lab: MakeLab) ->
         part = getattr(machine.vips.sockets._maps, name)
         part.delete(part.items())
         assert {item.part for item in await networks.audit()} == {"sockets"}
-    networks._table._names.clear()
+    networks._state.table._names.clear()
     assert {item.part for item in await networks.audit()} == {"names"}
     assert await networks.audit() == []

@@ -47,7 +47,7 @@ async def test_only_clients_of_a_removed_task_are_searched(
     assert not any(searched)
     await node.networks.close_sandbox(called.sandbox.id)
     await lab.remove(called.endpoint, called.backend)
-    namespaces = node.networks._machine.sandboxes.namespaces
+    namespaces = node.networks._state.machine.sandboxes.namespaces
     assert list(filter(None, searched)) == [namespaces[client.sandbox.id]]
     assert await say(flow) == "!ConnectionResetError"
     flow.kill()

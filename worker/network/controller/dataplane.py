@@ -1,7 +1,7 @@
 """Configures the kernel for all networks of this node.
 
 The methods make the kernel match the endpoint table and the records. After an error, the kernel may
-have only a part of a change, until `NetworkController` repairs it. Methods that read or change the
+have only a part of a change, until `ClusterNetworks` repairs it. Methods that read or change the
 kernel's state run one after the other, on the thread of `NamespaceHelper`.
 """
 

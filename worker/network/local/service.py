@@ -1,6 +1,6 @@
 """Checks requests for networks of this node, lists these networks, and sends their events.
 
-`NetworkController` carries the requests out.
+`OwnNetworks` carries the requests out.
 """
 
 import datetime as dt

@@ -164,8 +164,8 @@ async def test_a_daemon_killed_at_any_step_leaves_nothing_behind(
                 await scenario(first)
                 killed = False
             except Killed:
-                first._opened = False
-                await first._resolvers.close()
+                first._operations.opened = False
+                await first._state.resolvers.close()
         second = networks(folder, machine)
         await second.open()
         if scenario is not use_local_networks:
@@ -210,11 +210,11 @@ async def test_after_a_crash_a_container_is_on_the_network_in_its_record(
             with contextlib.suppress(Killed):
                 await first.reconnect("c", (two,))
                 killed = False
-        first._opened = False
-        await first._resolvers.close()
+        first._operations.opened = False
+        await first._state.resolvers.close()
         second = networks(folder, machine)
         await second.open()
-        (endpoint,) = second._records["c"].legs
+        (endpoint,) = second._state.records["c"].legs
         inside = kernel.kept(Path(second.sandboxes()["c"].netns))
         link = inside.named("eth0")
         if endpoint.near:
@@ -246,7 +246,7 @@ async def test_macvlan_networks_can_be_created_after_any_crash(
             with contextlib.suppress(Killed):
                 await first.create(spec, NETWORK)
                 killed = False
-        first._opened = False
+        first._operations.opened = False
         second = networks(folder, machine)
         await second.open()
         assert [link.name for link in home.links.values()] == before, f"killed at step {number}"
@@ -275,7 +275,7 @@ async def test_a_vlan_stays_as_long_as_a_network_uses_it(
             with contextlib.suppress(Killed):
                 await first.remove("one")
                 killed = False
-        first._opened = False
+        first._operations.opened = False
         second = networks(folder, machine)
         await second.open()
         assert kernel.namespace(machine).named("eth0.5") is before, f"killed before step {number}"

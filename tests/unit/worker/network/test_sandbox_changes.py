@@ -20,8 +20,8 @@ from tests.unit.worker.network.test_refusals import (
 )
 from tests.unit.worker.network.test_second_join import NETWORKS
 from worker.network import ipv6_forwarding
-from worker.network.controller.controller import NetworkController
 from worker.network.controller.dataplane import DataPlane
+from worker.network.controller.sandbox_operations import SandboxOperations
 from worker.network.ingress import port_allocator
 from worker.network.ingress.port_allocator import Claim
 from worker.network.ipv6_forwarding import enable6
@@ -94,7 +94,7 @@ async def test_stopping_while_a_sandbox_is_created_leaves_no_prepared_namespace(
             await node.close()
         left = [str(path) for path in (tmp_path / "run/netns").iterdir()]
         assert left == [creation.result().netns]
-        assert not node._running
+        assert not node._operations.running.count
 
 
 async def test_a_node_stops_if_an_operation_has_ended_at_the_same_moment(
@@ -105,7 +105,7 @@ async def test_a_node_stops_if_an_operation_has_ended_at_the_same_moment(
         running_node(kernel, tmp_path, joins=False) as node,
         asyncio.TaskGroup() as group,
     ):
-        node._start(node._save())
+        node._operations.start(node._cluster._save())
         group.create_task(node.close())
 
 
@@ -168,7 +168,7 @@ async def test_connecting_a_container_to_an_open_network_publishes_its_ports(
         assert len(node.sandboxes()["c"].interfaces) == 1
         await node.close_sandbox(taken.id)
         assert (await node.reconnect("c", (ONE, TWO))).host_ports == (port,)
-        assert [target.target for target in node._machine.sandboxes.host_targets(0)] == [80]
+        assert [target.target for target in node._state.machine.sandboxes.host_targets(0)] == [80]
 
 
 async def test_a_container_without_its_ports_can_be_disconnected_after_an_upgrade(
@@ -185,7 +185,7 @@ async def test_a_container_without_its_ports_can_be_disconnected_after_an_upgrad
         await node.create(NetworkSpec(name="two"), TWO.network_id)
         await node.open_sandbox(SandboxSpec(id="c", attachments=(ONE,), host_ports=(port,)))
         with monkeypatch.context() as patch:
-            patch.setattr(NetworkController, "_claim_ports", publish_none)
+            patch.setattr(SandboxOperations, "_claim_ports", publish_none)
             await node.reconnect("c", (ONE, TWO))
         await node.open_sandbox(SandboxSpec(id="d", host_ports=(port,)))
         assert len((await node.reconnect("c", (TWO,))).interfaces) == 1
