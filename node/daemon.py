@@ -75,6 +75,7 @@ class Daemon:
 
     def __init__(
         self,
+        *,
         config: DaemonConfig,
         version: str,
         clock: Clock,

@@ -157,7 +157,14 @@ async def _serve(
     loop.add_signal_handler(signal.SIGUSR1, _log_tasks)
     rng = random.SystemRandom()  # tokens and ids must be unpredictable
     make_parts = partial(_make_parts, settings)
-    daemon = Daemon(settings, VERSION, SystemClock(), rng, make_app, make_parts)
+    daemon = Daemon(
+        config=settings,
+        version=VERSION,
+        clock=SystemClock(),
+        rng=rng,
+        make_app=make_app,
+        make_parts=make_parts,
+    )
 
     def stop() -> None:
         """Stop the daemon for good, even if it is just stopping to reload its settings."""

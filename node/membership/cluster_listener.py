@@ -71,6 +71,7 @@ class Listener:
 
     def __init__(
         self,
+        *,
         cluster_id: str,
         root: Callable[[], bytes],
         client: rpc.Client,

@@ -48,6 +48,7 @@ class MachineFollower:
 
     def __init__(
         self,
+        *,
         config: DaemonConfig,
         identity_files: IdentityFiles,
         trust: SecurityConfig,

@@ -165,12 +165,12 @@ class ClusterMembership:
         self._deps = deps
         self.state = state
         self.trust = SecurityConfig(
-            credentials,
-            deps.files,
-            lambda: [self._reachable(address) for address in self.state.manager_addresses],
-            deps.clock,
-            deps.rng,
-            self._revoked,
+            credentials=credentials,
+            files=deps.files,
+            managers=lambda: [self._reachable(address) for address in self.state.manager_addresses],
+            clock=deps.clock,
+            rng=deps.rng,
+            revoked=self._revoked,
         )
         self.manager: Manager | None = None
         self.lock = LockFollower()
@@ -191,12 +191,12 @@ class ClusterMembership:
         self._listener: Listener | None = None
         self._copies = Copies(state.node_id, deps.ids.new())
         self.follower = MachineFollower(
-            deps.config,
-            deps.files,
-            self.trust,
-            self._copies,
-            lambda: self.state,
-            self._use_addresses,
+            config=deps.config,
+            identity_files=deps.files,
+            trust=self.trust,
+            copies=self._copies,
+            state=lambda: self.state,
+            use=self._use_addresses,
         )
         self._layers = LayerRoute(deps.read_layer)
         make_keeper = deps.make_image_keeper
@@ -374,17 +374,17 @@ class ClusterMembership:
         Otherwise, wait until the machine has the address, and the port is free.
         """
         listener = Listener(
-            self.state.cluster_id,
-            lambda: self.trust.issuer,
-            self.trust.client,
-            self._deps.make_api,
-            self._layers,
-            self._volumes,
-            self._notices,
-            self._usage,
-            self._revoked,
-            self._copies,
-            self.images,
+            cluster_id=self.state.cluster_id,
+            root=lambda: self.trust.issuer,
+            client=self.trust.client,
+            api=self._deps.make_api,
+            layers=self._layers,
+            volumes=self._volumes,
+            notices=self._notices,
+            usage=self._usage,
+            revoked=self._revoked,
+            copies=self._copies,
+            images=self.images,
         )
         if bound is None:
             bound = await self.follower.bind_when_possible()

@@ -65,6 +65,7 @@ class SecurityConfig:
 
     def __init__(
         self,
+        *,
         credentials: Credentials,
         files: IdentityFiles,
         managers: Callable[[], Sequence[str]],

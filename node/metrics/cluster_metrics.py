@@ -32,8 +32,11 @@ async def cluster_metrics(manager: Manager) -> AsyncIterator[Metric]:
     )
     yield _nodes(view)
     for name, kind in (
-        ("services", Service), ("networks", Network), ("secrets", Secret), ("configs", Config)
-    ):  # fmt: skip
+        ("services", Service),
+        ("networks", Network),
+        ("secrets", Secret),
+        ("configs", Config),
+    ):
         yield gauge(f"swarm_manager_{name}_total", f"Number of {name}.", view.count(kind))
     if status.is_leader:  # only the leader knows which managers are reachable
         reach = Counter(one.reachability for one in managers_of(status))

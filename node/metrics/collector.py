@@ -72,9 +72,12 @@ class Collector:
         if member is None:
             return
         yield gauge(
-            "swarm_node_info", "The node and its cluster.", 1,
-            swarm_id=member.state.cluster_id, node_id=member.state.node_id,
-        )  # fmt: skip
+            "swarm_node_info",
+            "The node and its cluster.",
+            1,
+            swarm_id=member.state.cluster_id,
+            node_id=member.state.node_id,
+        )
         yield gauge(
             "shoal_certificate_expires_timestamp_seconds",
             "When the certificate of this node ends, in seconds since 1970.",

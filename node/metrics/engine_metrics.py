@@ -78,13 +78,17 @@ def machine_metrics(state_dir: Path) -> Iterator[Metric]:
     disk = os.statvfs(state_dir)
     path = str(state_dir)
     yield gauge(
-        "shoal_disk_size_bytes", "Size of the disk with the daemon's data.",
-        disk.f_blocks * disk.f_frsize, path=path,
-    )  # fmt: skip
+        "shoal_disk_size_bytes",
+        "Size of the disk with the daemon's data.",
+        disk.f_blocks * disk.f_frsize,
+        path=path,
+    )
     yield gauge(
-        "shoal_disk_free_bytes", "Free space on the disk with the daemon's data.",
-        disk.f_bavail * disk.f_frsize, path=path,
-    )  # fmt: skip
+        "shoal_disk_free_bytes",
+        "Free space on the disk with the daemon's data.",
+        disk.f_bavail * disk.f_frsize,
+        path=path,
+    )
 
 
 _CONTAINER_METRICS: tuple[tuple[str, str, Callable[[ContainerUsage], float | None]], ...] = (

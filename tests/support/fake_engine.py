@@ -255,7 +255,9 @@ class FakeNetworks:
         self.error: ShoalError | None = None
         self.applied = 0
         self.news = asyncio.Event()  # set when the machine has new networks, or has removed some
-        self.attachments = Attachments(Table(), tuple, str, rng, _nobody)
+        self.attachments = Attachments(
+            table=Table(), specs=tuple, node_id=str, rng=rng, lost=_nobody
+        )
 
     async def moved(self, timeout_s: float) -> None:
         with contextlib.suppress(TimeoutError):

@@ -216,7 +216,7 @@ def frame() -> Json:
 
 def paths() -> Json:
     """Return the HTTP methods and paths at which a manager answers other daemons."""
-    listener = Listener("cluster", bytes, Mock(), Mock(), Mock())
+    listener = Listener(cluster_id="cluster", root=bytes, client=Mock(), api=Mock(), layers=Mock())
     with patch.object(web.Application, "add_routes", side_effect=InterruptedError) as added:
         with suppress(InterruptedError):  # raised by `added`, so the listener opens no port
             asyncio.run(listener.start(Mock(), Mock()))

@@ -69,7 +69,9 @@ class BackupRoutes:
             self._daemon.clock.now(),
             is_current=is_current,
         )
-        sink = Sink(request, "application/octet-stream", {}, _IDLE_S)
+        sink = Sink(
+            request=request, content_type="application/octet-stream", headers={}, idle_s=_IDLE_S
+        )
         if not is_current:
             mark_stale(sink.response, manager)
         async with sink:

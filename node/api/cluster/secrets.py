@@ -27,6 +27,7 @@ class FileRoutes(Generic[K, S]):
 
     def __init__(
         self,
+        *,
         daemon: Backend,
         path: str,
         spec: type[S],
@@ -93,11 +94,19 @@ class FileRoutes(Generic[K, S]):
 
 
 def secret_routes(daemon: Backend) -> FileRoutes[Secret, SecretSpec]:
-    return FileRoutes(daemon, "/secrets", SecretSpec, lambda api: api.secrets, _without_data)
+    return FileRoutes(
+        daemon=daemon,
+        path="/secrets",
+        spec=SecretSpec,
+        files=lambda api: api.secrets,
+        shown=_without_data,
+    )
 
 
 def config_routes(daemon: Backend) -> FileRoutes[Config, ConfigSpec]:
-    return FileRoutes(daemon, "/configs", ConfigSpec, lambda api: api.configs, _shown)
+    return FileRoutes(
+        daemon=daemon, path="/configs", spec=ConfigSpec, files=lambda api: api.configs, shown=_shown
+    )
 
 
 def _without_data(secret: Secret) -> dict[str, Any]:

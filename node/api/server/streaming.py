@@ -92,7 +92,12 @@ class Sink:
     """
 
     def __init__(
-        self, request: web.Request, content_type: str, headers: dict[str, str], idle_s: float | None
+        self,
+        *,
+        request: web.Request,
+        content_type: str,
+        headers: dict[str, str],
+        idle_s: float | None,
     ) -> None:
         """Prepare a streamed response.
 
@@ -131,7 +136,9 @@ async def send_tar(
     """Send a tar file. An error before the first byte becomes an ordinary error response."""
     async with contextlib.aclosing(chunks) as source:
         first = await anext(source, b"")
-        async with Sink(request, "application/x-tar", headers or {}, idle_s) as sink:
+        async with Sink(
+            request=request, content_type="application/x-tar", headers=headers or {}, idle_s=idle_s
+        ) as sink:
             await sink.write(first)
             async for chunk in source:
                 await sink.write(chunk)

@@ -33,4 +33,6 @@ async def test_frame_sender_and_reader_can_close_a_lost_connection() -> None:
 
 async def test_a_failed_answer_on_a_lost_connection_raises_no_other_error() -> None:
     request = cast(Any, SimpleNamespace(transport=Lost()))
-    await Sink(request, "text/plain", {}, 1.0).__aexit__(ValueError, ValueError(), None)
+    await Sink(request=request, content_type="text/plain", headers={}, idle_s=1.0).__aexit__(
+        ValueError, ValueError(), None
+    )

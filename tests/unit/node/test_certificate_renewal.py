@@ -26,7 +26,13 @@ async def test_a_failed_renewal_is_repeated_after_a_minute(
     certificate = Certificate(
         identity=Identity("n", "worker", "c"), not_before=clock.now(), not_after=clock.now() + life
     )
-    trust = SecurityConfig(HELD, IdentityFiles(tmp_path), list, clock, random.Random(1))
+    trust = SecurityConfig(
+        credentials=HELD,
+        files=IdentityFiles(tmp_path),
+        managers=list,
+        clock=clock,
+        rng=random.Random(1),
+    )
     tries: list[float] = []
 
     async def renew() -> None:
@@ -50,7 +56,13 @@ async def test_an_outdated_certificate_is_renewed_until_that_works(
         identity=Identity("n", "manager", "c"), not_before=clock.now(), not_after=clock.now() + life
     )
     monkeypatch.setattr("node.membership.security_config._inspect", lambda _: certificate)
-    trust = SecurityConfig(HELD, IdentityFiles(tmp_path), list, clock, random.Random(1))
+    trust = SecurityConfig(
+        credentials=HELD,
+        files=IdentityFiles(tmp_path),
+        managers=list,
+        clock=clock,
+        rng=random.Random(1),
+    )
     tries = []
 
     async def renew() -> None:

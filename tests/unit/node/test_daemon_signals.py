@@ -20,7 +20,7 @@ class FakeDaemon:
 
     signals: tuple[signal.Signals, ...] = ()
 
-    def __init__(self, *_: object) -> None:
+    def __init__(self, **_: object) -> None:
         self.kept_sockets = ["a socket"]
 
     async def check_settings(self, new: DaemonConfig) -> None: ...

@@ -89,7 +89,9 @@ def _api() -> web.Application:
 @contextlib.asynccontextmanager
 async def listening() -> AsyncIterator[tuple[str, Managers]]:
     client, managers = rpc.Client(tls.client_context(ROOT[0])), Managers()
-    listener = Listener(CLUSTER, lambda: ROOT[0], client, _api, LayerRoute(None))  # type: ignore[arg-type]
+    listener = Listener(
+        cluster_id=CLUSTER, root=lambda: ROOT[0], client=client, api=_api, layers=LayerRoute(None)
+    )  # type: ignore[arg-type]
     listener.manager = managers  # type: ignore[assignment]
     bound = socket.create_server(("127.0.0.1", 0))
     await listener.start(bound, tls.server_context(credentials("server", MANAGER)))

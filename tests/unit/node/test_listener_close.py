@@ -33,7 +33,9 @@ def credentials() -> Credentials:
 async def open_connection() -> AsyncIterator[tuple[Listener, asyncio.StreamReader]]:
     """Open a listener, and a connection on which one request was answered."""
     client = rpc.Client(tls.client_context(ROOT[0]))
-    listener = Listener(CLUSTER, lambda: ROOT[0], client, web.Application, None)  # type: ignore[arg-type]
+    listener = Listener(
+        cluster_id=CLUSTER, root=lambda: ROOT[0], client=client, api=web.Application, layers=None
+    )  # type: ignore[arg-type]
     bound = socket.create_server(("127.0.0.1", 0))
     await listener.start(bound, tls.server_context(credentials()))
     reader, writer = await asyncio.open_connection(
@@ -83,7 +85,9 @@ async def test_idle_connections_are_closed_even_if_closing_is_cancelled(steps: i
 async def test_requests_after_the_listener_was_closed_get_no_answer() -> None:
     """The connection was accepted before, but its TLS handshake begins later."""
     client = rpc.Client(tls.client_context(ROOT[0]))
-    listener = Listener(CLUSTER, lambda: ROOT[0], client, web.Application, None)  # type: ignore[arg-type]
+    listener = Listener(
+        cluster_id=CLUSTER, root=lambda: ROOT[0], client=client, api=web.Application, layers=None
+    )  # type: ignore[arg-type]
     bound = socket.create_server(("127.0.0.1", 0))
     address = bound.getsockname()
     await listener.start(bound, tls.server_context(credentials()))

@@ -27,12 +27,12 @@ async def test_a_replacement_does_not_give_way_to_an_old_machine_that_returns_la
         return address == "192.0.2.3:2377" and loop.time() >= returns_at
 
     follower = MachineFollower(
-        DaemonConfig(),
-        SimpleNamespace(folder=tmp_path),
-        SimpleNamespace(client_context=None),
-        SimpleNamespace(is_original_at=is_original_at),
-        lambda: states[-1],
-        states.append,
+        config=DaemonConfig(),
+        identity_files=SimpleNamespace(folder=tmp_path),
+        trust=SimpleNamespace(client_context=None),
+        copies=SimpleNamespace(is_original_at=is_original_at),
+        state=lambda: states[-1],
+        use=states.append,
     )
     with pytest.raises(IsCopy if gives_way else TimeoutError):
         async with asyncio.timeout(off_s + 600):

@@ -36,12 +36,12 @@ class NodeBridge:
 
     def __init__(
         self,
+        *,
         home: Channel,
         machine: int,
         owner: str,
         name: str,
         settings: HostSettings,
-        *,
         alone: bool,
     ) -> None:
         self._home = home
@@ -79,7 +79,9 @@ class NodeBridge:
                 home.send(_rename(mine.index, f"{name}{_BRIDGE}"))
         own = {first, name, f"{name}{_BRIDGE}"}
         alone = all(one.name in own for one in bridges)
-        return cls(home, machine, owner, name, settings, alone=alone)
+        return cls(
+            home=home, machine=machine, owner=owner, name=name, settings=settings, alone=alone
+        )
 
     @property
     def number(self) -> int:

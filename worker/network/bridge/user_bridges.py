@@ -37,6 +37,7 @@ class Bridges:
 
     def __init__(
         self,
+        *,
         home: Channel,
         filter_: Channel,
         owner: str,

@@ -52,12 +52,12 @@ class Attachments:
 
     def __init__(
         self,
+        *,
         table: Table,
         specs: Callable[[], Iterable[SandboxSpec]],
         node_id: Callable[[], str],
         rng: random.Random,
         lost: Lost,
-        *,
         patience_s: float = PATIENCE_S,
     ) -> None:
         self._table = table

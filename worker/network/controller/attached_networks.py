@@ -60,6 +60,7 @@ class AttachedNetworks:
 
     def __init__(
         self,
+        *,
         helper: NamespaceHelper,
         journal: Journal,
         folder: Path,

@@ -41,6 +41,7 @@ class Auditor:
 
     def __init__(
         self,
+        *,
         helper: NamespaceHelper,
         machine: DataPlane,
         table: Table,

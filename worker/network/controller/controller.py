@@ -87,11 +87,11 @@ class NetworkController:
         self.local = state.local
         self.configs = state.configs
         self.attachments = Attachments(
-            state.table,
-            lambda: (record.spec for record in state.records.values()),
-            lambda: state.member.node_id if state.member else "",
-            rng,
-            lost,
+            table=state.table,
+            specs=lambda: (record.spec for record in state.records.values()),
+            node_id=lambda: state.member.node_id if state.member else "",
+            rng=rng,
+            lost=lost,
         )
         self._operations = operations = Operations()
         self._watch = watch = HostWatch(state=state, operations=operations)
@@ -119,23 +119,23 @@ class NetworkController:
             state.table.apply(saved)
         state.helper = NamespaceHelper(self._namespace)
         state.machine = DataPlane(
-            state.helper,
-            state.journal,
-            state.config.run_dir,
-            state.owner,
-            state.config.mtu,
-            state.rng,
-            state.config.data_path_sources,
+            helper=state.helper,
+            journal=state.journal,
+            run_dir=state.config.run_dir,
+            owner=state.owner,
+            mtu=state.config.mtu,
+            rng=state.rng,
+            sources=state.config.data_path_sources,
         )
         state.paths = PathChecker(state.helper, state.machine, state.rng)
         self._auditor = Auditor(
-            state.helper,
-            state.machine,
-            state.table,
-            state.counts,
-            self._operations.run_in_turn,
-            self._cluster.repair_if,
-            self._operations.start,
+            helper=state.helper,
+            machine=state.machine,
+            table=state.table,
+            counts=state.counts,
+            run_in_turn=self._operations.run_in_turn,
+            repair=self._cluster.repair_if,
+            start=self._operations.start,
         )
         try:
             state.number = await state.helper.run(state.machine.open)

@@ -63,6 +63,7 @@ class DataPlane:
 
     def __init__(
         self,
+        *,
         helper: NamespaceHelper,
         journal: Journal,
         run_dir: Path,
@@ -87,10 +88,22 @@ class DataPlane:
         self._present = present = PresentSandboxes()
         self.flows = StaleFlows()
         self._networks = AttachedNetworks(
-            helper, journal, self._netns, present, self.flows, mtu or _UNDERLAY_MTU
+            helper=helper,
+            journal=journal,
+            folder=self._netns,
+            present=present,
+            flows=self.flows,
+            underlay_mtu=mtu or _UNDERLAY_MTU,
         )
         self.sandboxes = SandboxManager(
-            helper, journal, self._netns, self._ports, self._networks, present, self.flows, rng
+            helper=helper,
+            journal=journal,
+            folder=self._netns,
+            ports=self._ports,
+            attacher=self._networks,
+            present=present,
+            flows=self.flows,
+            rng=rng,
         )
         # addresses of containers that may be running, but whose records cannot be read
         self.taken: list[Address] = []
@@ -115,22 +128,29 @@ class DataPlane:
         self._bridge = NodeBridge.open(self._home, self._helper.home, self._owner, self._settings)
         name, link = self._bridge.name, self._bridge.link
         self._names = Names(table=name, bridge=link, mesh=f"{name}-ing", closed=self._bridge.closed)
-        self._table = NatTable(self._filter, self._names, self.flows, self._sources)
+        self._table = NatTable(
+            channel=self._filter, names=self._names, flows=self.flows, sources=self._sources
+        )
         names6 = Names(nft.Ip6(name), link, self._names.mesh, ipv6_forwarding.serves_loopback())
-        self._table6 = NatTable(self._filter, names6, self.flows)
+        self._table6 = NatTable(channel=self._filter, names=names6, flows=self.flows)
         self.sandboxes.open(Isolator(self._bridge), self._table, self._table6)
         self._published = PortPublisher(self._ports, self._table)
         published6 = PortPublisher(self._ports, self._table6, "::")
         self._entry6 = IngressIPv6(
-            self._home, self._names, self._table6, published6, self.sandboxes, self._settings
+            home=self._home,
+            names=self._names,
+            table=self._table6,
+            published=published6,
+            sandboxes=self.sandboxes,
+            settings=self._settings,
         )
         self.bridges = Bridges(
-            self._home,
-            self._filter,
-            self._owner,
-            (link, self._names.mesh),
-            self._settings,
-            lambda: self.own_mtu,
+            home=self._home,
+            filter_=self._filter,
+            owner=self._owner,
+            own=(link, self._names.mesh),
+            settings=self._settings,
+            mtu=lambda: self.own_mtu,
         )
         self._networks.open(self._home, self.tunnel, self._bridge, self.bridges, self._table)
         self._firewalls = (
@@ -295,7 +315,12 @@ class DataPlane:
         if not adopt:
             published_ports_vxlan.remove_all(self._home, self._filter, self._names)
         self._mesh = Mesh(
-            self._home, self._filter, self._names, self._settings, member.pool, member.index
+            home=self._home,
+            filter=self._filter,
+            names=self._names,
+            settings=self._settings,
+            pool=member.pool,
+            own=member.index,
         )
         self._mesh.open(member.source, member.port, mtu - VXLAN_OVERHEAD, adopt)
         self.tunnel.join(member.index, member.port + 1, mtu)

@@ -72,7 +72,7 @@ class Planner:
     """
 
     def __init__(
-        self, table: Table, here: LocalNetworks, owner: str, near_name: Callable[[], str]
+        self, *, table: Table, here: LocalNetworks, owner: str, near_name: Callable[[], str]
     ) -> None:
         self._table = table
         self._here = here
@@ -157,8 +157,9 @@ class Planner:
                     f"has no {family} address; put it on a network that has {family}"
                 )
         anywhere = self._host_address(spec) if ipv4 else "::"
-        ports = [item if item.host_ip else replace(item, host_ip=anywhere)
-                 for item in spec.host_ports]  # fmt: skip
+        ports = [
+            item if item.host_ip else replace(item, host_ip=anywhere) for item in spec.host_ports
+        ]
         return tuple(ports), ipv4 and ipv6
 
     def _host_address(self, spec: SandboxSpec) -> str:

@@ -55,6 +55,7 @@ class IngressIPv6:
 
     def __init__(
         self,
+        *,
         home: Channel,
         names: Names,
         table: NatTable,

@@ -62,15 +62,26 @@ class NetworkState:
         self.table = Table()
         self.local = LocalNetworks(self.journal)
         self.configs = Configs(self.journal)
-        self.planner = Planner(self.table, self.local, self.owner, self._near_name)
+        self.planner = Planner(
+            table=self.table, here=self.local, owner=self.owner, near_name=self._near_name
+        )
         self.member: Membership | None = None
         self.settings = MachineSettings(resolv_conf, config.dns)
         upstream = Upstream(lambda: self.settings.servers, rng)
         self.node_networks = NodeNetworks(
-            self.owner, clock.now(), self.local, self.configs, self.table, tell
+            owner=self.owner,
+            created=clock.now(),
+            here=self.local,
+            configs=self.configs,
+            table=self.table,
+            tell=tell,
         )
         self.resolvers = Resolvers(
-            self.table, self.local, upstream, self.node_networks.bridge_id, rng
+            table=self.table,
+            here=self.local,
+            upstream=upstream,
+            bridge=self.node_networks.bridge_id,
+            rng=rng,
         )
         self.counts = Counts()
         self.moved = asyncio.Event()  # set when the managers must know about a change

@@ -21,6 +21,7 @@ class Resolvers:
 
     def __init__(
         self,
+        *,
         table: Table,
         here: LocalNetworks,
         upstream: Upstream,
@@ -50,11 +51,11 @@ class Resolvers:
             routed6=any(endpoint.gateway6 for endpoint in record.legs),
         )
         resolver = Resolver(
-            Directory(self._table, self._here, links(record)),
-            scopes(record, self._bridge),
-            forwarder,
-            record.spec.dns_servers,
-            self._rng,
+            table=Directory(self._table, self._here, links(record)),
+            scopes=scopes(record, self._bridge),
+            upstream=forwarder,
+            servers=record.spec.dns_servers,
+            rng=self._rng,
         )
         resolver.start(namespace.udp, namespace.tcp)
         self.served[record.spec.id] = resolver

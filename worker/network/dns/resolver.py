@@ -34,6 +34,7 @@ class Resolver:
 
     def __init__(
         self,
+        *,
         table: Directory,
         scopes: Sequence[Scope],
         upstream: Forwarder,

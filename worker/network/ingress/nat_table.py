@@ -276,7 +276,12 @@ class NatTable:
     """
 
     def __init__(
-        self, channel: Channel, names: Names, flows: StaleFlows, sources: Sequence[IPv4Network] = ()
+        self,
+        *,
+        channel: Channel,
+        names: Names,
+        flows: StaleFlows,
+        sources: Sequence[IPv4Network] = (),
     ) -> None:
         self._sources = sources
         self._channel = channel

@@ -29,6 +29,7 @@ class NodeNetworks:
 
     def __init__(
         self,
+        *,
         owner: str,
         created: dt.datetime,
         here: LocalNetworks,

@@ -258,8 +258,10 @@ def subnet_of(config: IPAMConfig, choose: Callable[[], Range]) -> LocalSubnet:
         raise Invalid("a gateway, IP range or auxiliary address needs a subnet: add --subnet")
     subnet = _subnet(config.subnet) if config.subnet else choose()
     gateway = _inside("gateway", config.gateway or str(subnet.network_address + 1), subnet)
-    aux = {name: str(_inside("auxiliary address", text, subnet))
-           for name, text in config.aux_address.items()}  # fmt: skip
+    aux = {
+        name: str(_inside("auxiliary address", text, subnet))
+        for name, text in config.aux_address.items()
+    }
     return LocalSubnet(
         subnet=str(subnet),
         gateway=str(gateway),

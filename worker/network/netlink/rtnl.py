@@ -569,10 +569,18 @@ def _pair(
     """
     place = packed(address)
     body = (_PAIR if len(place) == 4 else _PAIR6).pack(
-        family, index, state, flags, 0,
-        10, _NDA_LLADDR, mac_bytes(mac),
-        4 + len(place), _NDA_DST, place,
-    )  # fmt: skip
+        family,
+        index,
+        state,
+        flags,
+        0,
+        10,
+        _NDA_LLADDR,
+        mac_bytes(mac),
+        4 + len(place),
+        _NDA_DST,
+        place,
+    )
     return Message(DELNEIGH, NLM_F_REQUEST, body) if delete else Message(NEWNEIGH, _REPLACE, body)
 
 

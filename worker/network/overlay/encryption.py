@@ -189,7 +189,7 @@ class Tunnel:
 class Device:
     """The WireGuard device in the kernel."""
 
-    def __init__(self, path: Path, descriptor: int, channel: Channel, devices: Channel) -> None:
+    def __init__(self, *, path: Path, descriptor: int, channel: Channel, devices: Channel) -> None:
         self.channel = channel
         self._path = path
         self._descriptor = descriptor
@@ -217,7 +217,7 @@ class Device:
         with helper.inside(descriptor):
             channels = _channels()
         try:
-            return cls(path, descriptor, *channels)
+            return cls(path=path, descriptor=descriptor, channel=channels[0], devices=channels[1])
         except NetlinkError as error:
             _close(descriptor, channels)
             if error.errno in PASSING:
@@ -233,7 +233,7 @@ class Device:
             family = wireguard.parse_family(channels[1].ask(wireguard.get_family()))
             key = secrets.token_bytes(_KEY_SIZE)
             channels[1].send([wireguard.set_device(family, _DEVICE, private_key=key)])
-            device = cls(path, descriptor, *channels)
+            device = cls(path=path, descriptor=descriptor, channel=channels[0], devices=channels[1])
             netns.persist(descriptor, path)
         except BaseException:
             _close(descriptor, channels)

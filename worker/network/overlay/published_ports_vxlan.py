@@ -29,6 +29,7 @@ class Mesh:
 
     def __init__(
         self,
+        *,
         home: Channel,
         filter: Channel,
         names: Names,

@@ -80,6 +80,7 @@ class SandboxManager:
 
     def __init__(
         self,
+        *,
         helper: NamespaceHelper,
         journal: Journal,
         folder: Path,

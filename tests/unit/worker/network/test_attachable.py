@@ -44,11 +44,11 @@ class World:
         self.disconnected: list[tuple[str, str]] = []
         self.refusal: AttachFailed | None = None
         self.attachments = Attachments(
-            self.table,
-            self.specs.values,
-            lambda: self.node,
-            random.Random(1),
-            self.disconnect_container,
+            table=self.table,
+            specs=self.specs.values,
+            node_id=lambda: self.node,
+            rng=random.Random(1),
+            lost=self.disconnect_container,
         )
         self._session: asyncio.Task[None] | None = None
         self.apply(NET)

@@ -24,7 +24,9 @@ class Flooded(Resolver):
         table = Table()
         tasks = (task(number, True, "r") for number in range(10, 250))
         table.apply(NetworkChange(puts=(WEB, ROUND, *tasks)))
-        super().__init__(table, SCOPES, NoUpstream(), (), random.Random(3))
+        super().__init__(
+            table=table, scopes=SCOPES, upstream=NoUpstream(), servers=(), rng=random.Random(3)
+        )
         self.turn = 0
         self.answers = Counter()
 

@@ -39,7 +39,12 @@ def make_ingress(kernel: RefusingKernel) -> IngressIPv6:
     names = Names("shoal0", "shoal0", "shoal0-ing")
     boxes = SimpleNamespace(records={})
     return IngressIPv6(
-        cast(Any, kernel), names, cast(Any, None), cast(Any, None), cast(Any, boxes), HostSettings()
+        home=cast(Any, kernel),
+        names=names,
+        table=cast(Any, None),
+        published=cast(Any, None),
+        sandboxes=cast(Any, boxes),
+        settings=HostSettings(),
     )
 
 

@@ -179,7 +179,7 @@ def world(tmp_path: Path) -> World:
     here, table = LocalNetworks(Journal(tmp_path)), Table()
     table.apply(NetworkChange(puts=(OVERLAY,)))
     numbers = iter(range(1000))
-    planner = Planner(table, here, "me", lambda: f"sh{next(numbers)}")
+    planner = Planner(table=table, here=here, owner="me", near_name=lambda: f"sh{next(numbers)}")
     planner.node = Ipam(IPv4Network("10.192.0.0/22"))
     for number, name in enumerate(("amber", "blue", "sealed")):
         here.add(

@@ -38,7 +38,14 @@ class Node:
         self.here, self.configs, self.table = LocalNetworks(journal), Configs(journal), Table()
         self.here.load(())
         self.configs.load()
-        self.rules = NodeNetworks("me", NOW, self.here, self.configs, self.table, lambda *_: None)
+        self.rules = NodeNetworks(
+            owner="me",
+            created=NOW,
+            here=self.here,
+            configs=self.configs,
+            table=self.table,
+            tell=lambda *_: None,
+        )
 
     def configure(self, spec: NetworkSpec = RANGES, id: str = "c1") -> None:
         self.configs.add(self.rules.plan_config(spec, id, NOW))

@@ -57,7 +57,9 @@ ROUND = ServiceEntry(service_id="r", name="rr", aliases={"blue": ("rr",)})
 
 
 def make_resolver(table: Table, scopes: list[Scope] = SCOPES) -> Resolver:
-    return Resolver(table, scopes, NoUpstream(), (), random.Random(3))  # type: ignore[arg-type]
+    return Resolver(
+        table=table, scopes=scopes, upstream=NoUpstream(), servers=(), rng=random.Random(3)
+    )  # type: ignore[arg-type]
 
 
 def ask(resolver: Resolver, question: bytes) -> list[bytes]:
