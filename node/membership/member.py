@@ -1,5 +1,9 @@
 """Runs a node in a cluster: its agent, and its manager if it has one. Renews its certificate.
 
+A node can be promoted or demoted at any time, and its certificate expires, while its containers
+must keep running. So the agent, the manager and the certificate have one owner, which starts and
+ends the manager without a restart of the daemon.
+
 The certificate contains the node's role. If the cluster gives the node another role, the node
 renews its certificate. With the new certificate, the node's manager starts or ends.
 """

@@ -1,5 +1,9 @@
 """Configures the kernel for all networks of this node.
 
+The kernel has no transaction that covers links, routes and firewall rules. Its state outlives the
+daemon, and other programs change it, too. So it must be possible at any time to work out that state
+from the endpoint table and the records, to compare it, and to restore it.
+
 The methods make the kernel match the endpoint table and the records. After an error, the kernel may
 have only a part of a change, until `ClusterNetworks` repairs it. Methods that read or change the
 kernel's state run one after the other, on the thread of `NamespaceHelper`.

@@ -1,6 +1,9 @@
 """Balances TCP connections to virtual IPs at connect(), so packets need no address translation.
 
-eBPF programs do this. nftables rules in the sandboxes balance the connections that the programs do
+With nftables alone, each packet to a virtual IP has its address translated, and so has each answer.
+If the backend is chosen once, when the socket connects, that work is not needed.
+
+eBPF programs choose. nftables rules in the sandboxes balance the connections that the programs do
 not handle. One set of eBPF maps serves all sandboxes of the node. The programs stay attached only
 while the daemon's descriptors are open, so they disappear with the daemon, even if it is killed.
 Existing connections continue, because they lead directly to a backend.
