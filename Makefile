@@ -12,7 +12,7 @@ export PATH := $(PATH):/usr/sbin:/sbin
 
 # The two halves of `make test`.
 LAB_TESTS := tests/integration tests/compat tests/upgrade/test_documented_order.py
-OTHER_TESTS := tests/unit tests/sim tests/kernel
+OTHER_TESTS := tests/kernel tests/sim tests/unit
 
 # Keep compiled modules, even if the environment says otherwise. The tests start hundreds of daemons and
 # commands, and each of them would compile all modules again.
@@ -175,8 +175,8 @@ package-lock: ## pin the newest versions of all dependencies and tools in packag
 	@$(LOCK) --extra dev --constraint package/requirements.txt --output-file package/constraints-dev.txt
 
 .PHONY: reference
-reference: setup ## write docs/commands.md, from the help of all commands
-	@$(BIN)/python -m package.manual markdown docs/commands.md
+reference: setup ## write docs/reference/commands.md, from the help of all commands
+	@$(BIN)/python -m package.manual markdown docs/reference/commands.md
 
 .PHONY: fuzz
 fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7

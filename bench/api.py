@@ -1,7 +1,7 @@
 """Measures the response times of the HTTP API: `python -m bench.api [--peer docker]`.
 
 Needs root, busybox-static, the docker command and, with `--peer`, dockerd. Both engines are private
-daemons in namespaces of their own (bench.containers_http). They take turns, so that other programs
+daemons in namespaces of their own (bench.containers.http). They take turns, so that other programs
 on the machine affect both.
 
     docker run, exec, ps    wall time of the command, median
@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.containers import archive, enter_own_mounts
-from bench.containers_http import IMAGE, Dockerd, Failed, HttpEngine, Shoald
+from bench.containers.http import IMAGE, Dockerd, Failed, HttpEngine, Shoald
 
 CLIENTS = 8
 

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import uvloop
 
-from bench.consensus_cluster import Authority, Managers
-from bench.consensus_load import Load, forget_peak, memory_mb
-from bench.consensus_member import Fill, Order
+from bench.consensus.cluster import Authority, Managers
+from bench.consensus.load import Load, forget_peak, memory_mb
+from bench.consensus.member import Fill, Order
 from common.backup.backup_file import BackupReader
 from common.backup.backup_key import new_backup_key, parse_backup_key
 from manager.backup.restore import read_backup

@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlencode
 
-from bench import containers_procs as procs
-from bench.containers_http import IMAGE, Dockerd, Failed, HttpEngine, Shoald
+from bench.containers import procs
+from bench.containers.http import IMAGE, Dockerd, Failed, HttpEngine, Shoald
 from lab import images
 
 DOCKERFILE = f"""FROM {IMAGE}

@@ -15,11 +15,11 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench import containers_procs as procs
-from bench.containers_http import Dockerd, Failed, HttpEngine, Shoald
+from bench.containers import procs
+from bench.containers.http import Dockerd, Failed, HttpEngine, Shoald
 from tests.support import registry as registries
 from tests.support.registry import TestImage, layer
-from worker.images import manifest as manifests
+from worker.images.store import manifest as manifests
 
 LAYERS, LAYER_BYTES = 10, 30_000_000
 PORT = 5000

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 import uvloop
 
-from bench.consensus_load import memory_mb
+from bench.consensus.load import memory_mb
 from common.clock import SystemClock
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState, TaskStatus

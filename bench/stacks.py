@@ -15,8 +15,8 @@ from pathlib import Path
 
 from common.compose import env_files, project, stack
 from common.compose.variables import substitute
+from common.docker.go_template import BadTemplate, Template
 from common.errors import Invalid
-from common.go_template import BadTemplate, Template
 
 SIZES = (10, 100, 1000)  # numbers of services; a typical file has about ten
 

@@ -6,7 +6,7 @@ import signal
 import time
 from pathlib import Path
 
-from common.mount_table import read_mounts
+from common.disk.mount_table import read_mounts
 from lab import process
 
 

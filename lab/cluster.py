@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from common import files
+from common.disk import files
 from lab import cgroups
 from lab.api import wait_until
 from lab.machine import Machine

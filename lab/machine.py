@@ -10,7 +10,7 @@ from ipaddress import IPv4Interface
 from pathlib import Path
 from typing import cast
 
-from common import files
+from common.disk import files
 from lab import cgroups, process
 from lab.api import Api, Unreachable, wait_until
 from lab.namespaces import LabError, Namespaces

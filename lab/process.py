@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from common import files
+from common.disk import files
 
 
 class Process(msgspec.Struct, frozen=True):

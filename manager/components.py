@@ -5,7 +5,7 @@ import random
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.csi import client as csi
-from common.docker_plugins import DockerPlugins
+from common.docker.docker_plugins import DockerPlugins
 from common.ids import Ids
 from common.to_process import run_in_process
 from manager import leader_loops
@@ -22,6 +22,7 @@ from manager.component_types import Term
 from manager.control.loop import Loop
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.node_listener import takes_connections
+from manager.dispatcher.secret_drivers import asking
 from manager.local_volumes.abandoned_copies import AbandonedCopies
 from manager.local_volumes.inventories import Inventories
 from manager.local_volumes.volume_moves import VolumeMoves
@@ -36,7 +37,6 @@ from manager.orchestrator.volume_enforcer import VolumeEnforcer
 from manager.raft.keyring import new_unlock_key
 from manager.raft.node import RaftNode
 from manager.scheduler.scheduler import Scheduler
-from manager.secret_drivers import asking
 from manager.store.store import Store
 from manager.volume_backups.backup_jobs import BackupJobs
 from manager.volume_backups.before_commands import BeforeCommands

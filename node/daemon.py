@@ -22,9 +22,9 @@ from common.clock import Clock
 from common.config import SWARM_FOLDER, DaemonConfig
 from common.errors import NotManager
 from common.ids import Ids
-from common.message_stream import Stream
 from common.protocol.usage_history import RouteTraffic
 from common.to_process import run_in_process
+from common.wire.message_stream import Stream
 from node.daemon_folders import make_folders, only_daemon
 from node.host.limits import HEAD_LIMIT
 from node.host.malloc import freeze
@@ -151,9 +151,9 @@ class Daemon:
 
             # The commands are loaded now, because an upgrade may replace their files later.
             from node.membership import create_cluster, join_cluster, leave_cluster, recover_cluster  # noqa: F401
-            from node.membership.identity import IdentityFiles
-            from node.membership.image_keeper import ImageKeeper
+            from node.membership.credentials.identity import IdentityFiles
             from node.membership.member import MembershipDeps
+            from node.membership.serving.image_keeper import ImageKeeper
             from node.membership.swarm import Swarm
             from worker.agent.usage_history import UsageHistory
 

@@ -21,8 +21,8 @@ from common.clock import Clock, SystemClock
 from common.config import DaemonConfig, load
 from common.errors import Forbidden, Invalid, ShoalError
 from common.ids import Ids
-from common.proxies import proxies_in_use
 from common.version import VERSION
+from common.wire.proxies import proxies_in_use
 from node.host.limits import raise_open_files, restore_open_files
 from node.host.malloc import configure_malloc, freeze
 from node.host.systemd import feed_watchdog
@@ -118,8 +118,8 @@ def _options() -> argparse.ArgumentParser:
         type=Path,
         metavar="FILE",
         help=(
-            "TOML file with these and more settings, see docs/settings.md (default: none; the "
-            "system service uses /etc/shoal/shoald.toml)"
+            "TOML file with these and more settings, see docs/reference/settings.md (default: "
+            "none; the system service uses /etc/shoal/shoald.toml)"
         ),
     )
     add(

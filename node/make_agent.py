@@ -18,7 +18,7 @@ from worker.agent.agent import Agent
 from worker.agent.executor import EngineExecutor, has_path
 from worker.agent.image_peers import ImagePeerDirectory
 from worker.agent.task_secrets import TaskFiles
-from worker.images.layer_fetcher import Peers
+from worker.images.registry.layer_fetcher import Peers
 from worker.proxy.node_proxy import NodeProxy
 from worker.task_needs import needs_of
 from worker.volumes.cluster_volumes import ClusterVolumes

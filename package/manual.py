@@ -80,7 +80,10 @@ class _Recorder(click.HelpFormatter):
 
 def pages() -> Iterator[Page]:
     """Yield the pages of all commands. Short forms such as `shoal run` get none of their own."""
-    yield from _pages(shoal, click.Context(shoal, info_name="shoal", **shoal.context_settings))
+    context = click.Context(shoal, info_name="shoal", **shoal.context_settings)
+    for name in COMMANDS:  # a command with two names gets its example when either is loaded
+        shoal.get_command(context, name)
+    yield from _pages(shoal, context)
     # These programs start only on Linux, and `shoal node add` may build the package elsewhere.
     for program, module in _OTHERS.items() if sys.platform == "linux" else ():
         command = (sys.executable, "-c", f"from {module} import main; main()", "--help")

@@ -15,8 +15,8 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.credentials import credentials
 from cli.daemon.errors import ApiError, CliError
+from common.docker.image_reference import parse
 from common.errors import Invalid
-from common.image_reference import parse
 
 _ARCHIVE = "shoal-build-cache.tar"
 _NAME = "shoal-build-cache"  # name of images that exist only while a cache is saved or used

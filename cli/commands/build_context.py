@@ -13,7 +13,7 @@ from typing import IO, NamedTuple
 
 from cli.daemon.errors import CliError
 from cli.flags import small_files
-from common.dockerignore import FILE, DockerIgnore, names
+from common.docker.dockerignore import FILE, DockerIgnore, names
 
 CHUNK = 1024 * 1024
 # Name in the archive for a Dockerfile that `-f` takes from standard input or from another folder

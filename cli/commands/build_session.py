@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from cli.daemon.client import TIMEOUT_S, Client
 from cli.daemon.errors import CliError
 from cli.flags import small_files
-from common.build_session import (
+from common.wire.build_session import (
     AGENT,
     AGENT_ID,
     CHECK_AGENT,
@@ -25,7 +25,7 @@ from common.build_session import (
     METHOD_HEADER,
     SECRET,
 )
-from common.protobuf import Codec
+from common.wire.protobuf import Codec
 
 if TYPE_CHECKING:
     from grpclib.const import Handler

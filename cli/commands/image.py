@@ -376,7 +376,7 @@ def share(client: Client, reference: str) -> None:
     Prints the name under which services can use the image on every node.
     """
     from cli.commands import stack_builds
-    from common.image_reference import parse
+    from common.docker.image_reference import parse
 
     tags = client.get(f"/images/{reference}/json")["RepoTags"] or ()
     if not tags:

@@ -10,7 +10,7 @@ from cli.daemon.credentials import credentials, forget_login, keep_login
 from cli.flags import types
 from cli.output import format as fmt
 from cli.output.command import output_option, pass_client
-from common.image_reference import registry_of, server_key
+from common.docker.image_reference import registry_of, server_key
 
 _DESCRIPTION = 45  # number of characters of a description to show
 

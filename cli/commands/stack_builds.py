@@ -24,7 +24,7 @@ from cli.daemon.credentials import every_login
 from cli.daemon.errors import ApiError, CliError
 from cli.flags.resolve_image import Spec, keep_image, put_shared
 from common.compose.builds import Build, repository
-from common.image_reference import is_shared
+from common.docker.image_reference import is_shared
 from common.model.extension_labels import SOURCES, STACK
 
 _BUILT = re.compile(r"Successfully built ([0-9a-f]{12})\n")

@@ -20,7 +20,7 @@ from common.model.base import to_builtins
 
 if TYPE_CHECKING:
     from common.backup.backup_file import Summary
-    from common.encryption import DataKey
+    from common.crypto.encryption import DataKey
 
 _PIECE_BYTES = 256 << 10
 

@@ -22,9 +22,9 @@ import click
 
 from cli.daemon.errors import CliError
 from common.config import DaemonConfig, load
+from common.disk.mount_table import read_mounts
+from common.disk.remove_tree import remove_tree
 from common.errors import Invalid
-from common.mount_table import read_mounts
-from common.remove_tree import remove_tree
 
 _PYTHON = (sys.executable, "-P", "-m")  # -P: do not import modules from the current folder
 _CODE = str(Path(__file__).resolve().parents[2])  # in a wheel, Python does not search there

@@ -14,9 +14,9 @@ from typing import Any
 import click
 
 from cli.daemon.errors import CliError
-from common import files
+from common.disk import files
+from common.docker.image_reference import login_keys, parse, registry_of, server_key
 from common.errors import Invalid
-from common.image_reference import login_keys, parse, registry_of, server_key
 
 _HELPER_S = 30.0
 

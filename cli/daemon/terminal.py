@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import click
 
 from cli.daemon.errors import CliError
-from common import detach_keys
+from common.docker import detach_keys
 from common.errors import Invalid
 
 F = TypeVar("F", bound=Callable[..., Any])

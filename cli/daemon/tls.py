@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 
 from cli.daemon.errors import CliError
-from common.tls_stream import TlsStream
+from common.crypto.tls_stream import TlsStream
 
 _CHUNK = 65536
 

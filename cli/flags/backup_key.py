@@ -12,7 +12,7 @@ from cli.flags import small_files
 from common.errors import Invalid
 
 if TYPE_CHECKING:
-    from common.encryption import DataKey
+    from common.crypto.encryption import DataKey
 
 F = TypeVar("F", bound=Callable[..., Any])
 

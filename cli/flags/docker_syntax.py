@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import click
 
-from common import docker_values
+from common.docker import docker_values
 
 # Docker's other names for the commands of a group. The real names of commands have priority.
 _OTHER_NAMES = {"list": "ls", "ps": "ls", "remove": "rm", "up": "deploy", "down": "rm"}

@@ -93,7 +93,7 @@ def _ask(client: Client, image: str) -> Pinned | CliError:
     """Return the image with its digest and platforms, or the error if they are not available."""
     # Imported here and below, because lists of services and tasks would start 20 ms later.
     from cli.daemon.credentials import credentials
-    from common.image_reference import parse
+    from common.docker.image_reference import parse
 
     try:
         name = parse(image)
@@ -133,7 +133,7 @@ def _warn(text: str) -> None:
 
 
 def _warning(image: str, error: CliError) -> str:
-    from common.image_reference import DEFAULT_HOST, parse
+    from common.docker.image_reference import DEFAULT_HOST, parse
 
     asked = parse(image)
     host = "Docker Hub" if asked.host == DEFAULT_HOST else asked.host
@@ -148,13 +148,13 @@ def short_image(image: str) -> str:
     name, at, digest = image.partition("@")
     if not at or ":" in name.rpartition("/")[2]:
         return name
-    from common.image_reference import is_shared  # imported here, because few lists need it
+    from common.docker.image_reference import is_shared  # imported here, because few lists need it
 
     return f"{name}{at}{digest[:19]}" if is_shared(image) else image
 
 
 def _familiar(image: str) -> str:
-    from common.image_reference import parse
+    from common.docker.image_reference import parse
 
     try:
         return parse(image).familiar

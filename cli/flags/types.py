@@ -13,7 +13,8 @@ from typing import Any, TypeVar
 import click
 
 from cli.flags import small_files
-from common import docker_values, generic_resources
+from common import generic_resources
+from common.docker import docker_values
 from common.errors import Invalid
 from common.numbers import is_number
 

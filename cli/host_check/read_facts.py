@@ -22,9 +22,10 @@ from cli.host_check.facts import (
     Port,
     Settings,
 )
-from common import architecture, disk_room, haproxy, port_holder
+from common import architecture, haproxy, port_holder
+from common.disk import disk_room
+from common.disk.mount_table import mount_of, read_mounts
 from common.model import routes
-from common.mount_table import mount_of, read_mounts
 
 _SYSCTLS = (
     "user.max_net_namespaces",

@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 from cli.host_check.facts import Disk, Facts, Firewall, Port
-from common import disk_room, forwarding_rules, haproxy
+from common import forwarding_rules, haproxy
+from common.disk import disk_room
 from common.model import routes
 
 Level = Literal["error", "warning", "ok"]

@@ -141,7 +141,7 @@ def _filled(
     If `output` begins with `table`, the lines have aligned columns and headings.
     """
     from cli.output.template_row import Row
-    from common.go_template import BadTemplate, Template
+    from common.docker.go_template import BadTemplate, Template
 
     in_table = output.startswith("table ")
     text = output.removeprefix("table ").replace("\\t", "\t").replace("\\n", "\n")
@@ -212,7 +212,7 @@ def show_one(item: Any, output: str) -> None:
         click.echo(json.dumps(item))
         return
     from cli.output.template_row import Details
-    from common.go_template import BadTemplate, Template
+    from common.docker.go_template import BadTemplate, Template
 
     try:
         template = Template(output.replace("\\t", "\t").replace("\\n", "\n"))

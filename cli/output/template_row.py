@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from cli.output.times import date
-from common.go_template import BadTemplate, Fields
+from common.docker.go_template import BadTemplate, Fields
 
 
 class Details(Fields):

@@ -22,7 +22,7 @@ from typing import BinaryIO, TypeVar
 
 import msgspec
 
-from common.encryption import DataKey, DecryptionFailed, Sealer, new_salt
+from common.crypto.encryption import DataKey, DecryptionFailed, Sealer, new_salt
 from common.errors import Invalid, ShoalError, Unauthorized
 from common.model.base import Model
 

@@ -4,7 +4,7 @@ import base64
 import binascii
 import random
 
-from common.encryption import KEY_BYTES, DataKey, key_of
+from common.crypto.encryption import KEY_BYTES, DataKey, key_of
 from common.errors import Invalid
 
 PREFIX = "BACKUPKEY-1-"

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from common.compose.section import Section
-from common.image_reference import SHARED_HOST
+from common.docker.image_reference import SHARED_HOST
 
 REMOTE = re.compile(r"[a-z][a-z0-9+]*://|git@|github\.com/")  # contexts that are no directory
 UNBUILT = "to-be-built"  # the tag that stands in a spec until its image is built

@@ -4,10 +4,10 @@ import posixpath
 from collections.abc import Mapping
 from typing import Any
 
-from common import docker_values
 from common.compose.document import unset_variable
 from common.compose.problems import Keys
 from common.compose.section import Section
+from common.docker import docker_values
 from common.errors import Invalid
 
 Spec = dict[str, Any]

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from common import docker_values
 from common.compose.document import Filled
 from common.compose.problems import Keys, Problems
 from common.compose.section import Section
+from common.docker import docker_values
 from common.errors import Invalid
 
 Port = dict[str, Any]  # a port in the form of Docker's API

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, TypeVar
 
-from common import docker_values
 from common.compose.decode_text import strange_letter
 from common.compose.docker_scalars import docker_text
 from common.compose.document import Filled, Plain, unset_variable
 from common.compose.problems import Keys, Problems
+from common.docker import docker_values
 from common.errors import Invalid
 
 T = TypeVar("T")

@@ -8,11 +8,12 @@ applies them if they make sense in a cluster. It ignores those in `_LEFT_OUT` wi
 from collections.abc import Mapping
 from typing import Any
 
-from common import docker_values, generic_resources
+from common import generic_resources
 from common.compose.containers import Spec, compact, container
 from common.compose.ports import ports
 from common.compose.problems import Keys
 from common.compose.section import Section
+from common.docker import docker_values
 from common.model import extension_labels
 
 _RESTART = {"no": "none", "always": "any", "unless-stopped": "any", "on-failure": "on-failure"}
@@ -122,7 +123,7 @@ def service(
 def _labels(deploy: Section, section: Section, depends_on: Mapping[str, str]) -> dict[str, str]:
     """Return the service's labels, and extra labels for settings without a field in Docker's API.
 
-    docs/service-labels.md lists the extra labels.
+    docs/reference/service-labels.md lists the extra labels.
     """
     found = deploy.table("labels")
     if depends_on:

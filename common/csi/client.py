@@ -14,7 +14,7 @@ from typing import Any
 
 from common.csi.messages import METHODS
 from common.errors import NotFound, Unavailable, describe
-from common.protobuf import Codec
+from common.wire.protobuf import Codec
 
 CALL_S = 15.0  # time limit for fast operations
 SLOW_S = 120.0  # first time limit for slow operations

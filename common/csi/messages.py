@@ -7,7 +7,7 @@ specification's csi.proto.
 from typing import Any
 
 from common.model.volume import AccessMode, Scope, Sharing
-from common.protobuf import NUMBER, TEXT, TEXTS_BY_NAME, Field, Table
+from common.wire.protobuf import NUMBER, TEXT, TEXTS_BY_NAME, Field, Table
 
 _NONE: Table = {}
 

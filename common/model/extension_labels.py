@@ -1,8 +1,8 @@
 """Labels for settings that Docker's API has no field for.
 
 With labels, the docker command, its SDKs and compose files can use these settings too.
-docs/service-labels.md explains the labels that users can set for services, and their values.
-`manager/specs/extensions.py` reads the labels of services.
+docs/reference/service-labels.md explains the labels that users can set for services, and their
+values. `manager/specs/extensions.py` reads the labels of services.
 """
 
 PREFIX = "shoal."

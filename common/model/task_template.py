@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
+from common.docker.go_template import FUNCTIONS, BadTemplate, Fields, Functions, Template
 from common.errors import Invalid
-from common.go_template import FUNCTIONS, BadTemplate, Fields, Functions, Template
 from common.model.node import NodeDescription
 from common.model.task import Task
 

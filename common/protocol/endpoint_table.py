@@ -11,8 +11,8 @@ from collections.abc import Iterable
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from common.messagepack import array
 from common.model.network import NetworkSpec
+from common.wire.messagepack import array
 
 # Fields for IPv6 are UNSET if they have no value, and messages do not contain them then. So older
 # daemons, which do not know these fields, calculate the same digests if nothing uses IPv6.

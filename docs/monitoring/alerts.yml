@@ -102,7 +102,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The newest backup of the cluster is more than two days old"
-          description: "See the daemon's log on the managers, and docs/recovery.md"
+          description: "See the daemon's log on the managers, and docs/operations/recovery.md"
 
       - alert: ShoalDaemonGone
         expr: up{job="shoal"} == 0

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from common.clock import Clock
+from common.docker.list_filters import has_label
 from common.errors import Conflict
-from common.list_filters import has_label
 from common.model.attachment import ContainerAttachment
 from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, NodeSpec, NodeState, Role

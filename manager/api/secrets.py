@@ -9,9 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from common.clock import Clock
+from common.docker.list_filters import has_label
 from common.errors import Invalid, NotFound
 from common.ids import Ids
-from common.list_filters import has_label
 from common.model import task_template
 from common.model.base import Model
 from common.model.secret import (

@@ -9,9 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from common.clock import Clock
+from common.docker.list_filters import has_label
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
-from common.list_filters import has_label
 from common.model import extension_labels
 from common.model.base import Model
 from common.model.image import RegistryAuth

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from common.apart import STEPS_ON_LOOP, calculate
 from common.clock import Clock
+from common.docker.list_filters import has_label
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
-from common.list_filters import has_label
 from common.model import extension_labels
 from common.model.base import Annotations, Model, to_builtins
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec

@@ -4,8 +4,8 @@ import bisect
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from common.docker.list_filters import has_label, parse_bool
 from common.errors import Conflict, Invalid
-from common.list_filters import has_label, parse_bool
 from common.model.network import Network
 from common.model.node import Node
 from common.model.service import Service

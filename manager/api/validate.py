@@ -11,7 +11,9 @@ from ipaddress import IPv4Address
 
 import msgspec
 
-from common import driver_opts, generic_resources, image_reference
+from common import generic_resources
+from common.docker import driver_opts, image_reference
+from common.docker.privileges import security_options
 from common.errors import Invalid, NotSupported
 from common.model import task_template
 from common.model.container import LOG_DRIVERS
@@ -31,7 +33,6 @@ from common.model.task import (
     RestartPolicy,
     TaskSpec,
 )
-from common.privileges import security_options
 from manager.specs import constraint, extensions
 from manager.specs.cluster_volumes import CLUSTER, GROUP
 

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from common.docker.list_filters import has_label, name_matches, parse_bool
 from common.errors import Conflict, Invalid, NotFound
 from common.ids import Ids
-from common.list_filters import has_label, name_matches, parse_bool
 from common.model.base import to_json
 from common.model.node import Node
 from common.model.secret import Secret

@@ -11,10 +11,10 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from common import files
 from common.backup.backup_file import BackupReader
 from common.backup.backup_key import parse_backup_key
 from common.clock import Clock
+from common.disk import files
 from common.errors import ShoalError
 from common.model.cluster import Cluster
 from manager.backup.key import current_key

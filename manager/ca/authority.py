@@ -12,12 +12,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from common.clock import Clock
+from common.crypto.tls import Identity, fingerprint
 from common.errors import Forbidden, NodeRemoved, Unavailable
 from common.ids import Ids
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeSpec, NodeState, Role
 from common.protocol.ca import Issued, IssueRequest, RenewRequest
-from common.tls import Identity, fingerprint
 from common.to_process import run_in_process
 from manager.ca import certificates, external, join_tokens, revocation
 from manager.ca.external import Post, refuse_post

@@ -7,9 +7,9 @@ years. Certificates are valid from one hour before their creation, because clock
 import datetime as dt
 from typing import TYPE_CHECKING
 
-from common.csr import new_csr
+from common.crypto.csr import new_csr
+from common.crypto.tls import Identity
 from common.errors import Invalid
-from common.tls import Identity
 
 # The functions below import `cryptography` when they are called, because most daemons sign no
 # certificates.

@@ -14,12 +14,12 @@ from typing import Any
 
 import msgspec
 
-from common import rpc
 from common.config import Proxies
+from common.crypto.tls import Identity, is_certificate, root_digest
 from common.errors import Invalid, NotSupported, ShoalError, Unavailable
 from common.model.cluster import ExternalCA, RootCA
-from common.proxies import proxy_for
-from common.tls import Identity, is_certificate, root_digest
+from common.wire import rpc
+from common.wire.proxies import proxy_for
 
 TIMEOUT_S = 5.0
 ANSWER_LIMIT = 256 * 1024  # maximum size of an answer in bytes

@@ -11,10 +11,10 @@ import ssl
 
 import msgspec
 
-from common.der import from_pem
+from common.crypto.der import from_pem
+from common.crypto.tls import root_digest
 from common.errors import Invalid
 from common.ids import Ids
-from common.tls import root_digest
 
 _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
 _DIGEST_LENGTH = 50  # 256 bits in base 36

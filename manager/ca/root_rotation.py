@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
-from common.der import subject_and_key
+from common.crypto.der import subject_and_key
 from common.model.cluster import Cluster, RootCA
 from common.model.node import Node, Role
 from common.protocol.dispatcher import TrustUpdate

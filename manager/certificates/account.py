@@ -6,8 +6,8 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from common import der
 from common.clock import Clock
+from common.crypto import der
 from common.errors import Conflict, Invalid, NotFound, Unavailable
 from common.model.base import ZERO_TIME, Model
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate

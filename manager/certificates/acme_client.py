@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 from common.config import Proxies
 from common.errors import Unavailable
 from common.model.certificates import AcmeAccount, Order
-from common.proxies import proxy_for
 from common.to_process import run_in_process
+from common.wire.proxies import proxy_for
 from manager.certificates.authority import Advised, Failure, Issued, Pending, Placed, Registered
 
 T = TypeVar("T")

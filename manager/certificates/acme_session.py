@@ -19,7 +19,7 @@ from josepy.b64 import b64encode
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 
-from common import server_certificate
+from common.crypto import server_certificate
 from common.errors import Invalid
 from common.model.certificates import TOKEN_PATTERN, AcmeAccount, Order
 from common.printable import printable

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from common import der
+from common.crypto import der
 from common.errors import Invalid
 from common.model.base import ZERO_TIME, Model
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate

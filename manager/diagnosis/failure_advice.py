@@ -6,8 +6,8 @@ has written it: after "task: ", it ends with what the container has printed.
 
 import re
 
+from common.docker.image_reference import SHARED_LOST
 from common.errors import PortTaken
-from common.image_reference import SHARED_LOST
 from common.model.routes import is_proxy
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.ids import is_id
-from common.message_stream import StreamClosed
 from common.model.attachment import ContainerAttachment
 from common.model.network import Network
 from common.model.node import Node
 from common.protocol.attachments import Attach, AttachFailed, Detach
+from common.wire.message_stream import StreamClosed
 from manager.specs.lookup import find_network
 from manager.store.store import Store, Tx, View
 

@@ -2,7 +2,6 @@
 
 import logging
 
-from common.message_stream import Stream, StreamClosed
 from common.protocol.attachments import Attach, Detach
 from common.protocol.dispatcher import (
     Applied,
@@ -23,6 +22,7 @@ from common.protocol.local_volumes import VolumeReply, VolumesChanged
 from common.protocol.path_checks import PathReport
 from common.protocol.task_usage import UsageReport
 from common.protocol.volumes import VolumesUnmounted
+from common.wire.message_stream import Stream, StreamClosed
 from manager.dispatcher.assignment_sender import AssignmentSender
 from manager.dispatcher.assignments import Assignments
 from manager.dispatcher.attachments import AttachmentIntake

@@ -14,7 +14,7 @@ from functools import partial
 import msgspec
 
 from common.backoff import Backoff
-from common.docker_plugins import PluginError
+from common.docker.docker_plugins import PluginError
 from common.errors import ShoalError, Unavailable
 from common.model.secret import SECRET_BYTES_MAX
 from manager.dispatcher.driver_secrets import SecretRequest

@@ -10,7 +10,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from common.message_stream import Stream, StreamClosed
 from common.protocol.attachments import AttachFailed
 from common.protocol.dispatcher import (
     EncodedAssign,
@@ -29,6 +28,7 @@ from common.protocol.local_volumes import VolumeRequest
 from common.protocol.path_checks import PathCheck
 from common.protocol.task_usage import UsageRequest
 from common.protocol.volumes import NodeVolumes
+from common.wire.message_stream import Stream, StreamClosed
 
 ASSIGNS_MAX = 64
 QUEUE_MAX = 4096

@@ -2,7 +2,8 @@
 
 A hello with another boot id comes either from the node after a reboot, or from a copy of its
 machine. It is a copy if the node's present session is still alive. Most copies find that out by
-themselves (`node/membership/copied_machine.py`), but not those that cannot reach their original.
+themselves (`node/membership/addresses/copied_machine.py`), but not those that cannot reach their
+original.
 """
 
 import asyncio

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import msgspec
 
-from common import files, stored
 from common.clock import Clock
+from common.disk import files, stored
 from common.errors import ShoalError
 from manager.history.timeline import KINDS, Timeline, TimelineEntry
 from manager.raft.keyring import Keyring

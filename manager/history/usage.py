@@ -8,10 +8,10 @@ from urllib.parse import quote
 
 import msgspec
 
-from common import rpc
 from common.errors import ShoalError
 from common.model.node import Node, NodeState
 from common.protocol.usage_history import LENGTH, OF_ROUTES, PATH, RouteTraffic, UsageSeries
+from common.wire import rpc
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ _VERSIONED = re.compile(rb"(SHOAL[A-Z]+ )([1-9][0-9]{0,3})\n")
 
 _COPY = (
     "If a majority of the other managers runs, stop this daemon, move that directory away and "
-    "start it again: it gets a new copy from them. If not, see docs/recovery.md"
+    "start it again: it gets a new copy from them. If not, see docs/operations/recovery.md"
 )
 
 

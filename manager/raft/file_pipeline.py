@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from common import files
+from common.disk import files
 from manager.raft import durable_files
 
 SPARES_MAX = 2

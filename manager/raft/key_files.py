@@ -1,6 +1,6 @@
 """Stores small files with keys. If a file is damaged, it is restored from its copy.
 
-`common/stored.py` explains the file names. All files are readable only by their owner. No file
+`common/disk/stored.py` explains the file names. All files are readable only by their owner. No file
 contains an old key after `remove`, or after `replace` together with `forget_damaged`. Call these
 functions in a thread: they block.
 """
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-from common import files, stored
+from common.disk import files, stored
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)

@@ -28,8 +28,7 @@ from typing import Protocol
 
 import msgspec
 
-from common import stored
-from common.encryption import (
+from common.crypto.encryption import (
     KEY_BYTES,
     SALT_BYTES,
     DataKey,
@@ -39,8 +38,9 @@ from common.encryption import (
     new_key,
     new_salt,
 )
+from common.disk import stored
 from common.errors import Invalid, Locked, Unauthorized
-from common.messagepack import UNREADABLE
+from common.wire.messagepack import UNREADABLE
 from manager.raft import key_files
 from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted, check_version
 

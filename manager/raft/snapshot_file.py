@@ -12,9 +12,9 @@ position of a frame can be calculated from its number. The CRC of a frame also c
 description and the frame's number. The CRC at the end of the file also covers the description. So a
 part of another file, or a missing end, is always noticed.
 
-Frames are encrypted (common/encryption.py) with a key that only this file uses. A frame can be
-decrypted only with its number. The tag at the end covers the description, the size and the CRC of
-the state. So a change of these values, or a wrong keyring, is noticed before any frame is read.
+Frames are encrypted (common/crypto/encryption.py) with a key that only this file uses. A frame can
+be decrypted only with its number. The tag at the end covers the description, the size and the CRC
+of the state. So a change of these values, or a wrong keyring, is noticed before any frame is read.
 
 Files of version 2 without a key id are not encrypted, and have no tag at the end. Files of version
 1 contain the whole state in one piece after the description. Both can still be read.
@@ -28,9 +28,9 @@ from pathlib import Path
 
 import msgspec
 
-from common import files
-from common.encryption import OVERHEAD, DataKey, DecryptionFailed, Sealer, new_salt
-from common.messagepack import UNREADABLE
+from common.crypto.encryption import OVERHEAD, DataKey, DecryptionFailed, Sealer, new_salt
+from common.disk import files
+from common.wire.messagepack import UNREADABLE
 from manager.raft import durable_files
 from manager.raft.errors import AuthenticationFailed, LogCorrupted, check_version
 from manager.raft.keyring import Keyring

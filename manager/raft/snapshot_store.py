@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from common import stored
+from common.disk import stored
 from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted, NewerFormat
 from manager.raft.keyring import Keyring
 from manager.raft.message import SnapshotMeta

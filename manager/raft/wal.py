@@ -10,9 +10,9 @@ cannot be swapped or left out. It also shows whether the length of the payload i
 payload is damaged. Both CRCs are calculated after the encryption. So damage can be detected without
 a key, and a wrong key does not look like damage.
 
-All records except the first are encrypted (common/encryption.py). The encryption key belongs to
-this segment of this member, and the authentication tag also covers kind, term, index and offset. So
-a record can only be decrypted at the place where it was written. Votes and terms (STATE) are not
+All records except the first are encrypted (common/crypto/encryption.py). The encryption key belongs
+to this segment of this member, and the authentication tag also covers kind, term, index and offset.
+So a record can only be decrypted at the place where it was written. Votes and terms (STATE) are not
 secret, but they must not be forged. Each segment has a STATE record after its header, so a wrong
 key is noticed there. Segments of version 1 are not encrypted. They can be read, but are not written
 any more.
@@ -40,7 +40,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from common.encryption import OVERHEAD, DataKey, Sealer
+from common.crypto.encryption import OVERHEAD, DataKey, Sealer
 from manager.raft.message import Entry, EntryKind, HardState
 
 VERSION = 2

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import msgspec
 
-from common import files
-from common.encryption import DecryptionFailed, Sealer, new_salt
+from common.crypto.encryption import DecryptionFailed, Sealer, new_salt
+from common.disk import files
 from manager.raft import durable_files
 from manager.raft.errors import AuthenticationFailed, LogCorrupted, NewerFormat
 from manager.raft.file_pipeline import FilePipeline

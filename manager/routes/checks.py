@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
-from common import server_certificate
+from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
 from common.model import extension_labels, routes
 from common.model.secret import Secret

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from common import tls
+from common.crypto import tls
 from common.model import routes
 from common.model.base import Model
 from common.model.node import Node, NodeState

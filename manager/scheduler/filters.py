@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
+from common.docker.image_reference import is_shared
 from common.errors import Invalid
-from common.image_reference import is_shared
 from common.model.node import Node
 from common.model.task import Platform, Task
 from common.releases import is_older

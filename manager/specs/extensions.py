@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_network
 from typing import Any
 
-from common import docker_values
+from common.docker import docker_values
 from common.errors import Invalid
 from common.model import extension_labels
 from common.model.service import ServiceSpec

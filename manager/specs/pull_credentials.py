@@ -10,8 +10,8 @@ import contextlib
 
 from msgspec.structs import replace
 
+from common.docker.image_reference import parse
 from common.errors import Invalid
-from common.image_reference import parse
 from common.model.image import RegistryAuth
 from common.model.service import PullCredentials, Service, ServiceSpec
 from common.model.task import TaskSpec

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from common.image_reference import Reference, is_shared, parse
+from common.docker.image_reference import Reference, is_shared, parse
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from manager.specs import revisions

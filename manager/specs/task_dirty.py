@@ -10,12 +10,12 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from common.docker.privileges import non_default_fields
 from common.model.base import Model
 from common.model.mounts import Mount
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import PortConfig, Task, TaskSpec
-from common.privileges import non_default_fields
 from manager.specs import constraint, defaults, revisions
 
 M = TypeVar("M", bound=Model)

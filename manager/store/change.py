@@ -15,12 +15,12 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import ShoalError
-from common.messagepack import UNREADABLE, array
 from common.model.base import Annotations, Object, Version
 from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
+from common.wire.messagepack import UNREADABLE, array
 from manager.store.new_fields import check_release
 from manager.store.tables import BY_NAME, Tables
 

@@ -23,10 +23,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from common.messagepack import UNREADABLE
 from common.model.base import Object, Version
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
+from common.wire.messagepack import UNREADABLE
 from manager.store.change import BadEntry, Event
 from manager.store.new_fields import check_release
 from manager.store.persistent_map import STEP

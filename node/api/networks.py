@@ -7,8 +7,8 @@ from typing import Any
 
 from aiohttp import web
 
+from common.docker.list_filters import check_names, has_label, name_matches, parse_bool
 from common.errors import Conflict, Invalid, NotFound
-from common.list_filters import check_names, has_label, name_matches, parse_bool
 from common.model.base import to_builtins
 from common.model.container import EndpointConfig, NetworkConnect, NetworkDisconnect
 from common.model.network import (

@@ -19,18 +19,18 @@ from h2.settings import SettingCodes
 from msgspec.structs import replace
 from multidict import CIMultiDict
 
-from common.build_session import MESSAGE_MAX, Method
 from common.clock import Clock
 from common.errors import Invalid, NotSupported, ShoalError
-from common.protobuf import BadMessage, Codec
 from common.version import VERSION
+from common.wire.build_session import MESSAGE_MAX, Method
+from common.wire.protobuf import BadMessage, Codec
 from node.buildkit import definitions, exporter, frontend_attrs, h2c
 from node.buildkit import messages as m
 from node.buildkit.progress import Progress
 from node.buildkit.session import Sessions
 from node.buildkit.solver import Solver
 from worker.builder.build_service import Builds, Cached
-from worker.images import manifest
+from worker.images.store import manifest
 
 _KEPT = 64  # number of finished builds whose progress clients can still request
 _CALLS = 10_000  # highest number of simultaneous calls of one client

@@ -8,9 +8,9 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from common.docker.image_reference import is_digest
 from common.errors import NotSupported
-from common.image_reference import is_digest
-from common.protobuf import decode, encode
+from common.wire.protobuf import decode, encode
 from node.buildkit.messages import OPERATION
 
 _IMAGE, _INPUT = "docker-image://", "input:"

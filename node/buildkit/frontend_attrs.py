@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from common.docker.image_reference import Reference, parse
 from common.errors import Invalid, NotSupported
-from common.image_reference import Reference, parse
 from common.model.container import HostConfig
 from common.model.task import Ulimit
 from node.buildkit.sources import UPLOADED, Place

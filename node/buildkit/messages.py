@@ -4,8 +4,8 @@ The paths of calls and the numbers of fields are those of BuildKit's .proto file
 values are not texts is defined as a list of entries.
 """
 
-from common.build_session import BYTES, Method
-from common.protobuf import DATA, NUMBER, PATH, TEXT, TEXTS_BY_NAME, Field, Table
+from common.wire.build_session import BYTES, Method
+from common.wire.protobuf import DATA, NUMBER, PATH, TEXT, TEXTS_BY_NAME, Field, Table
 
 NOTHING: Table = {}
 _TIME: Table = {"seconds": Field(1, NUMBER), "nanos": Field(2, NUMBER)}

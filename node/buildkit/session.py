@@ -11,7 +11,10 @@ from grpclib.const import Status
 from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
 from multidict import MultiMapping
 
-from common.build_session import (
+from common.docker.image_reference import DEFAULT_HOST, Reference
+from common.errors import Conflict, Invalid, Unavailable
+from common.model.image import RegistryAuth
+from common.wire.build_session import (
     AGENT,
     AGENT_ID,
     CHECK_AGENT,
@@ -21,10 +24,7 @@ from common.build_session import (
     SECRET,
     Method,
 )
-from common.errors import Conflict, Invalid, Unavailable
-from common.image_reference import DEFAULT_HOST, Reference
-from common.model.image import RegistryAuth
-from common.protobuf import BadMessage, Codec
+from common.wire.protobuf import BadMessage, Codec
 from node.buildkit import h2c
 from node.buildkit.messages import CREDENTIALS
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from common.clock import Clock
 from common.errors import ShoalError
-from common.protobuf import encode
+from common.wire.protobuf import encode
 from node.buildkit import exporter, sources
 from node.buildkit.exporter import Outputs
 from node.buildkit.messages import STATUS

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Collection, Mapping
 
 import msgspec
 
-from common.dockerignore import names, patterns
+from common.docker.dockerignore import names, patterns
 from common.errors import Invalid
 from node.buildkit import filesync
 from node.buildkit.progress import Progress

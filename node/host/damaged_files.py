@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from common import stored
+from common.disk import stored
 
 # Folders with Shoal's small files, below the state folder. Folders with users' data are not
 # searched.
@@ -28,8 +28,8 @@ def warnings(state_dir: Path) -> list[str]:
     """
     found = stored.damaged_files(state_dir, _PLACES)
     lines = [
-        f'a damaged file was put aside as {path}: see "Corrupt files" in docs/recovery.md; this '
-        "warning ends when you move it away"
+        f'a damaged file was put aside as {path}: see "Corrupt files" in '
+        "docs/operations/recovery.md; this warning ends when you move it away"
         for path in found[:_SHOWN_MAX]
     ]
     if len(found) > _SHOWN_MAX:

@@ -5,8 +5,8 @@ import logging
 import os
 from pathlib import Path
 
-from common import disk_room
-from common.disk_room import Room
+from common.disk import disk_room
+from common.disk.disk_room import Room
 
 CHECK_S = 60.0  # time between two checks of the free space
 COUNT_S = 3600.0  # time between two measurements of all folders, while a disk is nearly full

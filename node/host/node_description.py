@@ -8,9 +8,10 @@ import socket
 from collections.abc import Iterable
 from pathlib import Path
 
-from common import files, generic_resources
+from common import generic_resources
 from common.config import DaemonConfig
-from common.der import subject_and_key
+from common.crypto.der import subject_and_key
+from common.disk import files
 from common.errors import Unavailable
 from common.model.container import LOG_DRIVERS
 from common.model.node import EngineDescription, EnginePlugin, NodeDescription, TLSInfo

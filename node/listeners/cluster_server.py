@@ -14,13 +14,13 @@ from typing import Any, cast
 
 from aiohttp import web
 
-from common import rpc
 from common.asyncio_tasks import cancel_and_wait
+from common.crypto.tls import MANAGER
 from common.errors import describe
 from common.fd_ready import ready
 from common.log import limited_logger
-from common.tls import MANAGER
-from common.transports import abort
+from common.wire import rpc
+from common.wire.transports import abort
 from node.host.limits import HEAD_LIMIT
 from node.listeners import tls_accept
 from node.listeners.strangers import Strangers, Visit, connections_max

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 import aiohttp
 from aiohttp import web
 
-from common import rpc
 from common.asyncio_tasks import race
+from common.crypto.tls import MANAGER
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
-from common.tls import MANAGER
-from common.transports import abort
+from common.wire import rpc
+from common.wire.transports import abort
 from node.listeners.http_connection import is_disconnected
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from common.config import DaemonConfig
+from common.crypto.tls_stream import TlsStream
 from common.errors import Invalid
 from common.log import limited_logger
-from common.tls_stream import TlsStream
 
 log = limited_logger(__name__)
 

@@ -16,8 +16,10 @@ from manager.raft.message import Member as RaftMember
 from node.host.address import (
     machine_interfaces,
 )
-from node.membership.asked_addresses import bind_asked, bind_in_thread, check_data_port
-from node.membership.identity import NodeIdentity
+from node.membership.addresses.asked_addresses import bind_asked, bind_in_thread, check_data_port
+from node.membership.addresses.requests import InitRequest
+from node.membership.credentials.identity import NodeIdentity
+from node.membership.credentials.root_ca import first_certificate
 from node.membership.init import (
     check_init,
     first_cluster,
@@ -26,8 +28,6 @@ from node.membership.init import (
     unlock_key,
 )
 from node.membership.member import ClusterMembership
-from node.membership.requests import InitRequest
-from node.membership.root_ca import first_certificate
 from node.membership.swarm import WELCOME_S, Swarm
 
 log = logging.getLogger(__name__)

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from common import stored
 from common.clock import Clock
 from common.config import DaemonConfig
+from common.disk import stored
+from common.disk.files import sync_folder
 from common.errors import Invalid
-from common.files import sync_folder
 from common.protocol.dispatcher import Manager
 from manager.force_new_cluster import make_survivor
 from manager.raft.message import Member
@@ -24,9 +24,14 @@ from node.host.address import (
     join_address,
     split_port,
 )
-from node.membership.asked_addresses import interface_in, is_here, is_listen_asked, listen_address
-from node.membership.identity import IdentityFiles, NodeIdentity
-from node.membership.requests import InitRequest
+from node.membership.addresses.asked_addresses import (
+    interface_in,
+    is_here,
+    is_listen_asked,
+    listen_address,
+)
+from node.membership.addresses.requests import InitRequest
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 
 
 def check_force(asked: InitRequest) -> None:

@@ -13,8 +13,8 @@ from manager.raft.storage import FileDisk
 from manager.raft.wal_segments import owner_of
 from manager.store.store import Store
 from node.host.address import join_address, machine_interfaces, split_port
-from node.membership.asked_addresses import is_here
-from node.membership.identity import IdentityFiles, NodeIdentity
+from node.membership.addresses.asked_addresses import is_here
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 
 
 async def rebuild_identity(files: IdentityFiles, clock: Clock, trouble: Invalid) -> NodeIdentity:

@@ -16,11 +16,11 @@ from manager.api.cluster import check, raft_settings, stored
 from manager.raft.keyring import new_unlock_key
 from manager.store.new_fields import NEWEST
 from node.host.address import Interface
-from node.membership.address_pools import check_pools
-from node.membership.asked_addresses import addresses
-from node.membership.identity import NodeIdentity
-from node.membership.requests import InitRequest
-from node.membership.root_ca import root_asked
+from node.membership.addresses.address_pools import check_pools
+from node.membership.addresses.asked_addresses import addresses
+from node.membership.addresses.requests import InitRequest
+from node.membership.credentials.identity import NodeIdentity
+from node.membership.credentials.root_ca import root_asked
 
 
 def check_init(asked: InitRequest, config: DaemonConfig) -> None:

@@ -5,9 +5,10 @@ certificate that a manager sends. Then the machine sends the token's secret over
 own certificate must be signed with this root, so nobody else can read the secret.
 """
 
-from common import rpc, tls
+from common.crypto import tls
 from common.errors import Forbidden, ShoalError, Unavailable
 from common.protocol.ca import Issued, IssueRequest
+from common.wire import rpc
 from manager.ca import join_tokens
 
 

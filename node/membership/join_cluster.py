@@ -9,9 +9,10 @@ import contextlib
 import logging
 from functools import partial
 
-from common import rpc, tls
 from common.asyncio_tasks import run_in_thread_shielded
-from common.csr import new_csr
+from common.crypto import tls
+from common.crypto.csr import new_csr
+from common.crypto.tls import MANAGER, Credentials
 from common.errors import (
     Invalid,
     ShoalError,
@@ -19,8 +20,8 @@ from common.errors import (
 )
 from common.protocol.ca import IssueRequest
 from common.protocol.dispatcher import Manager as ManagerAddress
-from common.tls import MANAGER, Credentials
 from common.to_process import run_in_process
+from common.wire import rpc
 from manager.ca import join_tokens
 from node.host.address import (
     join_address,
@@ -28,14 +29,14 @@ from node.host.address import (
     source_address,
     split_port,
 )
-from node.membership.asked_addresses import addresses, bind_asked, bind_in_thread
-from node.membership.identity import NodeIdentity
+from node.membership.addresses.asked_addresses import addresses, bind_asked, bind_in_thread
+from node.membership.addresses.requests import JoinRequest
+from node.membership.credentials.identity import NodeIdentity
 from node.membership.init import (
     availability,
 )
 from node.membership.join import request_certificate
 from node.membership.member import ClusterMembership
-from node.membership.requests import JoinRequest
 from node.membership.swarm import WELCOME_S, Swarm
 
 log = logging.getLogger(__name__)

@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING
 
+from common.crypto.tls import MANAGER
 from common.errors import Locked
-from common.tls import MANAGER
 
 if TYPE_CHECKING:
     from node.membership.member import ClusterMembership

@@ -19,14 +19,13 @@ from typing import Any, Protocol
 import msgspec
 from aiohttp import ClientResponse, web
 
-from common import rpc
 from common.asyncio_tasks import cancel_and_wait, run_as_task
 from common.backoff import Backoff
 from common.clock import Clock
 from common.config import BACKUPS_FOLDER, DaemonConfig
+from common.crypto.tls import MANAGER, WORKER, Credentials
 from common.errors import Forbidden, ShoalError, Unavailable
 from common.ids import Ids
-from common.message_stream import Stream
 from common.model.cluster import Cluster
 from common.model.network import INGRESS
 from common.model.node import Node, TLSInfo
@@ -35,30 +34,32 @@ from common.protocol.dispatcher import Revoked, SessionUpdate, Welcome
 from common.protocol.layer_peers import ImagePeer
 from common.protocol.manager_notice import ManagerNotice
 from common.protocol.usage_history import UsageSeries
-from common.tls import MANAGER, WORKER, Credentials
 from common.version import VERSION
+from common.wire import rpc
+from common.wire.message_stream import Stream
 from manager.backup.automatic_backups import AutomaticBackups
 from manager.ca.authority import removed
 from manager.component_types import MakeComponents
+from manager.dispatcher.manager_notices import ManagerNotices
 from manager.manager import Manager
-from manager.manager_notices import ManagerNotices
 from manager.raft.keyring import guard_of
 from node.host.address import local_address
 from node.host.machine_watch import Fact, MachineWatch
 from node.listeners.cluster_server import ClusterServer
-from node.membership import revoked_certificates, volume_route
-from node.membership.address_change import host_of, with_own_address
-from node.membership.autolock import LockFollower
-from node.membership.cluster_listener import Listener
-from node.membership.copied_machine import Copies
-from node.membership.identity import IdentityFiles, NodeIdentity
-from node.membership.image_keeper import ImageKeeper
-from node.membership.layer_route import LayerRoute, Read, ask, serving
-from node.membership.machine_follower import IsCopy, MachineFollower
-from node.membership.notice_route import NoticeRoute
-from node.membership.security_config import SecurityConfig
-from node.membership.usage_route import Traffic, UsageRoute, no_traffic
-from node.membership.volume_route import VolumeRoute
+from node.membership.addresses.address_change import host_of, with_own_address
+from node.membership.addresses.copied_machine import Copies
+from node.membership.addresses.machine_follower import IsCopy, MachineFollower
+from node.membership.credentials import revoked_certificates
+from node.membership.credentials.autolock import LockFollower
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity
+from node.membership.credentials.security_config import SecurityConfig
+from node.membership.serving import volume_route
+from node.membership.serving.cluster_listener import Listener
+from node.membership.serving.image_keeper import ImageKeeper
+from node.membership.serving.layer_route import LayerRoute, Read, ask, serving
+from node.membership.serving.notice_route import NoticeRoute
+from node.membership.serving.usage_route import Traffic, UsageRoute, no_traffic
+from node.membership.serving.volume_route import VolumeRoute
 
 log = logging.getLogger(__name__)
 
@@ -692,7 +693,7 @@ class ClusterMembership:
     def ask_layer(
         self, node: ImagePeer, digest: str, offset: int, whole: bool
     ) -> contextlib.AbstractAsyncContextManager[ClientResponse]:
-        """Request a layer from another node, for `worker.images.layer_fetcher`."""
+        """Request a layer from another node, for `worker.images.registry.layer_fetcher`."""
         return ask(self.trust.client, node, digest, offset, whole)
 
     def ask_volume(

@@ -21,6 +21,7 @@ from manager.raft.errors import LogCorrupted
 from node.host.address import (
     machine_interfaces,
 )
+from node.membership.addresses.requests import IN_A_CLUSTER, InitRequest
 from node.membership.force_new_cluster import (
     check_force,
     continue_alone,
@@ -28,7 +29,6 @@ from node.membership.force_new_cluster import (
     readdressed,
 )
 from node.membership.member import ClusterMembership
-from node.membership.requests import IN_A_CLUSTER, InitRequest
 from node.membership.restore import RestorePlan, prepare, write_files
 from node.membership.swarm import Swarm
 

@@ -6,32 +6,33 @@ from collections.abc import Awaitable, Iterable
 
 import msgspec
 
-from common import rpc, tls
 from common.asyncio_tasks import run_in_thread_shielded
 from common.backup.backup_file import Summary
 from common.clock import Clock
 from common.config import DaemonConfig, Proxies
-from common.csr import new_csr
+from common.crypto import tls
+from common.crypto.csr import new_csr
+from common.crypto.tls import MANAGER, Credentials, Identity, fingerprint
 from common.errors import ShoalError
 from common.ids import Ids
 from common.model.base import Model
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
 from common.protocol.manager_notice import ManagerNotice
-from common.tls import MANAGER, Credentials, Identity, fingerprint
 from common.to_process import run_in_process
+from common.wire import rpc
 from manager.backup.restore import Backup, make_log
 from manager.backup.restored_state import next_index
 from manager.ca.authority import sign
 from manager.ca.external import make_post
+from manager.dispatcher.manager_notices import send
 from manager.force_new_cluster import LostManager
-from manager.manager_notices import send
 from manager.raft.keyring import guard_of
 from manager.raft.message import Member
 from node.host.address import machine_interfaces
-from node.membership.asked_addresses import bind_asked
-from node.membership.identity import IdentityFiles, NodeIdentity
+from node.membership.addresses.asked_addresses import bind_asked
+from node.membership.addresses.requests import InitRequest
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 from node.membership.init import first_identity
-from node.membership.requests import InitRequest
 
 ANSWER_S = 3.0  # a manager counts as lost if it does not answer within this time
 ASKED_MAX = 64  # highest number of nodes that are asked which managers they use

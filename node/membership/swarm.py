@@ -22,6 +22,7 @@ import msgspec
 
 from common.asyncio_tasks import cancel_and_wait, first_error, race
 from common.backoff import Backoff
+from common.crypto.tls import Credentials, Expired
 from common.errors import (
     DISK_ERRORS,
     Conflict,
@@ -31,12 +32,15 @@ from common.errors import (
     Unavailable,
     describe,
 )
-from common.tls import Credentials, Expired
 from manager.raft.errors import LogCorrupted
 from manager.raft.keyring import KeyGuard, LockedGuard
 from node.host.machine_watch import Fact
-from node.membership.expired_certificate import create_credentials, is_early, replace_credentials
-from node.membership.identity import NoCredentials, NodeIdentity, NoState
+from node.membership.credentials.expired_certificate import (
+    create_credentials,
+    is_early,
+    replace_credentials,
+)
+from node.membership.credentials.identity import NoCredentials, NodeIdentity, NoState
 from node.membership.identity_from_log import rebuild_identity
 from node.membership.local_state import LocalNodeState
 from node.membership.member import ClusterMembership, MembershipDeps

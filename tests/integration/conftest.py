@@ -36,6 +36,10 @@ LONG = (
     "test_recovery.py",
     "test_changing_machines.py",
     "test_console.py",
+    "test_node_add.py",
+    "test_first_day.py",
+    "test_stack_builds.py",
+    "test_certificates.py",
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
 SHORT = ("test_engine_", "test_oci_")
@@ -48,7 +52,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
-    """With another runtime, skip a test if `create` refuses it as docs/limits.md says."""
+    """With another runtime, skip a test if `create` refuses it as docs/reference/limits.md says."""
     if RUNTIME != "shoal" and item.get_closest_marker("built_in"):
         pytest.skip("tests the inside of the built-in runtime")
     try:

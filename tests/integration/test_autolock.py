@@ -18,7 +18,7 @@ from common.model.cluster import Cluster, EncryptionConfig
 from common.model.node import Role
 from manager.manager import Manager
 from manager.raft.keyring import Keyring, LockedGuard, is_locked, new_unlock_key
-from node.membership.autolock import LockFollower
+from node.membership.credentials.autolock import LockFollower
 from node.membership.leave_cluster import leave_cluster
 from tests.support.formation import Machine, machines, until
 

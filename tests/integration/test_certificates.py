@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from cli.console.server import PAGE
-from common.tls import NO_CHECK_TIME
+from common.crypto.tls import NO_CHECK_TIME
 from lab import routes
 from lab.api import wait_until
 from lab.pebble import Pebble

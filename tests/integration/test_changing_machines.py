@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from common import files
+from common.disk import files
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine

@@ -19,25 +19,26 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from msgspec.structs import replace
 
-from common import rpc, tls
+from common.crypto import tls
 from common.errors import Conflict, Forbidden, Invalid, ShoalError, Unavailable
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeState, Role
 from common.model.secret import Config, ConfigSpec
 from common.protocol.ca import Issued, RenewRequest
 from common.protocol.layer_peers import ImagePeer
+from common.wire import rpc
 from manager.ca import join_tokens
 from manager.manager import Manager
 from manager.raft.storage import FileDisk
 from manager.store.store import Tx
 from node.listeners.leader_proxy import forward
+from node.membership.addresses.requests import InitRequest, JoinRequest
 from node.membership.create_cluster import create_cluster
-from node.membership.identity import IdentityFiles
+from node.membership.credentials.identity import IdentityFiles
 from node.membership.join_cluster import join_cluster
-from node.membership.layer_route import ask
 from node.membership.leave_cluster import leave_cluster
 from node.membership.recover_cluster import force_new_cluster, force_prospect
-from node.membership.requests import InitRequest, JoinRequest
+from node.membership.serving.layer_route import ask
 from node.membership.swarm import WELCOME_S
 from tests.support.formation import Machine, machines, until
 
@@ -606,7 +607,7 @@ async def test_a_running_manager_logs_its_new_address_at_once(
         await only.init()
         elsewhere = f"127.0.0.22:{only.port}"
         monkeypatch.setattr(
-            "node.membership.machine_follower.moved",
+            "node.membership.addresses.machine_follower.moved",
             lambda old, *_: replace(old, address=elsewhere),
         )
         assert only.swarm.member is not None
@@ -695,7 +696,7 @@ async def test_a_join_refused_for_a_slow_clock_leaves_no_node_behind(
         monkeypatch.setattr(manager.clock, "now", lambda: ahead)
         # the manager checks certificates by the system's clock, which is the joiner's here
         monkeypatch.setattr(
-            "node.membership.cluster_listener.outdated_fingerprint", lambda connection: ""
+            "node.membership.serving.cluster_listener.outdated_fingerprint", lambda connection: ""
         )
         for token in (cluster(manager).root_ca.join_token_worker,
                       cluster(manager).root_ca.join_token_manager):  # fmt: skip
@@ -890,7 +891,7 @@ async def test_a_full_disk_does_not_keep_the_daemon_from_starting(
             (machine.folder / "swarm" / each).write_bytes(b"nonsense")
         with monkeypatch.context() as patch:
             full = OSError(errno.ENOSPC, "No space left on device")
-            patch.setattr("common.files.replace", Mock(side_effect=full))
+            patch.setattr("common.disk.files.replace", Mock(side_effect=full))
             await machine.restart()
             assert machine.swarm.state == "error"
             assert "No space left on device. Free some space" in machine.swarm.error
@@ -902,7 +903,7 @@ async def test_init_reports_a_full_disk(tmp_path: Path, monkeypatch: pytest.Monk
     async with machines(tmp_path, 1) as (machine,):
         with monkeypatch.context() as patch:
             full = OSError(errno.ENOSPC, "No space left on device")
-            patch.setattr("common.files.replace", Mock(side_effect=full))
+            patch.setattr("common.disk.files.replace", Mock(side_effect=full))
             with pytest.raises(Unavailable, match="No space left on device"):
                 await machine.init()
         assert machine.swarm.state == "inactive"

@@ -9,8 +9,8 @@ from common.config import DaemonConfig
 from common.errors import NotFound
 from tests.support import registry as registries
 from tests.support.registry import TestImage, layer
-from worker.images import manifest as manifests
 from worker.images.image_service import Images
+from worker.images.store import manifest as manifests
 
 pytestmark = [
     pytest.mark.root,

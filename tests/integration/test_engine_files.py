@@ -22,7 +22,7 @@ from worker.engine.engine import Engine
 from worker.engine.filesystem import changes as layerdiff
 from worker.engine.filesystem.changes import Change
 from worker.engine.logs.logs import LogQuery
-from worker.images.unpack import unpack
+from worker.images.tar.unpack import unpack
 
 pytestmark = pytest.mark.root
 

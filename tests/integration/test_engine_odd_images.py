@@ -11,8 +11,8 @@ from common.model.mounts import Mount
 from tests.integration.test_engine_secrets import printed
 from tests.kernel.images.test_unpack_layers import LIMIT, folder, member, tar
 from tests.support.fake_node import engine_node
-from worker.images.image import details
-from worker.images.unpack import unpack
+from worker.images.store.image import details
+from worker.images.tar.unpack import unpack
 
 pytestmark = pytest.mark.root
 

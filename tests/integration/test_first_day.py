@@ -1,4 +1,4 @@
-"""Types the commands of docs/first-day.md on a laptop, with sshd, HAProxy and pebble on a lab."""
+"""Types the commands of docs/guides/first-day.md on a lab with sshd, HAProxy and pebble."""
 
 import re
 import shlex
@@ -15,7 +15,7 @@ from tests.support.ssh_lab import Laptop, rent, small_package
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
-GUIDE = (Path(__file__).parents[2] / "docs/first-day.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/guides/first-day.md").read_text()
 HOST = "app.shop.test"
 DOCKERFILE = """FROM busybox:latest
 COPY index.html /site/

@@ -17,7 +17,7 @@ from lab.machine import Machine
 from tests.support import registry as registries
 from tests.support.docker_cli import CLIENTS, Docker
 from tests.support.registry import TestImage, layer
-from worker.images import manifest as manifests
+from worker.images.store import manifest as manifests
 
 pytestmark = [
     pytest.mark.root,

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 
 from common.config import DaemonConfig
+from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound, Unauthorized, Unavailable
-from common.image_reference import parse
 from common.model.image import RegistryAuth
 from tests.support import registry as registries
 from tests.support.certificates import Authority
 from tests.support.registry import Registry, TestImage, TokenServer, digest, index, layer
-from worker.images import manifest as manifests
-from worker.images.history import CommitInfo
 from worker.images.image_service import Images
+from worker.images.store import manifest as manifests
+from worker.images.store.history import CommitInfo
 
 pytestmark = [
     pytest.mark.root,

@@ -12,8 +12,8 @@ from common.errors import Conflict, NotFound, Unavailable
 from common.model.image import RegistryAuth
 from tests.support import registry as registries
 from tests.support.registry import Registry, TestImage, digest, index, layer
-from worker.images import manifest as manifests
 from worker.images.image_service import Images
+from worker.images.store import manifest as manifests
 
 pytestmark = [
     pytest.mark.root,

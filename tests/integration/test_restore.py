@@ -18,9 +18,9 @@ from common.model.secret import Secret, SecretSpec
 from manager.backup.key import make_key
 from manager.backup.live import live_backup
 from manager.backup.restore import Backup, read_backup
-from node.membership.identity import IdentityFiles
+from node.membership.addresses.requests import InitRequest
+from node.membership.credentials.identity import IdentityFiles
 from node.membership.recover_cluster import restore_cluster, restore_plan
-from node.membership.requests import InitRequest
 from tests.support.formation import Machine, machines, until
 
 

@@ -10,17 +10,18 @@ import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
-from common import rpc, tls
 from common.clock import SystemClock
+from common.crypto import tls
 from common.errors import Forbidden
 from common.model.cluster import Cluster
 from common.model.node import Role
 from common.protocol.dispatcher import Revoked
 from common.protocol.manager_notice import ManagerNotice
+from common.wire import rpc
 from manager.api.nodes import Nodes
 from manager.ca.certificates import BACK_DATE
+from node.membership.addresses.requests import InitRequest
 from node.membership.recover_cluster import force_new_cluster
-from node.membership.requests import InitRequest
 from tests.support.formation import Machine, machines, until
 
 LAYER = "/layers/sha256:" + "a" * 64

@@ -13,15 +13,15 @@ import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
-from common import tls
-from common.csr import new_csr
+from common.crypto import tls
+from common.crypto.csr import new_csr
 from common.errors import ShoalError
 from common.model.cluster import CAConfig, Cluster, ClusterSpec, ExternalCA, RaftConfig, RootCA
 from common.model.node import Node
 from manager.ca import certificates, root_rotation
 from manager.raft.node import RaftNode
 from manager.store.store import Tx
-from node.membership.identity import IdentityFiles
+from node.membership.credentials.identity import IdentityFiles
 from tests.integration.test_cluster_formation import form_cluster
 from tests.support.formation import Machine, machines, until
 

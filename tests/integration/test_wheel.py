@@ -80,7 +80,12 @@ def test_the_wheel_has_one_package_with_the_console(wheel: Path) -> None:
     }
     assert {f"{PAGE}/index.html", f"{PAGE}/console.js"} <= set(names)
     # `shoal node add` builds the Debian package from these.
-    needed = ("package/build_deb.py", "package/control", "docs/settings.md", "CHANGELOG.md")
+    needed = (
+        "package/build_deb.py",
+        "package/control",
+        "docs/reference/settings.md",
+        "CHANGELOG.md",
+    )
     assert {f"shoal/_lib/{name}" for name in needed} <= set(names)
 
 

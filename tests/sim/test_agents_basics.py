@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Invalid, NotLeader, PortTaken
-from common.message_stream import Stream
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeDescription, NodeState
 from common.model.task import Task, TaskState
+from common.wire.message_stream import Stream
 from manager.store.store import Tx
 from tests.support.agents_world import AgentsWorld
 

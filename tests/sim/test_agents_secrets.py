@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from common.docker_plugins import PluginError
+from common.docker.docker_plugins import PluginError
 from common.errors import ShoalError, Unavailable
 from common.model.secret import Driver, Secret, SecretSpec
 from common.model.task import (

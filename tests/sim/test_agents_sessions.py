@@ -10,7 +10,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from common.message_stream import StreamClosed
 from common.model.cluster import Cluster, DispatcherConfig, Ingress
 from common.model.node import ManagerStatus, Node, NodeDescription, NodeState, Role
 from common.model.task import SECOND, TaskState
@@ -28,6 +27,7 @@ from common.protocol.dispatcher import (
     decode_to_agent,
     encode,
 )
+from common.wire.message_stream import StreamClosed
 from manager.store.store import Tx
 from tests.support import build
 from tests.support.agents_world import AgentsWorld, Machine

@@ -4,8 +4,8 @@ import asyncio
 from pathlib import Path
 
 from common.errors import Unavailable
-from common.message_stream import Stream
 from common.model.task import TaskState
+from common.wire.message_stream import Stream
 from tests.support.agents_world import MANAGER, AgentsWorld, Machine
 
 NEW = "elsewhere:2377"

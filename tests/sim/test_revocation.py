@@ -13,16 +13,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from common.crypto.tls import MANAGER, Identity
 from common.errors import Conflict, Forbidden
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeSpec, Role
 from common.protocol.dispatcher import Revoked
-from common.tls import MANAGER, Identity
 from manager.api.nodes import Nodes
 from manager.ca.authority import Authority
 from manager.ca.certificates import BACK_DATE
 from manager.role_manager import SetRole, write_steps
-from node.membership import revoked_certificates
+from node.membership.credentials import revoked_certificates
 from tests.support.agents_world import AgentsWorld, Machine
 from tests.support.memory_proposer import LoopClock
 

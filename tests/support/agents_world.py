@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from common.csi.client import CSIPlugins
 from common.errors import Unavailable
-from common.message_stream import Stream
 from common.model.cluster import Cluster
 from common.model.node import NodeDescription
 from common.model.task import NetworkAttachment, Task, TaskState
+from common.wire.message_stream import Stream
 from manager.ca.authority import removed
 from manager.dispatcher.dispatcher import Dispatcher, _no_drivers
 from manager.dispatcher.secret_provider import Ask

@@ -21,7 +21,7 @@ from grpclib.exceptions import GRPCError
 from grpclib.server import Server
 
 from common.csi.messages import METHODS
-from common.protobuf import Codec
+from common.wire.protobuf import Codec
 
 Answer = dict[str, Any]
 

@@ -20,8 +20,7 @@ import pytest
 from aiohttp import web
 from cronsim import CronSim
 
-from common.encryption import DataKey
-from common.frames import FrameSender
+from common.crypto.encryption import DataKey
 from common.model.base import ZERO_TIME
 from common.model.container import ContainerConfig, ContainerCreate, HostConfig
 from common.model.service import Service, ServiceSpec
@@ -39,6 +38,7 @@ from common.protocol.endpoint_table import (
     Subnet,
     digest,
 )
+from common.wire.frames import FrameSender
 from manager.raft.keyring import LockedGuard, format_unlock_key
 from manager.raft.message import Entry, EntryKind
 from manager.raft.wal import Header, Writer, entry_record, scan, snapshot_record, unsealed
@@ -53,7 +53,7 @@ from manager.store.change import (
 )
 from manager.store.snapshot_codec import MAGIC, pieces
 from manager.store.tables import Tables
-from node.membership.cluster_listener import Listener
+from node.membership.serving.cluster_listener import Listener
 from tests.support.fake_keeper import FakeKeeper, Kept, fake_engine
 from tests.support.format_shapes import plain
 from worker.agent.task_db import TaskDatabase

@@ -23,14 +23,14 @@ from manager.raft.message import Configuration, Envelope, HardState
 from manager.raft.snapshot_file import _Description
 from manager.raft.wal import Header, RecordKind
 from manager.store.tables import KINDS
-from node.membership.identity import NodeIdentity
+from node.membership.credentials.identity import NodeIdentity
 from tests.support import format_examples as examples
 from tests.support.format_shapes import Example, Formats, Keywords, Settings, describe
 from worker.agent.usage_history import _Saved as SavedUsage
 from worker.engine.logs.forwarder import Mark
 from worker.engine.model.container import ContainerRecord, State
-from worker.images.build_cache import Step
-from worker.images.index import Index
+from worker.images.store.build_cache import Step
+from worker.images.store.index import Index
 from worker.network.controller.attached_networks import Membership
 from worker.network.local.config_only import NetworkConfig
 from worker.network.local.spec import LocalNetwork

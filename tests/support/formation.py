@@ -23,10 +23,10 @@ from common.clock import Clock, SystemClock
 from common.config import DaemonConfig
 from common.errors import NodeRemoved, ShoalError
 from common.ids import Ids
-from common.message_stream import Stream, StreamClosed
 from common.model.cluster import ClusterSpec
 from common.model.node import Node, NodeDescription, NodeState, Role
 from common.protocol import dispatcher as protocol
+from common.wire.message_stream import Stream, StreamClosed
 from manager.ca import revocation, root_rotation
 from manager.ca.authority import Authority
 from manager.ca.join_tokens import new_token
@@ -34,11 +34,11 @@ from manager.component_types import Term
 from manager.raft.node import RaftNode
 from manager.store.store import Store
 from node.api.cluster.events import relay
+from node.membership.addresses.requests import InitRequest, JoinRequest
 from node.membership.create_cluster import create_cluster
-from node.membership.identity import IdentityFiles
+from node.membership.credentials.identity import IdentityFiles
 from node.membership.join_cluster import join_cluster
 from node.membership.member import AgentMembership, MembershipDeps
-from node.membership.requests import InitRequest, JoinRequest
 from node.membership.swarm import Swarm
 from tests.support.inline import run_inline
 from worker.engine.events import EventBus
@@ -339,11 +339,11 @@ def certificates_without_child_processes() -> Iterator[None]:
     """
     with pytest.MonkeyPatch.context() as patch:
         for module in (
-            "node.membership.security_config",
+            "node.membership.credentials.security_config",
             "node.membership.restore",
             "node.membership.join_cluster",
-            "node.membership.root_ca",
-            "node.membership.expired_certificate",
+            "node.membership.credentials.root_ca",
+            "node.membership.credentials.expired_certificate",
         ):
             patch.setattr(f"{module}.run_in_process", run_inline)
         patch.setattr("manager.manager.Authority", functools.partial(Authority, run=run_inline))

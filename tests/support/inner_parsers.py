@@ -19,17 +19,18 @@ from typing import Any
 
 import msgspec
 
-from common import frames, mount_table, stored
+from common.disk import mount_table, stored
 from common.errors import ShoalError
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskSpec, TaskState, TaskStatus
+from common.wire import frames
 from manager.raft import keyring, snapshot_file
 from manager.raft import message as raft
 from manager.store import change, snapshot_codec
-from node.membership import pem_files
+from node.membership.credentials import pem_files
 from tests.support.fuzz import Parser
 from tests.unit.worker.runtime.test_handover import EVERY_BYTE, STATE
-from worker.images import layer_size
+from worker.images.store import layer_size
 from worker.network.netlink import codec, conntrack, nft, notifications, rtnl, wireguard
 from worker.network.netlink.codec import Message, be16, be32, text, u32
 from worker.runtime import ipc, logfile, state_file

@@ -5,7 +5,7 @@ import contextlib
 import random
 from collections import deque
 
-from common.message_stream import StreamClosed
+from common.wire.message_stream import StreamClosed
 
 CLOSE_S = 2.0
 WINDOW = 64  # maximum number of messages that were sent, but not received yet

@@ -17,29 +17,27 @@ from cli.daemon import ssh
 from cli.daemon.errors import CliError
 from cli.flags import container_create, swarm_settings, types
 from cli.output import logs
-from common import (
-    config,
-    der,
-    detach_keys,
-    docker_values,
-    dockerignore,
-    generic_resources,
-    go_template,
-    image_reference,
-    list_filters,
-    protobuf,
-    rpc,
-)
+from common import config, generic_resources
 from common.backup import backup_file, backup_key
 from common.compose import decode_text, env_files, project, stack
 from common.compose.problems import Problems
-from common.encryption import DataKey
+from common.crypto import der
+from common.crypto.encryption import DataKey
+from common.docker import (
+    detach_keys,
+    docker_values,
+    dockerignore,
+    go_template,
+    image_reference,
+    list_filters,
+)
 from common.errors import ShoalError
 from common.model import task_template
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from common.model.node import NodeDescription
 from common.model.service import ServiceSpec
 from common.protocol import dispatcher
+from common.wire import protobuf, rpc
 from manager.allocator import ipam
 from manager.ca import join_tokens
 from manager.raft import keyring, wal
@@ -58,7 +56,9 @@ from worker.builder import file_modes, git_source
 from worker.dockerfile import shell_lexer
 from worker.engine.config import container_settings, cpuset, devices, mount_points
 from worker.engine.logs import options as log_options
-from worker.images import auth, manifest, registry_client, tar_reader
+from worker.images.registry import auth, registry_client
+from worker.images.store import manifest
+from worker.images.tar import tar_reader
 from worker.network.dns import message as dns
 from worker.network.dns.resolv_conf import parse_resolv_conf
 from worker.runtime import user_lookup

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from common.tls import public_client_context
+from common.crypto.tls import public_client_context
 from tests.support.certificates import Authority
 
 BINARY = shutil.which("docker-registry")

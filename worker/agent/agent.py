@@ -19,7 +19,6 @@ from common.asyncio_tasks import run_as_task
 from common.backoff import Backoff
 from common.clock import Clock
 from common.errors import NodeRemoved, ShoalError, describe
-from common.message_stream import Stream
 from common.model.node import NodeDescription
 from common.protocol.attachments import AttachFailed, FromAgentAttach
 from common.protocol.dispatcher import (
@@ -38,6 +37,7 @@ from common.protocol.exec import ExecRequest, FromAgentExec
 from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesChanged
 from common.protocol.path_checks import PathCheck, PathReport
 from common.protocol.task_usage import UsageReport
+from common.wire.message_stream import Stream
 from worker.agent.exec_runner import ExecRunner
 from worker.agent.executor import Executor
 from worker.agent.image_peers import ImagePeerDirectory

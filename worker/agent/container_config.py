@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
+from common.docker.privileges import security_options
 from common.errors import Forbidden, Invalid, NotSupported
 from common.model import routes
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig, LogConfig
@@ -22,7 +23,6 @@ from common.model.task import (
     Task,
 )
 from common.model.task_template import Context, context, expand
-from common.privileges import security_options
 from worker.agent.task_secrets import wanted
 from worker.engine.config.device_requests import mapping
 from worker.engine.model.container import InMemoryFile

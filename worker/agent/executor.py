@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from worker.engine.engine import Engine
     from worker.engine.model.container import Container
     from worker.images.image_service import Images
-    from worker.images.layer_fetcher import Peers
+    from worker.images.registry.layer_fetcher import Peers
     from worker.network.model import HostPort
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from common import stored
+from common.disk import stored
 from common.model.task import Task, TaskStatus
 
 log = logging.getLogger(__name__)

@@ -8,14 +8,14 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from common.docker.image_reference import Reference, parse
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
-from common.image_reference import Reference, parse
 from common.model.image import RegistryAuth
-from worker.images.singleflight import SingleFlight
+from worker.images.store.singleflight import SingleFlight
 
 if TYPE_CHECKING:
     from worker.images.image_service import Image, Images
-    from worker.images.layer_fetcher import Peers
+    from worker.images.registry.layer_fetcher import Peers
 
 ANSWER_S = 5.0  # how long a task waits for the digest of a tag
 # After a registry has missed that deadline, tasks wait only SHORT_ANSWER_S for it during the next

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
-from common import files
 from common.clock import Clock
+from common.disk import files
 from common.protocol.usage_history import LENGTH, STEP_S, UsageSeries
 from worker.engine.container_usage import ContainerUsage
 from worker.engine.stats import available_memory, machine_cpu_ns, machine_memory

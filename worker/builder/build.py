@@ -12,8 +12,8 @@ import msgspec
 
 from common.asyncio_tasks import gather_or_cancel
 from common.clock import Clock
+from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound, NotSupported, ShoalError, Unavailable
-from common.image_reference import parse
 from worker.background_tasks import BackgroundTasks
 from worker.builder import context as contexts
 from worker.builder import entitlements
@@ -42,8 +42,8 @@ from worker.dockerfile.stages import (
 from worker.engine.engine import Engine
 from worker.engine.filesystem.changes import open_image
 from worker.engine.filesystem.tar_pipe import run_in_thread
-from worker.images import manifest
 from worker.images.image_service import Images
+from worker.images.store import manifest
 
 
 class Builder:

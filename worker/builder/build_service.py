@@ -14,14 +14,14 @@ from urllib.parse import unquote
 import msgspec
 
 from common.clock import Clock
-from common.disk_usage import disk_usage
+from common.disk.disk_usage import disk_usage
+from common.disk.remove_tree import remove_tree
 from common.errors import ShoalError, Unavailable
-from common.remove_tree import remove_tree
 from worker.background_tasks import BackgroundTasks
 from worker.engine.engine import Engine
 from worker.engine.model.container import BUILD
-from worker.images.build_cache import Step
 from worker.images.image_service import Images
+from worker.images.store.build_cache import Step
 
 # At run time, the first build imports the builder. This saves memory on nodes that never build.
 if TYPE_CHECKING:

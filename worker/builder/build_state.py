@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 
 from common.clock import Clock
+from common.docker.image_reference import is_digest, parse
 from common.errors import NotFound
-from common.image_reference import is_digest, parse
 from worker.background_tasks import BackgroundTasks
 from worker.builder.built_in_arguments import BuiltIn
 from worker.builder.cache import Cache
@@ -21,8 +21,8 @@ from worker.builder.stage_output import StageOutput
 from worker.builder.workspace import Workspace
 from worker.dockerfile.stages import Dockerfile, find
 from worker.engine.engine import Engine
-from worker.images import manifest
 from worker.images.image_service import Images
+from worker.images.store import manifest
 
 # maximum number of a pull's progress messages that wait for a slow client; others are dropped
 _PROGRESS = 64

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from common import docker_values
+from common.docker import docker_values
 from common.errors import Invalid
 from worker.dockerfile.parser import check_syntax
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from common.clock import Clock
 from worker.builder import image_state
 from worker.builder.image_state import State
-from worker.images.build_cache import Step
 from worker.images.image_service import Images
-from worker.images.index import Layer
+from worker.images.store.build_cache import Step
+from worker.images.store.index import Layer
 
 _UNSAVED_S = 30.0  # minimum time in seconds between two saves of the cache during a build
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import IO
 
 from common.config import Proxies
-from common.dockerignore import DockerIgnore, names
+from common.docker.dockerignore import DockerIgnore, names
 from common.errors import Invalid
 from worker.builder.context_paths import Used, clean, fixed_directory, is_pattern
 from worker.builder.file_tree import opened, read_file

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from common.dockerignore import DockerIgnore, deep_glob, glob
+from common.docker.dockerignore import DockerIgnore, deep_glob, glob
 from common.errors import Invalid
 from worker.builder.context_paths import Used, clean, fixed_directory, is_pattern, is_used_by_others
 from worker.builder.file_tree import Entry, digest, exists, is_directory, matches, opened, walk

@@ -16,7 +16,7 @@ import stat
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from common.dockerignore import glob
+from common.docker.dockerignore import glob
 from common.errors import Invalid
 from worker.engine.filesystem.rootfs import FOLDER, open_inside, reopen, true_path
 from worker.engine.filesystem.tar_writer import header

@@ -11,10 +11,10 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from common import docker_values
 from common.config import Proxies
+from common.docker import docker_values
 from common.errors import Invalid, NotSupported, Unavailable
-from common.proxies import variables
+from common.wire.proxies import variables
 from worker.builder.remote_logins import git_login
 from worker.builder.request import BuildSession
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from common.config import Proxies
+from common.crypto.tls import public_client_context
 from common.errors import Invalid, Unavailable, describe
-from common.proxies import proxy_for
-from common.tls import public_client_context
+from common.wire.proxies import proxy_for
 from worker.builder.git_source import repository
-from worker.images.content_store import full_disk
+from worker.images.store.content_store import full_disk
 
 if TYPE_CHECKING:
     import aiohttp

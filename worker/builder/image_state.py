@@ -12,11 +12,11 @@ import msgspec
 
 from common.errors import Invalid
 from worker.engine.config.container_settings import DEFAULT_PATH
-from worker.images.build_cache import Step
 from worker.images.image_service import Images
-from worker.images.index import Layer, Record
-from worker.images.manifest import MAX_LAYERS, Platform
-from worker.images.manifest import platform as this_platform
+from worker.images.store.build_cache import Step
+from worker.images.store.index import Layer, Record
+from worker.images.store.manifest import MAX_LAYERS, Platform
+from worker.images.store.manifest import platform as this_platform
 
 Config = dict[str, Any]
 _WRITES_FILES = re.compile(r"#\(nop\) (?:COPY|ADD|WORKDIR) ")

@@ -17,8 +17,8 @@ from worker.builder.file_modes import Change
 from worker.builder.file_tree import Entry, inner_path, open_file, opened
 from worker.engine.filesystem.tar_extractor import Owner
 from worker.engine.filesystem.tar_writer import FixedLengthReader, header
-from worker.images.tar_reader import ChunkReader, decompressed, members, most_bytes, tar_of
-from worker.images.unpack import MAX_DEPTH, WHITEOUT
+from worker.images.tar.tar_reader import ChunkReader, decompressed, members, most_bytes, tar_of
+from worker.images.tar.unpack import MAX_DEPTH, WHITEOUT
 
 _XATTR = "SCHILY.xattr."
 _MAX_LINKS = 40  # maximum number of symbolic links in one path, as in Linux

@@ -6,7 +6,7 @@ from typing import Protocol
 
 import msgspec
 
-from common.image_reference import Reference, login_keys
+from common.docker.image_reference import Reference, login_keys
 from common.model.container import HostConfig
 from common.model.image import RegistryAuth
 

@@ -38,8 +38,8 @@ from worker.dockerfile.parser import failure, read_one
 from worker.dockerfile.stages import Planned, Step, defaults, expanded
 from worker.engine.filesystem.changes import open_image
 from worker.engine.filesystem.tar_pipe import run_in_thread
-from worker.images.index import Layer
-from worker.images.manifest import MAX_CONFIG
+from worker.images.store.index import Layer
+from worker.images.store.manifest import MAX_CONFIG
 
 _SHORT = 12  # number of digits of an id in the output
 _SHOWN = 200  # maximum length of an instruction in an error message

@@ -3,7 +3,7 @@
 import tempfile
 from pathlib import Path
 
-from common.remove_tree import remove_tree
+from common.disk.remove_tree import remove_tree
 
 
 class Workspace:

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import msgspec
 
-from common import docker_values
+from common.docker import docker_values
 from common.errors import Invalid, NotSupported
 from worker.dockerfile import shell_lexer
 from worker.dockerfile.parser import Heredoc, Line, failure

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from common import docker_values
+from common.docker import docker_values
 from common.errors import Invalid
 
 _ALIASES = {

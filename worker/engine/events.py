@@ -5,8 +5,8 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any
 
-from common import image_reference
 from common.clock import Clock
+from common.docker import image_reference
 from common.errors import Invalid
 
 _KEPT = 1024  # number of past events that are kept for clients that use `since` or `until`

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from common import driver_opts
+from common.docker import driver_opts
 from common.errors import Forbidden, Invalid, NotFound, NotSupported
 from common.model.container import EndpointConfig, EndpointIPAM
 from worker.engine import resolv_files

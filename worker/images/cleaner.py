@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 
 from common.clock import Clock
 from common.config import ImageCleanup
-from common.disk_room import read_room
+from common.disk.disk_room import read_room
 from common.errors import Conflict, NotFound, ShoalError
 from worker.images import old_images
 from worker.images.image_service import Images
-from worker.images.last_use import LastUse
+from worker.images.store.last_use import LastUse
 
 CHECK_S = 300.0  # check the disk after this many seconds, or when a pull finds it full
 

@@ -15,30 +15,30 @@ import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.config import DaemonConfig, Proxies
+from common.docker.image_reference import SHARED_HOST, Reference, is_shared, parse, with_tag
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
-from common.image_reference import SHARED_HOST, Reference, is_shared, parse, with_tag
 from common.model.image import RegistryAuth
 from common.protocol.layer_peers import ImagePeer
-from worker.images import archives, several_platforms, tags
-from worker.images import manifest as manifests
-from worker.images.build_cache import BuildCache
 from worker.images.commit_changes import apply
-from worker.images.content_store import DiskFull, Store, full_disk
-from worker.images.history import CommitInfo, extended, history
-from worker.images.image import Details, Image, details, image
-from worker.images.index import Layer, Record
-from worker.images.ingest import ImageIngest
-from worker.images.layer_fetcher import Ask, Peers
-from worker.images.layer_store import Layers
-from worker.images.pull import Puller
-from worker.images.push import Pusher
-from worker.images.registry_pool import Registries
-from worker.images.repository import ImageSource
-from worker.images.resolve import Resolved, Resolver
-from worker.images.search import SearchResult
+from worker.images.registry.layer_fetcher import Ask, Peers
+from worker.images.registry.pull import Puller
+from worker.images.registry.push import Pusher
+from worker.images.registry.registry_pool import Registries
+from worker.images.registry.repository import ImageSource
+from worker.images.registry.resolve import Resolved, Resolver
+from worker.images.registry.search import SearchResult
 from worker.images.shared_source import SharedSource
 from worker.images.shared_store import SharedStore
-from worker.images.singleflight import Report
+from worker.images.store import archives, several_platforms, tags
+from worker.images.store import manifest as manifests
+from worker.images.store.build_cache import BuildCache
+from worker.images.store.content_store import DiskFull, Store, full_disk
+from worker.images.store.history import CommitInfo, extended, history
+from worker.images.store.image import Details, Image, details, image
+from worker.images.store.index import Layer, Record
+from worker.images.store.ingest import ImageIngest
+from worker.images.store.layer_store import Layers
+from worker.images.store.singleflight import Report
 
 # type, action, id and attributes of an event
 Events = Callable[[str, str, str, dict[str, str]], None]

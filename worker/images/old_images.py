@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Set
 import msgspec
 
 from common.config import ImageCleanup
-from common.disk_room import Room
+from common.disk.disk_room import Room
 
 HOUR_S = 3600.0
 

@@ -10,16 +10,16 @@ from typing import TypeVar
 
 import aiohttp
 
+from common.docker.image_reference import SHARED_LOST, Reference
 from common.errors import Invalid, NotFound, ShoalError, Unavailable, describe
-from common.image_reference import SHARED_LOST, Reference
 from common.protocol.layer_peers import ImagePeer
-from worker.images import manifest as manifests
-from worker.images.blob_writer import BlobWriter, receive
-from worker.images.content_store import DiskFull, full_disk
-from worker.images.layer_fetcher import Ask
-from worker.images.manifest import Descriptor
-from worker.images.registry_client import bounded
-from worker.images.singleflight import Report
+from worker.images.registry.blob_writer import BlobWriter, receive
+from worker.images.registry.layer_fetcher import Ask
+from worker.images.registry.registry_client import bounded
+from worker.images.store import manifest as manifests
+from worker.images.store.content_store import DiskFull, full_disk
+from worker.images.store.manifest import Descriptor
+from worker.images.store.singleflight import Report
 
 T = TypeVar("T")
 _REASONS_MAX = 3  # number of nodes whose failure an error names

@@ -15,17 +15,17 @@ from collections.abc import AsyncIterator, Collection
 from functools import partial
 from pathlib import Path
 
-from common import files
 from common.asyncio_tasks import run_in_thread_shielded
-from common.disk_room import read_room
+from common.disk import files
+from common.disk.disk_room import read_room
+from common.disk.remove_tree import remove_tree
+from common.docker.image_reference import Reference
 from common.errors import Invalid
-from common.image_reference import Reference
-from common.remove_tree import remove_tree
-from worker.images import manifest as manifests
-from worker.images.content_store import DiskFull, Store, digest_of, full_disk
-from worker.images.manifest import Descriptor, Index, Manifest
-from worker.images.repository import ImageSource
-from worker.images.singleflight import Report, SingleFlight
+from worker.images.registry.repository import ImageSource
+from worker.images.store import manifest as manifests
+from worker.images.store.content_store import DiskFull, Store, digest_of, full_disk
+from worker.images.store.manifest import Descriptor, Index, Manifest
+from worker.images.store.singleflight import Report, SingleFlight
 
 # How long an image that nothing names stays: a service for it may be about to be created.
 KEPT_S = 24 * 3600.0

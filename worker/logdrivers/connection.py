@@ -12,8 +12,8 @@ import ssl
 from collections.abc import Callable
 
 from common.backoff import Backoff
+from common.crypto.tls import public_client_context
 from common.errors import describe
-from common.tls import public_client_context
 from worker.logdrivers.driver import TLS, Endpoint
 
 _CONNECT_S = 10.0

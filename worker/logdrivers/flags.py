@@ -5,7 +5,7 @@ This is a separate, small module, because every daemon loads it.
 
 from collections.abc import Mapping
 
-from common import docker_values
+from common.docker import docker_values
 from common.errors import Invalid
 
 

@@ -4,7 +4,7 @@ Records are replaced by renaming, so a killed daemon never leaves half a record.
 describe kernel state, which a crash of the machine removes anyway, so they are not synced to the
 disk. Only what a user created is synced (`sync`).
 
-    ID.json, ID.json.copy     a record, in the format of `common/stored.py`
+    ID.json, ID.json.copy     a record, in the format of `common/disk/stored.py`
     ID.json.damaged           a record that cannot be read; an admin can repair it
     ID.json.lost              empty; says that the kernel state of a damaged record must stay
 """
@@ -18,7 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
-from common import files, stored
+from common.disk import files, stored
 
 T = TypeVar("T", bound=msgspec.Struct)
 log = logging.getLogger(__name__)

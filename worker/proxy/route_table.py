@@ -3,7 +3,7 @@
 import hashlib
 import logging
 
-from common import server_certificate
+from common.crypto import server_certificate
 from common.errors import Invalid
 from common.protocol.routes import RouteChange, RouteEntry
 from worker.proxy.plan import Pem, Wanted

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from common.list_filters import check_names, has_label, name_matches, parse_bool
+from common.docker.list_filters import check_names, has_label, name_matches, parse_bool
 from worker.volumes.damaged_record import Lost, warning
 
 LOCAL = "local"  # name of the built-in driver; all other drivers are plugins

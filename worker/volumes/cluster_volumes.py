@@ -1,7 +1,7 @@
 """Mounts and unmounts the cluster's volumes on this node, through their plugins.
 
 csi/ID/volume.json   the volume's plugin; written first, so that a later daemon can unmount the
-                     volume; with a copy (common/stored.py)
+                     volume; with a copy (common/disk/stored.py)
 csi/ID/staged        a folder for the plugin's own use, if it asks for one
 csi/ID/published     the volume: a folder, or a block device
 
@@ -20,9 +20,9 @@ from pathlib import Path
 
 import msgspec
 
-from common import stored
 from common.backoff import Backoff
 from common.csi.client import CSIPlugins
+from common.disk import stored
 from common.errors import Conflict, NotFound, ShoalError
 from common.model.node import NodeCSIInfo
 from common.model.task import Task

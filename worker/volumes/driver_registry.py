@@ -54,7 +54,7 @@ class DriverRegistry:
     @property
     def drivers(self) -> "Drivers":
         if self._loaded is None:
-            from common.docker_plugins import DockerPlugins
+            from common.docker.docker_plugins import DockerPlugins
             from worker.volumes.plugin_driver import Drivers
 
             self._loaded = Drivers(
@@ -137,7 +137,7 @@ class DriverRegistry:
 
     async def unmount_once(self, place: Path, unmount: Action) -> None:
         """Call `unmount` once, because the volume is being removed. The driver may refuse."""
-        from common.docker_plugins import PluginError
+        from common.docker.docker_plugins import PluginError
         from worker.volumes.plugin_driver import forget
 
         try:

@@ -4,7 +4,7 @@ volumes/NAME/_data        the files; with options or a driver, their mount point
 volumes/NAME/mounted      the id of a driver's mount (`plugin_driver.py`)
 volumes/NAME/filling      exists while an image's files are copied into the empty volume
 volumes/NAME/pending      exists until the volume's container is created, and while both are removed
-volumes/NAME/volume.json  labels, options and driver; with a copy (`common/stored.py`)
+volumes/NAME/volume.json  labels, options and driver; with a copy (`common/disk/stored.py`)
 volumes/.N.removing       files that are being removed
 volumes/.MOVE.incoming    a volume that is being copied from another node (`incoming.py`)
 volumes/NAME/moved-by     the id of the `volume move` that brought the volume here, if any
@@ -24,8 +24,8 @@ from pathlib import Path
 
 import msgspec
 
-from common import files, stored
-from common.remove_tree import put_away, remove_tree
+from common.disk import files, stored
+from common.disk.remove_tree import put_away, remove_tree
 from worker.volumes import mount
 from worker.volumes.api_view import Volume
 from worker.volumes.damaged_record import Lost, Traces, judge, warning

@@ -17,7 +17,7 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from common import files, stored
+from common.disk import files, stored
 from common.errors import Conflict, Invalid
 from worker.volumes import api_view, options
 from worker.volumes.folders import (

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.mount_table import read_mounts
+from common.disk.mount_table import read_mounts
 from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts
 from worker.volumes.options import Source

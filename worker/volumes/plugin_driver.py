@@ -19,10 +19,10 @@ from typing import TypeVar
 
 import msgspec
 
-from common import stored
 from common.asyncio_tasks import gather_or_cancel
 from common.backoff import Backoff
-from common.docker_plugins import VOLUME_DRIVER, DockerPlugins, PluginError
+from common.disk import stored
+from common.docker.docker_plugins import VOLUME_DRIVER, DockerPlugins, PluginError
 from common.errors import Invalid, ShoalError, Unavailable
 from common.ids import Ids
 from common.to_process import run_in_process

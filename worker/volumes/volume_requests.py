@@ -12,7 +12,7 @@ from functools import partial
 import aiohttp
 
 from common.asyncio_tasks import cancel_and_wait, run_in_own_thread, run_in_thread_shielded
-from common.disk_usage import disk_usage
+from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, NotFound, NotSupported, ShoalError, describe
 from common.model.node import VolumeInventory
 from common.protocol.local_volumes import (

@@ -15,7 +15,7 @@ import msgspec
 
 from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
 from common.clock import Clock
-from common.disk_usage import disk_usage
+from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.ids import Ids
 from worker.background_tasks import BackgroundTasks

@@ -76,7 +76,7 @@ def setting(
 
 
 def label(name: str, key: str, *, has_details: bool = False, **attributes: Any) -> Flag:
-    """Return a flag that sets the label `key` (docs/service-labels.md).
+    """Return a flag that sets the label `key` (docs/reference/service-labels.md).
 
     An empty value removes the label. With `has_details`, an empty value also removes the labels
     whose names begin with `key` and a dot.

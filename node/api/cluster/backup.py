@@ -14,7 +14,7 @@ from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import Sink
-from node.membership.requests import IN_A_CLUSTER, InitRequest
+from node.membership.addresses.requests import IN_A_CLUSTER, InitRequest
 
 if TYPE_CHECKING:
     from manager.manager import Manager

@@ -4,8 +4,8 @@ import contextlib
 import logging
 from typing import TYPE_CHECKING, Any
 
+from common.docker.list_filters import check_names
 from common.errors import NoLeader
-from common.list_filters import check_names
 from common.model.network import OVERLAY, Network
 from common.model.node import Node
 from common.model.secret import Config, Secret

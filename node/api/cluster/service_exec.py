@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from common import rpc
 from common.errors import Invalid, NotLeader, NotSupported
-from common.message_stream import Stream, StreamClosed
 from common.protocol.exec import ExecRequest
+from common.wire import rpc
+from common.wire.message_stream import Stream, StreamClosed
 from node.api.cluster.on_leader import WRITE_WAIT_S, require_manager
 from node.api.cluster.services import leading_manager
 from node.api.containers.containers import size

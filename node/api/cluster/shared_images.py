@@ -2,8 +2,8 @@
 
 from aiohttp import web
 
+from common.docker.image_reference import SHARED_HOST, is_shared, parse
 from common.errors import Invalid, NoLeader, Unavailable
-from common.image_reference import SHARED_HOST, is_shared, parse
 from node.api.cluster.on_leader import catch_up, require_manager
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
@@ -23,7 +23,7 @@ class ShareRoutes:
         `shoal.invalid/`. Without `name`, `image` is a shared name, whose copies are completed.
         """
         # Imported here, because daemons outside a cluster do not load the manager's code.
-        from node.membership.image_keeper import check_nodes
+        from node.membership.serving.image_keeper import check_nodes
 
         images, manager = self._daemon.images, require_manager(self._daemon)
         member = self._daemon.swarm.member

@@ -12,7 +12,7 @@ from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
 from node.host.node_description import tls_info
-from node.membership.requests import InitRequest, JoinRequest
+from node.membership.addresses.requests import InitRequest, JoinRequest
 
 
 class UnlockRequest(Model, frozen=True, kw_only=True):

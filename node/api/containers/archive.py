@@ -11,8 +11,8 @@ from urllib.parse import parse_qs
 import msgspec
 from aiohttp import web
 
+from common.docker.image_reference import Reference, with_tag
 from common.errors import Invalid, Unavailable
-from common.image_reference import Reference, with_tag
 from common.model.base import to_builtins
 from common.model.container import ContainerConfig
 from common.model.image import ImageConfig
@@ -23,7 +23,7 @@ from node.api.server.streaming import send_tar, timestamp
 from worker.engine.filesystem.tar_writer import PathStat
 from worker.engine.model.container import Container
 from worker.images.commit_changes import apply
-from worker.images.history import CommitInfo
+from worker.images.store.history import CommitInfo
 
 CHUNK = 1024 * 1024  # size of the pieces of an archive, in bytes
 # How long a client may pause while it copies files. This time is limited, because a stopped

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import msgspec
 from aiohttp import web
 
-from common import detach_keys
+from common.docker import detach_keys
 from common.errors import Invalid, NotFound, ShoalError
 from node.api.containers import create
 from node.api.containers.filters import selected

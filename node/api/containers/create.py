@@ -11,7 +11,7 @@ from node.api.server.backend import Backend
 from node.api.server.route import json_response
 from worker.engine.config import kernel_limits
 from worker.engine.model.container import Container
-from worker.images.manifest import platform
+from worker.images.store.manifest import platform
 
 
 async def create(request: web.Request, daemon: Backend) -> web.StreamResponse:

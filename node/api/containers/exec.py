@@ -3,7 +3,7 @@
 import msgspec
 from aiohttp import web
 
-from common import detach_keys
+from common.docker import detach_keys
 from common.errors import Conflict, Invalid
 from common.model.base import Model
 from node.api.containers.containers import size

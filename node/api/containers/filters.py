@@ -3,8 +3,8 @@
 import re
 from collections.abc import Callable
 
+from common.docker.list_filters import check_names, has_label, name_matches, parse_bool
 from common.errors import Invalid, NotFound
-from common.list_filters import check_names, has_label, name_matches, parse_bool
 from node.api.server.backend import Backend
 from node.api.server.params import Filters
 from worker.engine import inspect

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from common.errors import Invalid, ShoalError, Unavailable, machine_errors
-from common.transports import abort
+from common.wire.transports import abort
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.streaming import (

@@ -12,8 +12,8 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from common.asyncio_tasks import race
+from common.docker.image_reference import Reference, parse
 from common.errors import Invalid, ShoalError, machine_errors
-from common.image_reference import Reference, parse
 from common.model.container import HostConfig
 from common.model.image import RegistryAuth
 from common.model.task import Ulimit

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
-from common.dockerignore import glob
+from common.docker.dockerignore import glob
+from common.docker.list_filters import check_names, has_label, parse_bool
 from common.errors import Invalid
-from common.list_filters import check_names, has_label, parse_bool
 from node.api.server import params
 from node.api.server.backend import Backend
 from worker.images.image_service import Image

@@ -11,8 +11,8 @@ import msgspec
 from aiohttp import web
 
 from common.config import Proxies
+from common.docker.image_reference import has_tag_or_digest, retagged
 from common.errors import Invalid, NotSupported, ShoalError, machine_errors
-from common.image_reference import has_tag_or_digest, retagged
 from common.model.base import to_builtins
 from node.api.images import filters
 from node.api.images.platforms import check_descriptions, described
@@ -22,7 +22,7 @@ from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import send_tar, start
 from worker.images.image_service import Image
-from worker.images.manifest import platform
+from worker.images.store.manifest import platform
 
 # Highest number of progress messages that wait for a slow client. If there are more, the oldest are
 # dropped.

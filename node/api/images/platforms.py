@@ -6,7 +6,7 @@ import msgspec
 
 from common.errors import Invalid, NotFound
 from worker.images.image_service import Image
-from worker.images.manifest import Platform, platform
+from worker.images.store.manifest import Platform, platform
 
 
 def check_platform(image: Image, wanted: str) -> None:

@@ -8,15 +8,15 @@ import msgspec
 from aiohttp import web
 
 from common.config import DaemonConfig, Proxies
+from common.docker.image_reference import DEFAULT_HOST
+from common.docker.list_filters import check_names, parse_bool
 from common.errors import Invalid
-from common.image_reference import DEFAULT_HOST
-from common.list_filters import check_names, parse_bool
 from common.model.image import RegistryAuth
 from node.api.images.images import Progress, with_progress
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
-from worker.images.search import SearchResult
+from worker.images.registry.search import SearchResult
 
 _HITS, _HITS_MAX = 25, 100
 

@@ -7,7 +7,7 @@ from aiohttp import web
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.ids import Ids
-from common.message_stream import Stream
+from common.wire.message_stream import Stream
 from node.membership.local_state import LocalNodeState
 from worker.builder.build_service import Builds
 from worker.engine.engine import Engine

@@ -17,7 +17,7 @@ from typing import Protocol
 from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
 
-from common.detach_keys import DEFAULT, DetachKeys
+from common.docker.detach_keys import DEFAULT, DetachKeys
 from node.api.server.streaming import frame, output_type
 from node.listeners.http_connection import is_disconnected
 

@@ -18,7 +18,7 @@ from typing import Any, TypeVar, Union, get_origin
 import msgspec
 from aiohttp import web
 
-from common import docker_values
+from common.docker import docker_values
 from common.errors import Invalid, NotSupported
 from common.model.container import EndpointConfig
 from common.model.image import RegistryAuth

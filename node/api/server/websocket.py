@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from aiohttp import WSMsgType, web
 
-from common.detach_keys import DEFAULT, DetachKeys
+from common.docker.detach_keys import DEFAULT, DetachKeys
 from common.errors import Invalid
 from node.api.server.hijack import Duplex
 

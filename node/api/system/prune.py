@@ -12,8 +12,8 @@ from typing import Any
 
 from aiohttp import web
 
+from common.docker.list_filters import check_names, has_label, parse_bool
 from common.errors import Conflict, Forbidden, Invalid, NotFound, Unavailable
-from common.list_filters import check_names, has_label, parse_bool
 from node.api.cluster.on_leader import on_leader
 from node.api.cluster.services import leading_manager
 from node.api.server import api_versions, params

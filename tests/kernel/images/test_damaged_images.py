@@ -13,9 +13,9 @@ from common.errors import NotFound, Unavailable
 from lab import images as lab_images
 from lab.images import File
 from worker.builder.image_state import of_image
-from worker.images.build_cache import Step
-from worker.images.content_store import DiskFull, Store
 from worker.images.image_service import Images
+from worker.images.store.build_cache import Step
+from worker.images.store.content_store import DiskFull, Store
 
 pytestmark = pytest.mark.root
 CUT, FLIPPED, EMPTY = "cut", "flipped", "empty"

@@ -19,13 +19,13 @@ from aiohttp import web
 from common.config import DaemonConfig, Proxies
 from common.errors import Forbidden, Invalid, NotFound, Unavailable
 from common.model.image import RegistryAuth
-from common.proxies import proxy_for
+from common.wire.proxies import proxy_for
 from tests.support.registry import TestImage, digest, index, layer
-from worker.images import manifest as manifests
-from worker.images import registry_client, search
 from worker.images.image_service import Images
-from worker.images.registry_client import Connection, Web
-from worker.images.registry_hosts import Host
+from worker.images.registry import registry_client, search
+from worker.images.registry.registry_client import Connection, Web
+from worker.images.registry.registry_hosts import Host
+from worker.images.store import manifest as manifests
 
 pytestmark = pytest.mark.root
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse | None]]

@@ -25,8 +25,8 @@ from lab import images as lab_images
 from lab.images import File
 from node.api.images.images import ImageRoutes
 from node.api.system.disk_usage import UsageRoutes
-from worker.images.content_store import full_disk
 from worker.images.image_service import Images
+from worker.images.store.content_store import full_disk
 
 pytestmark = pytest.mark.root
 Event = tuple[str, str, str, dict[str, str]]

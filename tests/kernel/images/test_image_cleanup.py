@@ -14,10 +14,10 @@ from lab import images as lab_images
 from lab.images import File
 from tests.support import registry
 from tests.support.registry import Registry, TestImage, layer
-from worker.images import manifest as manifests
 from worker.images.cleaner import ImageCleaner
-from worker.images.content_store import DiskFull
 from worker.images.image_service import Images
+from worker.images.store import manifest as manifests
+from worker.images.store.content_store import DiskFull
 
 pytestmark = [
     pytest.mark.root,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from common import files
 from common.config import DaemonConfig
+from common.disk import files
 from common.errors import NotFound
 from lab import images as lab_images
 from lab.images import File

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from common.config import DaemonConfig
 from common.protocol.layer_peers import ImagePeer, source
-from node.membership.layer_route import PATH, LayerRoute
+from node.membership.serving.layer_route import PATH, LayerRoute
 from tests.kernel.images.test_faulty_registries import (
     FaultyRegistry,
     Handler,
@@ -19,9 +19,9 @@ from tests.kernel.images.test_faulty_registries import (
     faulty,
 )
 from tests.support.registry import TestImage, layer
-from worker.images import manifest as manifests
 from worker.images.image_service import Images
-from worker.images.layer_fetcher import Peers
+from worker.images.registry.layer_fetcher import Peers
+from worker.images.store import manifest as manifests
 
 pytestmark = pytest.mark.root
 __all__ = ["faulty"]

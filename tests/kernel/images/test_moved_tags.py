@@ -13,8 +13,8 @@ from common.model.image import RegistryAuth
 from tests.kernel.images.test_faulty_registries import FaultyRegistry, faulty
 from tests.support.registry import TestImage, digest, layer
 from worker.agent import task_images
-from worker.images import manifest as manifests
 from worker.images.image_service import Images
+from worker.images.store import manifest as manifests
 
 __all__ = ["faulty"]
 

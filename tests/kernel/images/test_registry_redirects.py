@@ -17,9 +17,9 @@ from common.model.image import RegistryAuth
 from tests.kernel.images.test_faulty_registries import FaultyRegistry, answer_path
 from tests.support.certificates import Authority
 from tests.support.registry import TestImage, layer
-from worker.images import manifest as manifests
-from worker.images import registry_client
 from worker.images.image_service import Images
+from worker.images.registry import registry_client
+from worker.images.store import manifest as manifests
 
 pytestmark = pytest.mark.root
 LOGIN = RegistryAuth(username="u", password="secret")

@@ -17,7 +17,7 @@ import pytest
 import zstandard
 
 from common.errors import Invalid
-from worker.images.unpack import unpack
+from worker.images.tar.unpack import unpack
 
 pytestmark = pytest.mark.root
 LIMIT = 64 * 1024 * 1024
@@ -311,7 +311,7 @@ def test_the_unpacking_program_returns_digest_size_and_exit_code(tmp_path: Path)
     def run(data: bytes, name: str) -> "subprocess.CompletedProcess[str]":
         archive.write_bytes(data)
         (tmp_path / name).mkdir()
-        argv = [sys.executable, "-m", "worker.images.unpack"]
+        argv = [sys.executable, "-m", "worker.images.tar.unpack"]
         return subprocess.run(
             [*argv, str(archive), str(tmp_path / name), str(LIMIT)],
             capture_output=True,

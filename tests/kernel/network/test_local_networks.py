@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.driver_opts import ENDPOINT_SYSCTLS
+from common.docker.driver_opts import ENDPOINT_SYSCTLS
 from common.errors import Conflict, Forbidden, Invalid, NotFound, Unavailable
 from common.model.network import IPAM, IPAMConfig, NetworkSpec
 from tests.kernel.network.conftest import MakeLab

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bench import containers_procs
-from bench.containers_procs import cpu_s
+from bench.containers import procs as containers_procs
+from bench.containers.procs import cpu_s
 
 # The child uses CPU time and ends. The parent waits for it, then for the end of its own input.
 _PARENT = """

@@ -8,7 +8,7 @@ import pytest
 
 from cli.commands import build, build_context
 from cli.daemon.errors import CliError
-from common.dockerignore import DockerIgnore
+from common.docker.dockerignore import DockerIgnore
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from cli.daemon.client import Client
 from cli.daemon.credentials import credentials, every_login, keep_login
 from cli.daemon.errors import CliError
 from cli.main import shoal
-from common.image_reference import registry_of
+from common.docker.image_reference import registry_of
 
 HELPER = """#!/bin/sh
 read -r server

@@ -222,6 +222,7 @@ def test_no_command_connects_without_the_check() -> None:
     agent = {"commands/build_session.py"}  # connects to the user's SSH agent
     uninstall = {"commands/uninstall.py"}  # checks whether a daemon listens, and sends nothing
     of_client = {"daemon/client.py", "daemon/ssh.py", "daemon/tls.py", "main.py"}
+    of_client.add("machines/login.py")  # gives a subclass of Client another transport
     assert found - console - agent - uninstall == of_client
 
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from common import aead
-from common.aead import TAG_BYTES, Aead, CryptoFailed, Evp, Libcrypto, Packaged, aes_256_gcm
+from common.crypto import aead
+from common.crypto.aead import TAG_BYTES, Aead, CryptoFailed, Evp, Libcrypto, Packaged, aes_256_gcm
 
 _KEY = bytes.fromhex("feffe9928665731c6d6a8f9467308308" * 2)
 _NONCE = bytes.fromhex("cafebabefacedbaddecaf888")
@@ -201,7 +201,7 @@ def test_encryption_does_not_import_the_package_cryptography() -> None:
     """The package needs 9 MB of memory."""
     _library()
     code = (
-        "import sys; from common.encryption import Sealer; "
+        "import sys; from common.crypto.encryption import Sealer; "
         "assert Sealer(bytes(32)).open(Sealer(bytes(32)).seal(b'x', b''), b'') == b'x'; "
         "assert not [name for name in sys.modules if name.startswith('cryptography')]"
     )

@@ -9,12 +9,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 from aiohttp import web
 
-from common import rpc, tls
-from common.csr import new_csr
+from common.crypto import tls
+from common.crypto.csr import new_csr
+from common.crypto.tls import Credentials, Identity
 from common.errors import Conflict, Forbidden, Unavailable
-from common.frames import MESSAGE_LIMIT, accept_frames
-from common.message_stream import StreamClosed
-from common.tls import Credentials, Identity
+from common.wire import rpc
+from common.wire.frames import MESSAGE_LIMIT, accept_frames
+from common.wire.message_stream import StreamClosed
 from manager.ca import certificates
 
 pytestmark = pytest.mark.real_time

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from common import disk_room
-from common.disk_room import GIB, Room
+from common.disk import disk_room
+from common.disk.disk_room import GIB, Room
 
 FOLDER = Path("/var/lib/shoal")
 

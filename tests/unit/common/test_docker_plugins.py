@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from common import docker_plugins
-from common.docker_plugins import VOLUME_DRIVER, DockerPlugins, PluginError, find
+from common.docker import docker_plugins
+from common.docker.docker_plugins import VOLUME_DRIVER, DockerPlugins, PluginError, find
 from common.errors import Invalid, Unavailable
 from tests.support.fake_plugin import FakePlugin, running
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from common import docker_values
+from common.docker import docker_values
 from common.errors import Invalid
 
 

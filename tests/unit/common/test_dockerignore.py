@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from common.dockerignore import deep_glob, glob
+from common.docker.dockerignore import deep_glob, glob
 
 NAMES = st.sampled_from(["a", "b", "*", "?", "a*", "*b", "*a*b", "a?", "[ab]", "[^a]"])
 PATHS = st.lists(st.text(alphabet="ab", min_size=1, max_size=4), min_size=1, max_size=5)

@@ -6,7 +6,7 @@ import pytest
 from aiohttp import ClientConnectorError
 
 from common.errors import Unavailable, describe
-from common.rpc import unreachable
+from common.wire.rpc import unreachable
 
 KEY: Any = None  # the connection's key, which does not matter here
 

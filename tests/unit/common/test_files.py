@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from common import files
+from common.disk import files
 
 
 @pytest.mark.parametrize("sync", [True, False])

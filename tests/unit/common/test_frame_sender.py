@@ -5,7 +5,7 @@ import gc
 
 import pytest
 
-from common.frames import FrameSender
+from common.wire.frames import FrameSender
 
 
 async def test_a_connection_that_breaks_after_it_was_given_up_logs_nothing() -> None:

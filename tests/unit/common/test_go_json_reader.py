@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from common import go_json_reader
+from common.docker import go_json_reader
 
 
 class Inner(msgspec.Struct, rename="pascal"):

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cli.output.template_row import Row
-from common.go_template import BadTemplate, Template
+from common.docker.go_template import BadTemplate, Template
 
 WEB: dict[str, Any] = {
     "Name": "web",

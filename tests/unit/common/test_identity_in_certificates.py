@@ -8,9 +8,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 
-from common.csr import new_csr
+from common.crypto.csr import new_csr
+from common.crypto.tls import Credentials, Identity, inspect, require, root_digest
 from common.errors import Forbidden, Invalid
-from common.tls import Credentials, Identity, inspect, require, root_digest
 from manager.ca import certificates
 
 NOW = dt.datetime.now(dt.UTC)

@@ -4,8 +4,8 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
-from common.frames import FrameReader, FrameSender
-from common.transports import abort
+from common.wire.frames import FrameReader, FrameSender
+from common.wire.transports import abort
 from node.api.server.streaming import Sink
 
 

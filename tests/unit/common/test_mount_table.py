@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from common.mount_table import mount_of, parse, read_mounts
+from common.disk.mount_table import mount_of, parse, read_mounts
 
 TABLE = (
     "1 0 8:1 / / rw - ext4 /dev/a rw\n"

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from common.disk_usage import disk_usage
-from common.remove_tree import remove_tree
+from common.disk.disk_usage import disk_usage
+from common.disk.remove_tree import remove_tree
 
 DEPTH = 1500
 

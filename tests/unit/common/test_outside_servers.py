@@ -9,7 +9,7 @@ import pytest
 from common.config import Proxies
 from tests.support.certificates import Authority
 from worker.builder.http_source import download
-from worker.images.registry_client import Web
+from worker.images.registry.registry_client import Web
 
 _ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nhi"
 

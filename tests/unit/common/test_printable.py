@@ -11,16 +11,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from common import rpc, tls
 from common.config import Proxies, load
+from common.crypto import tls
 from common.errors import Invalid, ShoalError
 from common.log import KeyValueFormatter
 from common.model import task_template
 from common.printable import printable
+from common.wire import rpc
 from manager.ca import external
 from worker.builder import git_source, http_source
-from worker.images.registry_client import Connection, Web
-from worker.images.registry_hosts import Host
+from worker.images.registry.registry_client import Connection, Web
+from worker.images.registry.registry_hosts import Host
 from worker.logdrivers.driver import endpoint
 from worker.volumes import options
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from common.csi import messages
-from common.protobuf import (
+from common.wire.protobuf import (
     NUMBER,
     PATH,
     TEXT,

@@ -5,8 +5,8 @@ import re
 
 import pytest
 
+from common.docker.list_filters import name_matches
 from common.errors import Invalid
-from common.list_filters import name_matches
 from common.regex_search import search
 
 ATOMS = ("a", "b", "B", ".", "[ab]", "[^a]", "\\d", "\\.", "-")

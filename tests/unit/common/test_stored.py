@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from common import stored
+from common.disk import stored
 
 TEXT = "nothing is missing"
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from common import rpc
 from common.config import Proxies
-from common.docker_plugins import VOLUME_DRIVER, DockerPlugins
+from common.docker.docker_plugins import VOLUME_DRIVER, DockerPlugins
+from common.wire import rpc
 from manager.ca import external
 from tests.support.certificates import Authority
 

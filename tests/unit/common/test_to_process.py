@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from common.crypto.tls import Identity
 from common.errors import Invalid, Unavailable
-from common.tls import Identity
 from common.to_process import run_in_process
 
 pytestmark = pytest.mark.real_time

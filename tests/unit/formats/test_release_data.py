@@ -12,10 +12,12 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from common import stored, tls
 from common.clock import SystemClock
 from common.config import DaemonConfig
-from common.csr import new_csr
+from common.crypto import tls
+from common.crypto.csr import new_csr
+from common.crypto.tls import Credentials, Identity
+from common.disk import stored
 from common.errors import Locked
 from common.model.cluster import Cluster
 from common.model.network import Network
@@ -25,7 +27,6 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume
 from common.protocol.endpoint_table import NetworkChange, OverlayNetwork
-from common.tls import Credentials, Identity
 from manager.backup.restore import make_log, read_backup
 from manager.ca import certificates, join_tokens
 from manager.force_new_cluster import stored_state
@@ -35,7 +36,7 @@ from manager.raft.storage import FileDisk
 from manager.specs import extensions, revisions
 from manager.store.store import View
 from manager.store.tables import KINDS
-from node.membership.identity import IdentityFiles
+from node.membership.credentials.identity import IdentityFiles
 from tests.support import build
 from tests.support.fake_keeper import Kept, fake_engine
 from tests.support.fake_storage import FakeStorage

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from common import docker_plugins
-from common.docker_plugins import DockerPlugins, PluginError
+from common.docker import docker_plugins
+from common.docker.docker_plugins import DockerPlugins, PluginError
 from common.errors import Unavailable
 from common.model.secret import Driver, Secret, SecretSpec
 from common.model.service import Endpoint, EndpointSpec
 from common.model.task import ContainerSpec, PortConfig
 from manager.dispatcher.driver_secrets import SecretRequest
+from manager.dispatcher.secret_drivers import asking
 from manager.dispatcher.secret_provider import Ask, Providers, Value
-from manager.secret_drivers import asking
 from tests.support import build
 from tests.support.fake_plugin import FakePlugin, running
 from tests.support.memory_proposer import memory_store
@@ -97,7 +97,7 @@ async def test_errors_do_not_repeat_invalid_answers_of_a_secret_driver(
 
 
 async def test_a_task_waits_a_minute_for_a_missing_plugin(monkeypatch: pytest.MonkeyPatch) -> None:
-    """docs/plugins.md promises this time. The clock is virtual, and does not wait for threads."""
+    """The manual promises this time. The clock is virtual, and does not wait for threads."""
 
     async def at_once(*_: object) -> dict[str, docker_plugins.Place]:
         return {}

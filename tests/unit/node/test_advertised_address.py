@@ -15,7 +15,7 @@ from node.host.address import (
     machine_interfaces,
     source_address,
 )
-from node.membership.address_pools import check_pools
+from node.membership.addresses.address_pools import check_pools
 
 LO = Interface("lo", ("127.0.0.1",))
 ETH = Interface("eth0", ("192.0.2.5",), has_default_route=True)

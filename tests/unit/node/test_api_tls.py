@@ -15,8 +15,8 @@ from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.daemon.tls import client_context
 from common.config import DaemonConfig, load
+from common.crypto.tls import public_client_context
 from common.errors import Invalid
-from common.tls import public_client_context
 from node.api.server.hijack import attach_stream
 from node.listeners import tls_transport
 from node.listeners.http_connection import serve

@@ -8,14 +8,14 @@ import pytest
 from common.config import DaemonConfig
 from common.errors import Invalid
 from node.host.address import Interface
-from node.membership.asked_addresses import (
+from node.membership.addresses.asked_addresses import (
     Addresses,
     addresses,
     bind_asked,
     bind_set,
     check_data_port,
 )
-from node.membership.requests import InitRequest, JoinRequest
+from node.membership.addresses.requests import InitRequest, JoinRequest
 
 HERE = [Interface("eth0", ("192.0.2.5",), has_default_route=True)]
 DOCKERS_DEFAULT = "0.0.0.0:2377"  # the address that Docker's client sends by default

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from node.membership.asked_addresses import bind_in_thread
+from node.membership.addresses.asked_addresses import bind_in_thread
 
 pytestmark = pytest.mark.real_time
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from common.crypto.tls import Certificate, Identity
 from common.errors import Unavailable
-from common.tls import Certificate, Identity
-from node.membership.identity import IdentityFiles
-from node.membership.security_config import RENEWAL_RETRY_S, SecurityConfig
+from node.membership.credentials.identity import IdentityFiles
+from node.membership.credentials.security_config import RENEWAL_RETRY_S, SecurityConfig
 from tests.support.memory_proposer import LoopClock
 from tests.unit.node.test_identity_files import HELD
 
@@ -21,7 +21,9 @@ async def test_a_failed_renewal_is_repeated_after_a_minute(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock, loop = LoopClock(), asyncio.get_running_loop()
-    monkeypatch.setattr("node.membership.security_config._inspect", lambda _: certificate)
+    monkeypatch.setattr(
+        "node.membership.credentials.security_config._inspect", lambda _: certificate
+    )
     life = dt.timedelta(days=1)
     certificate = Certificate(
         identity=Identity("n", "worker", "c"), not_before=clock.now(), not_after=clock.now() + life
@@ -55,7 +57,9 @@ async def test_an_outdated_certificate_is_renewed_until_that_works(
     certificate = Certificate(
         identity=Identity("n", "manager", "c"), not_before=clock.now(), not_after=clock.now() + life
     )
-    monkeypatch.setattr("node.membership.security_config._inspect", lambda _: certificate)
+    monkeypatch.setattr(
+        "node.membership.credentials.security_config._inspect", lambda _: certificate
+    )
     trust = SecurityConfig(
         credentials=HELD,
         files=IdentityFiles(tmp_path),

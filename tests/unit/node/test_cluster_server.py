@@ -10,14 +10,15 @@ from collections.abc import AsyncIterator
 import msgspec
 import pytest
 
-from common import rpc, tls
+from common.crypto import tls
+from common.crypto.tls import MANAGER, WORKER
 from common.errors import Forbidden, Invalid, NotFound, Unavailable
 from common.log import LineLimit
 from common.protocol.ca import IssueRequest
-from common.tls import MANAGER, WORKER
+from common.wire import rpc
 from node.listeners import cluster_server
 from node.listeners.strangers import Strangers
-from node.membership import cluster_listener
+from node.membership.serving import cluster_listener
 from tests.unit.node.test_listener_callers import ROOT, credentials, listening, worker_listening
 
 pytestmark = pytest.mark.real_time

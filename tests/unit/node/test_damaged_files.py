@@ -1,6 +1,6 @@
 """Checks that `info` names damaged files that were renamed, until a user moves them away."""
 
-from common import stored
+from common.disk import stored
 from node.host import damaged_files
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from common import disk_room
-from common.disk_room import Room
+from common.disk import disk_room
+from common.disk.disk_room import Room
 from node.host.disk_watch import DiskWatch
 
 GB = 10**9

@@ -5,10 +5,10 @@ import pytest
 from common.config import DaemonConfig
 from common.errors import Invalid
 from node.host.address import Interface
-from node.membership.address_change import moved
+from node.membership.addresses.address_change import moved
+from node.membership.addresses.requests import InitRequest
+from node.membership.credentials.identity import NodeIdentity
 from node.membership.force_new_cluster import readdressed
-from node.membership.identity import NodeIdentity
-from node.membership.requests import InitRequest
 from tests.unit.node.test_moved_address import stored_identity
 
 HERE = [Interface("eth0", ("192.0.2.3",), has_default_route=True)]

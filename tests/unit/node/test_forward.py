@@ -11,8 +11,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 
 from common.errors import Conflict, ProposalUncertain, Unavailable
-from common.rpc import Attempt
-from common.transports import abort
+from common.wire.rpc import Attempt
+from common.wire.transports import abort
 from node.listeners import leader_proxy as forwarding
 from node.listeners.leader_proxy import NOT_LEADER, forward
 

@@ -9,13 +9,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from common.crypto.tls import Certificate, Credentials, Identity, inspect
 from common.errors import Invalid, Locked, Unavailable
 from common.protocol.dispatcher import Manager
-from common.tls import Certificate, Credentials, Identity, inspect
 from manager.ca.certificates import sign
 from manager.raft.keyring import LockedGuard, new_unlock_key
-from node.membership.identity import IdentityFiles, NodeIdentity
-from node.membership.security_config import renewal_moment
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity
+from node.membership.credentials.security_config import renewal_moment
 from tests.unit.manager.ca.test_authority import KEY, NOW, REQUEST, ROOT
 
 STATE = NodeIdentity(
@@ -182,7 +182,7 @@ def test_an_interrupted_removal_of_the_membership_is_completed(
     files = save_membership(tmp_path)
 
     with monkeypatch.context() as patch:
-        patch.setattr("node.membership.identity._remove", lambda path: None)
+        patch.setattr("node.membership.credentials.identity._remove", lambda path: None)
         files.wipe()
     assert (files.folder / "node.pem").exists()
     assert files.load() is None

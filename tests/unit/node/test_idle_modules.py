@@ -7,7 +7,7 @@ import sys
 # Modules that are loaded only when they are needed. One careless import could load some of them.
 NOT_LOADED = {
     "click",
-    "common.docker_plugins",
+    "common.docker.docker_plugins",
     "cryptography",
     "importlib.metadata",
     "manager",

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from common.docker.image_reference import parse
 from common.errors import Conflict, NotFound, Unavailable
-from common.image_reference import parse
 from common.model.node import NodeState, Role
-from node.membership import image_keeper
-from node.membership.image_keeper import CHECK_S, Hold, ImageKeeper
+from node.membership.serving import image_keeper
+from node.membership.serving.image_keeper import CHECK_S, Hold, ImageKeeper
 
 NAME = parse(f"shoal.invalid/web@sha256:{'a' * 64}")
 

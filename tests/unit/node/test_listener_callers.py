@@ -9,15 +9,16 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 
-from common import rpc, tls
-from common.csr import new_csr
+from common.crypto import tls
+from common.crypto.csr import new_csr
+from common.crypto.tls import MANAGER, WORKER, Credentials, Identity
 from common.errors import Forbidden, NodeRemoved, ShoalError
-from common.message_stream import Stream
-from common.tls import MANAGER, WORKER, Credentials, Identity
+from common.wire import rpc
+from common.wire.message_stream import Stream
 from manager.ca import certificates
 from manager.ca.authority import removed
-from node.membership.cluster_listener import Listener
-from node.membership.layer_route import LayerRoute, serving
+from node.membership.serving.cluster_listener import Listener
+from node.membership.serving.layer_route import LayerRoute, serving
 
 pytestmark = pytest.mark.real_time
 

@@ -9,12 +9,13 @@ from collections.abc import AsyncIterator
 import pytest
 from aiohttp import web
 
-from common import rpc, tls
 from common.asyncio_tasks import cancel_and_wait
-from common.csr import new_csr
-from common.tls import MANAGER, Credentials, Identity
+from common.crypto import tls
+from common.crypto.csr import new_csr
+from common.crypto.tls import MANAGER, Credentials, Identity
+from common.wire import rpc
 from manager.ca import certificates
-from node.membership.cluster_listener import Listener
+from node.membership.serving.cluster_listener import Listener
 
 pytestmark = pytest.mark.real_time
 

@@ -10,9 +10,9 @@ import pytest
 
 from common.errors import Unavailable
 from manager.raft.keyring import Keyring, guard_of, new_unlock_key
-from node.membership import autolock
-from node.membership.autolock import LockFollower
-from node.membership.identity import CREDENTIALS
+from node.membership.credentials import autolock
+from node.membership.credentials.autolock import LockFollower
+from node.membership.credentials.identity import CREDENTIALS
 
 
 class Watcher:

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from common.config import DaemonConfig
 from node.host.address import Interface
-from node.membership import machine_follower
-from node.membership.machine_follower import REPLACES_S, IsCopy, MachineFollower
+from node.membership.addresses import machine_follower
+from node.membership.addresses.machine_follower import REPLACES_S, IsCopy, MachineFollower
 from tests.unit.node.test_moved_address import stored_identity
 
 

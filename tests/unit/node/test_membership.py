@@ -11,23 +11,23 @@ import pytest
 from msgspec.structs import replace
 
 from common.config import DaemonConfig
+from common.crypto.tls import MANAGER, Credentials, Identity
 from common.errors import Forbidden, NodeRemoved, ShoalError, Unavailable
 from common.ids import Ids
 from common.protocol.ca import RaftJoined
 from common.protocol.dispatcher import Manager
-from common.tls import MANAGER, Credentials, Identity
 from manager.ca.authority import removed
 from manager.ca.certificates import sign
 from manager.raft.errors import LogCorrupted
 from manager.raft.keyring import Keyring
 from node.membership import create_cluster as creation
 from node.membership import recover_cluster as recovery
+from node.membership.addresses.requests import InitRequest
 from node.membership.create_cluster import create_cluster
-from node.membership.identity import IdentityFiles, NodeIdentity
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 from node.membership.leave_cluster import leave_cluster
 from node.membership.member import ClusterMembership, MembershipDeps
 from node.membership.recover_cluster import force_new_cluster
-from node.membership.requests import InitRequest
 from node.membership.swarm import Swarm
 from tests.support.memory_proposer import LoopClock
 from tests.unit.manager.ca.test_authority import KEY, NOW, REQUEST, ROOT
@@ -197,7 +197,7 @@ async def test_a_machine_without_memory_for_a_new_process_repeats_the_renewal(
     async def refuse(_: object) -> None:
         raise OSError(errno.ENOMEM, "Cannot allocate memory")
 
-    monkeypatch.setattr("node.membership.security_config.run_in_process", refuse)
+    monkeypatch.setattr("node.membership.credentials.security_config.run_in_process", refuse)
     member = ClusterMembership(deps, STATE, HELD)
     with pytest.raises(Unavailable, match="Cannot allocate memory"):
         await member.trust.renew()

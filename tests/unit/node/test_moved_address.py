@@ -7,8 +7,8 @@ from common.config import DaemonConfig
 from common.errors import Invalid
 from common.protocol.dispatcher import Manager
 from node.host.address import Interface
-from node.membership.address_change import missing, moved
-from node.membership.identity import NodeIdentity
+from node.membership.addresses.address_change import missing, moved
+from node.membership.credentials.identity import NodeIdentity
 
 OTHER = Manager(node_id="other", address="192.0.2.1:2377")
 

@@ -7,9 +7,9 @@ import pytest
 from common.config import DaemonConfig
 from common.errors import Invalid, NotSupported
 from common.model.cluster import CAConfig, ClusterSpec, ExternalCA, RaftConfig
+from node.membership.addresses.requests import InitRequest
+from node.membership.credentials.root_ca import root_asked
 from node.membership.init import check_init
-from node.membership.requests import InitRequest
-from node.membership.root_ca import root_asked
 
 
 @pytest.mark.parametrize(

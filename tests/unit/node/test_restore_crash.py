@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from common.backup.backup_key import new_backup_key
+from common.crypto.tls import MANAGER, Credentials, Identity
 from common.model.cluster import Cluster
-from common.tls import MANAGER, Credentials, Identity
 from manager.backup import restore as restoring
 from manager.backup.key import make_key
 from manager.backup.live import live_backup
@@ -22,8 +22,9 @@ from manager.backup.restore import Backup, read_backup
 from manager.ca import certificates
 from manager.force_new_cluster import stored_state
 from manager.raft.storage import FileDisk
-from node.membership import identity, restore
-from node.membership.identity import IdentityFiles, NodeIdentity
+from node.membership import restore
+from node.membership.credentials import identity
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 from tests.support import build
 from tests.support.memory_proposer import LoopClock, memory_store
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from common import build_session, protobuf
 from common.csi import messages as csi
-from common.protobuf import DATA, NUMBER, PATH, TEXT, TEXTS_BY_NAME, Field, Table
+from common.wire import build_session, protobuf
+from common.wire.protobuf import DATA, NUMBER, PATH, TEXT, TEXTS_BY_NAME, Field, Table
 from node.buildkit import messages as buildkit
 from tests.support.seeds import for_seeds
 

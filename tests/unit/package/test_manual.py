@@ -3,6 +3,7 @@
 import shutil
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 import pytest
@@ -43,3 +44,8 @@ def test_a_man_page_shows_text_as_it_is() -> None:
     done = subprocess.run(command, input=text, capture_output=True, encoding="utf-8", check=True)
     assert done.stderr == ""
     assert [line.strip() for line in done.stdout.splitlines() if line.strip() in lines] == lines * 2
+
+
+def test_the_reference_is_current() -> None:
+    path = Path(__file__).parents[3] / "docs/reference/commands.md"
+    assert path.read_text() == manual.markdown(list(manual.pages())), "run: make reference"

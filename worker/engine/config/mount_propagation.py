@@ -2,8 +2,8 @@
 
 import os
 
+from common.disk.mount_table import mount_of, read_mounts
 from common.errors import Invalid
-from common.mount_table import mount_of, read_mounts
 
 
 def check(source: str, wanted: str) -> None:

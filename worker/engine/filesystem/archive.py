@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple
 
-from common.disk_usage import disk_usage
+from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from worker.engine.config.userns_remap import NO_MAPPING
 from worker.engine.filesystem import changes, rootfs, tar_extractor, tar_writer

@@ -17,12 +17,12 @@ from typing import IO
 
 import msgspec
 
-from common.disk_usage import disk_usage
+from common.disk.disk_usage import disk_usage
 from common.errors import Invalid
 from worker.engine.filesystem.rootfs import FOLDER, reopen
 from worker.engine.filesystem.tar_writer import MAX_DEPTH, FixedLengthReader, header, tar_stream
 from worker.engine.model.container_store import MOUNTS
-from worker.images.unpack import OPAQUE, WHITEOUT
+from worker.images.tar.unpack import OPAQUE, WHITEOUT
 from worker.runtime import syscalls as sc
 from worker.runtime.overlayfs import overlay
 

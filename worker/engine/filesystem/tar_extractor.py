@@ -15,8 +15,8 @@ from common.errors import Invalid, Unavailable
 from worker.engine.config.userns_remap import NO_MAPPING
 from worker.engine.filesystem.rootfs import open_inside, reopen
 from worker.engine.filesystem.tar_writer import FileMissing
-from worker.images.tar_reader import members, tar_of
-from worker.images.unpack import Tree
+from worker.images.tar.tar_reader import members, tar_of
+from worker.images.tar.unpack import Tree
 from worker.runtime import user_lookup, userns
 from worker.runtime.plan import Mapping
 

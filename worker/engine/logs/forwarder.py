@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
-from common import files, stored
 from common.asyncio_tasks import run_in_thread_shielded
+from common.disk import files, stored
 from worker.engine.logs.logs import Logs
 from worker.engine.logs.reader import Place, Reader
 from worker.engine.model.container import Container

@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import quote_plus
 
-from common import docker_values
 from common.config import DaemonConfig
+from common.docker import docker_values
+from common.docker.go_template import BadTemplate, Fields, Template
 from common.errors import Invalid, NotSupported, ShoalError
-from common.go_template import BadTemplate, Fields, Template
 from common.model.container import LOG_DRIVERS, REMOTE_LOG_DRIVERS, HostConfig, LogConfig
 from common.numbers import is_number
 from worker.engine.model.container import ContainerRecord

@@ -1,6 +1,6 @@
 """Stores containers on disk, so that they stay readable after a crash at any moment.
 
-containers/ID/container.json   the configuration, with a checksum and a copy (common/stored.py)
+containers/ID/container.json   the configuration, with a checksum and a copy (common/disk/stored.py)
 containers/ID/state.json       the state, with a checksum
 containers/ID/config.json      the OCI configuration of the last start
 containers/ID/{upper,work,rootfs}, hosts, hostname, resolv.conf, keeper.json, container.log
@@ -21,11 +21,11 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from common import files, stored
-from common.remove_tree import put_away, remove_tree
+from common.disk import files, stored
+from common.disk.remove_tree import put_away, remove_tree
 from worker.engine.model import docker_layout, rebuild_record
 from worker.engine.model.container import ContainerRecord, Damage, State
-from worker.images import implied_folders
+from worker.images.tar import implied_folders
 
 RECORD, STATE, CONFIG = "container.json", "state.json", "config.json"
 COPY = f"{RECORD}{stored.COPY}"

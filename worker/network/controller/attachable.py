@@ -24,7 +24,7 @@ from common.errors import Forbidden, NotFound, ShoalError, Unavailable
 from common.ids import Ids
 from common.protocol.attachments import Attach, AttachFailed, Detach, FromAgentAttach
 from common.protocol.endpoint_table import OverlayEndpoint, OverlayNetwork
-from common.rpc import error_of
+from common.wire.rpc import error_of
 from worker.network.endpoint_table import Table
 from worker.network.local.networks import dns_names
 from worker.network.model import Attachment, Place, SandboxSpec

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from common.driver_opts import ENDPOINT_SYSCTLS
+from common.docker.driver_opts import ENDPOINT_SYSCTLS
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
 from worker.network.dns import resolv_conf
 from worker.network.endpoint_table import Table

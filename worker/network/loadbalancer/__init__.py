@@ -1,0 +1,5 @@
+"""Spreads connections to a virtual IP over the tasks of its service.
+
+Start with `nft_maps.py`, which does it with nftables. `socket_lb.py` chooses the task already in
+`connect`, with eBPF.
+"""

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from common.mount_table import read_mounts
+from common.disk.mount_table import read_mounts
 from worker.ebpf import bpf_syscall
 from worker.ebpf.bpf_syscall import HashMap
 from worker.network.drift import Drift, KernelFact, compare

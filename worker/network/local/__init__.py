@@ -1,0 +1,4 @@
+"""Networks that exist on this node only: bridge, macvlan and ipvlan.
+
+Start with `service.py`. A config-only network holds settings for other networks, and has no link.
+"""

@@ -11,7 +11,8 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address, ip_netw
 
 import msgspec
 
-from common import docker_values, reserved_subnets
+from common import reserved_subnets
+from common.docker import docker_values
 from common.errors import Forbidden, Invalid, NotSupported
 from common.model.network import IPAM, IPAMConfig, NetworkSpec
 from common.numbers import is_number

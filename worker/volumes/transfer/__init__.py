@@ -1,0 +1,4 @@
+"""Sends the files of a volume to another node, with all their metadata.
+
+Start with `items.py`, the format of the stream. The receiver checks each item before it writes it.
+"""

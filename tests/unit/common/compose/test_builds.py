@@ -7,8 +7,8 @@ import pytest
 
 from common.compose import builds, project, stack
 from common.compose.builds import Build
+from common.docker.image_reference import parse
 from common.errors import Invalid
-from common.image_reference import parse
 from tests.unit.common.compose.conftest import Folder
 
 

@@ -6,7 +6,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from common.csr import new_csr
+from common.crypto.csr import new_csr
+from common.crypto.tls import Credentials, Identity, fingerprint, inspect
 from common.errors import Forbidden, Invalid, Unavailable
 from common.ids import Ids
 from common.model.cluster import CAConfig, Cluster, ClusterSpec, RootCA
@@ -22,7 +23,6 @@ from common.model.node import (
 )
 from common.protocol.ca import IssueRequest, RenewRequest
 from common.protocol.dispatcher import Hello
-from common.tls import Credentials, Identity, fingerprint, inspect
 from manager.ca import certificates, join_tokens
 from manager.ca.authority import Authority
 from manager.dispatcher.node_status import set_ready

@@ -10,10 +10,10 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from common.csr import new_csr
+from common.crypto.csr import new_csr
+from common.crypto.tls import Identity
 from common.errors import Invalid, Unavailable
 from common.model.cluster import ExternalCA, RootCA
-from common.tls import Identity
 from manager.ca import certificates, external
 
 NOW = dt.datetime.now(dt.UTC)

@@ -10,11 +10,11 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.x509.oid import NameOID
 from msgspec.structs import replace
 
-from common.csr import new_csr
+from common.crypto.csr import new_csr
+from common.crypto.tls import Credentials, Identity, inspect
 from common.errors import Invalid
 from common.model.cluster import Cluster, RootCA
 from common.model.node import Node
-from common.tls import Credentials, Identity, inspect
 from manager.ca import certificates, root_rotation
 from manager.ca.join_tokens import digest
 from manager.ca.root_rotation import RootRotation

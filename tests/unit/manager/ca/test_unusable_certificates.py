@@ -3,9 +3,9 @@ import ssl
 
 import pytest
 
+from common.crypto.tls import Identity
 from common.errors import Invalid
 from common.model.cluster import ExternalCA
-from common.tls import Identity
 from manager.ca import certificates, external
 
 NOW = dt.datetime.now(dt.UTC)

@@ -7,8 +7,8 @@ import itertools
 
 import pytest
 
-from common import der
 from common.asyncio_tasks import cancel_and_wait
+from common.crypto import der
 from common.errors import Conflict, Invalid, NotFound, Unavailable
 from common.model.base import to_json
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate

@@ -14,7 +14,7 @@ import threading
 import pytest
 from msgspec.structs import replace
 
-from common import der
+from common.crypto import der
 from common.model.certificates import ACCOUNT_ID, PROBE_PATH, AcmeAccount, Order
 from manager.certificates import acme_session
 from manager.certificates.acme_session import Session

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from common.clock import SystemClock
 from common.errors import Conflict
 from common.ids import Ids
-from common.message_stream import StreamClosed
 from common.model.attachment import ContainerAttachment
 from common.model.network import Network
 from common.model.node import Node
 from common.protocol.attachments import Attach, AttachFailed, Detach
+from common.wire.message_stream import StreamClosed
 from manager.api.networks import Networks
 from manager.api.nodes import Nodes
 from manager.dispatcher import node_status

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from common.docker_plugins import PluginError
+from common.docker.docker_plugins import PluginError
 from common.errors import Unavailable
 from common.model.secret import Driver, Secret, SecretSpec
 from manager.dispatcher.driver_secrets import SecretRequest

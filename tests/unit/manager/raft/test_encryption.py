@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from common.encryption import DecryptionFailed, Sealer, new_key, new_salt
+from common.crypto.encryption import DecryptionFailed, Sealer, new_key, new_salt
 from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted, NewerFormat
 from manager.raft.keyring import Keyring, LockedGuard, new_unlock_key
 from manager.raft.message import Entry, EntryKind, HardState

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from common import files
+from common.disk import files
 from manager.force_new_cluster import make_survivor
 from manager.raft import durable_files
 from manager.raft.errors import LogCorrupted, StorageFailed

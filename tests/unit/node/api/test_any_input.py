@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
-from common import docker_plugins
+from common.docker import docker_plugins
 from common.model.cluster import ClusterSpec
 from common.model.container import ContainerCreate, NetworkConnect, NetworkDisconnect
 from common.model.network import NetworkSpec
@@ -30,12 +30,12 @@ from node.api.containers.exec import ExecStart
 from node.api.volumes import VolumeCreate
 from node.buildkit import session as build_session
 from node.host.limits import HEAD_LIMIT
-from node.membership.requests import InitRequest, JoinRequest
+from node.membership.addresses.requests import InitRequest, JoinRequest
 from tests.support import odd_values
 from tests.support.api_daemon import api_daemon
 from worker.engine.config.update import ContainerUpdate
 from worker.engine.exec import ExecConfig
-from worker.images import registry_client
+from worker.images.registry import registry_client
 
 pytestmark = [pytest.mark.real_time, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

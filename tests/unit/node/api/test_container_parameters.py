@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 
-from common import detach_keys
+from common.docker import detach_keys
 from common.errors import Invalid
 from common.model.container import HostConfig, RestartPolicy
 from node.api.server import params

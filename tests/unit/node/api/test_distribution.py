@@ -8,7 +8,7 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
 from node.api.images.registries import RegistryRoutes
-from worker.images.resolve import Resolved
+from worker.images.registry.resolve import Resolved
 
 
 async def test_the_descriptor_of_an_image_has_field_names_in_oci_spelling() -> None:

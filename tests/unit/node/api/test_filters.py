@@ -11,8 +11,8 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
 from common.clock import SystemClock
+from common.docker.list_filters import parse_bool
 from common.errors import Invalid, NotFound
-from common.list_filters import parse_bool
 from common.model.container import ContainerConfig, HostConfig
 from common.model.image import ImageConfig
 from common.protocol.endpoint_table import OverlayNetwork
@@ -21,8 +21,8 @@ from node.api.containers import filters as container_filters
 from node.api.images import filters as image_filters
 from node.api.images import registries
 from worker.engine.model.container import Container, ContainerRecord, State
-from worker.images.image import Image
-from worker.images.search import SearchResult
+from worker.images.registry.search import SearchResult
+from worker.images.store.image import Image
 from worker.network.model import HostPort, Interface, Sandbox
 from worker.volumes.api_view import Shown, passing
 

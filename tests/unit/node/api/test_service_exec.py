@@ -21,7 +21,7 @@ from common.protocol.exec import (
     ExecResize,
     ToAgentExec,
 )
-from common.rpc import WebSocketStream
+from common.wire.rpc import WebSocketStream
 from manager.dispatcher.exec_relay import ExecRelay
 from node.api.app import _errors, _versions
 from node.api.cluster.service_exec import ServiceExecRoutes

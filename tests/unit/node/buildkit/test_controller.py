@@ -11,7 +11,7 @@ from grpclib.const import Status
 from grpclib.exceptions import GRPCError
 
 from common.errors import NotSupported, Unavailable
-from common.protobuf import NUMBER, TEXT, Codec, Field
+from common.wire.protobuf import NUMBER, TEXT, Codec, Field
 from node.buildkit import definitions
 from node.buildkit import messages as m
 from node.buildkit.controller import Service, _handler

@@ -16,7 +16,7 @@ from worker.builder import context, context_paths, copy_instruction, copy_source
 from worker.builder.file_modes import read_mode
 from worker.dockerfile.instructions import Copy, parse
 from worker.dockerfile.parser import read_one
-from worker.images.unpack import unpack
+from worker.images.tar.unpack import unpack
 
 NOW = 1_700_000_000
 

@@ -7,7 +7,7 @@ import pytest
 from worker.builder import image_state as states
 from worker.builder.image_state import State
 from worker.engine.config.container_settings import DEFAULT_PATH
-from worker.images.index import Layer
+from worker.images.store.index import Layer
 
 EMPTY = State(raw=b'{"architecture": "amd64", "os": "linux", "rootfs": {"diff_ids": []}}')
 

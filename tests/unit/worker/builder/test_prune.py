@@ -8,12 +8,12 @@ from typing import Any, cast
 import pytest
 
 from common.clock import SystemClock
+from common.disk.remove_tree import remove_tree
 from common.errors import Unavailable
-from common.remove_tree import remove_tree
 from worker.builder.build_service import Builds, Cached
 from worker.engine.model.container import BUILD
-from worker.images.build_cache import BuildCache, Step
-from worker.images.index import Layer, Record
+from worker.images.store.build_cache import BuildCache, Step
+from worker.images.store.index import Layer, Record
 
 pytestmark = pytest.mark.real_time
 

@@ -2,7 +2,7 @@
 
 import itertools
 
-from common.image_reference import parse
+from common.docker.image_reference import parse
 from common.model.image import RegistryAuth
 from worker.builder.request import ClientWithLogins
 

@@ -15,8 +15,8 @@ from worker.builder.run_secrets import Secrets
 from worker.dockerfile.instructions import Run, parse
 from worker.dockerfile.parser import read_one
 from worker.engine.model.container import InMemoryFile
-from worker.images.build_cache import BuildCache
-from worker.images.manifest import platform
+from worker.images.store.build_cache import BuildCache
+from worker.images.store.manifest import platform
 
 SCRIPT = "#!/usr/bin/env python3\nprint(1)\n"
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from common.dockerignore import patterns
+from common.docker.dockerignore import patterns
 from common.errors import Invalid, NotSupported
 from worker.dockerfile import shell_lexer
 from worker.dockerfile.instructions import Copy

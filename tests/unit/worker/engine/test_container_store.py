@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from common import stored
+from common.disk import stored
 from common.model.container import ContainerConfig, HostConfig, RestartPolicy
 from worker.engine.model import container_store, rebuild_record
 from worker.engine.model.container import ContainerRecord, Damage, MountPoint, State, uses_volume

@@ -6,7 +6,7 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from common.driver_opts import ENDPOINT_SYSCTLS
+from common.docker.driver_opts import ENDPOINT_SYSCTLS
 from common.errors import Forbidden, Invalid, NotFound, NotSupported, ShoalError
 from common.model.base import ZERO_TIME
 from common.model.container import ContainerConfig, EndpointConfig, EndpointIPAM, HostConfig

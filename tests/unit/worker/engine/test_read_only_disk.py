@@ -215,7 +215,9 @@ async def test_a_volume_keeps_its_name_if_its_record_cannot_be_written(
     await engine.volumes.create("data")
     (engine.volumes.path("data") / "file").touch()
     with monkeypatch.context() as patch:
-        patch.setattr("common.stored.replace", _raising(OSError(errno.ENOSPC, "No space left")))
+        patch.setattr(
+            "common.disk.stored.replace", _raising(OSError(errno.ENOSPC, "No space left"))
+        )
         with pytest.raises(OSError, match="No space left"):
             await engine.volumes.rename("data", "other")
     assert (engine.volumes.path("data") / "file").exists()

@@ -5,9 +5,9 @@ import io
 
 import pytest
 
-from worker.images.blob_writer import BlobWriter
-from worker.images.content_store import DiskFull
-from worker.images.manifest import Descriptor
+from worker.images.registry.blob_writer import BlobWriter
+from worker.images.store.content_store import DiskFull
+from worker.images.store.manifest import Descriptor
 
 
 class BadDisk(io.BytesIO):

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from worker.images.build_cache import BuildCache, Step
-from worker.images.index import Layer, Record
+from worker.images.store.build_cache import BuildCache, Step
+from worker.images.store.index import Layer, Record
 
 pytestmark = pytest.mark.real_time  # files are written in threads
 

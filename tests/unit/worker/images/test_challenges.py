@@ -3,8 +3,8 @@
 import pytest
 
 from common.errors import Forbidden
-from worker.images.auth import Challenge, challenges, check_realm
-from worker.images.registry_client import retry_after
+from worker.images.registry.auth import Challenge, challenges, check_realm
+from worker.images.registry.registry_client import retry_after
 
 
 @pytest.mark.parametrize(

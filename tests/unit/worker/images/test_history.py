@@ -3,7 +3,7 @@
 import json
 
 from worker.images.commit_changes import apply
-from worker.images.history import CommitInfo, extended, history
+from worker.images.store.history import CommitInfo, extended, history
 
 BASE = {
     "architecture": "amd64",

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from common.docker.image_reference import Reference, has_tag_or_digest, parse, retagged, with_tag
 from common.errors import Conflict, Invalid, NotFound
-from common.image_reference import Reference, has_tag_or_digest, parse, retagged, with_tag
-from worker.images import tags as names
-from worker.images.index import Index, Layer, Record
+from worker.images.store import tags as names
+from worker.images.store.index import Index, Layer, Record
 
 A, B = "sha256:" + "a" * 64, "sha256:" + "ab" * 32
 D = "sha256:" + "d" * 64

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from common.config import DaemonConfig
 from worker.images.image_service import Images
-from worker.images.index import Index, Layer, Record
+from worker.images.store.index import Index, Layer, Record
 
 
 def test_a_layer_with_different_media_types_in_two_images_counts_once(tmp_path: Path) -> None:

@@ -12,10 +12,10 @@ import pytest
 
 from common.errors import Unavailable
 from common.protocol.layer_peers import ImagePeer
-from worker.images.blob_writer import BlobWriter
-from worker.images.content_store import DiskFull
-from worker.images.layer_fetcher import Peers
-from worker.images.manifest import Descriptor
+from worker.images.registry.blob_writer import BlobWriter
+from worker.images.registry.layer_fetcher import Peers
+from worker.images.store.content_store import DiskFull
+from worker.images.store.manifest import Descriptor
 
 
 async def test_a_node_that_is_down_is_not_asked_for_the_remaining_layers(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import errno
 
 import pytest
 
-from worker.images import layer_size
+from worker.images.store import layer_size
 
 
 @pytest.fixture

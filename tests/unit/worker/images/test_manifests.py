@@ -8,13 +8,14 @@ import pytest
 
 from common.errors import Forbidden, Invalid, NotFound
 from common.model.image import RegistryAuth
-from worker.images import auth, commit_changes
-from worker.images import manifest as manifests
-from worker.images.archives import manifest_of
-from worker.images.image import details
-from worker.images.index import Layer, Record
-from worker.images.manifest import Descriptor, Index, Manifest, Platform
-from worker.images.registry_hosts import is_loopback
+from worker.images import commit_changes
+from worker.images.registry import auth
+from worker.images.registry.registry_hosts import is_loopback
+from worker.images.store import manifest as manifests
+from worker.images.store.archives import manifest_of
+from worker.images.store.image import details
+from worker.images.store.index import Layer, Record
+from worker.images.store.manifest import Descriptor, Index, Manifest, Platform
 
 D = "sha256:" + "d" * 64
 

@@ -3,7 +3,7 @@
 import pytest
 
 from common.config import ImageCleanup
-from common.disk_room import GIB, Room
+from common.disk.disk_room import GIB, Room
 from worker.images.old_images import HOUR_S, Unused, excess, to_remove
 
 NOW = 1_000 * HOUR_S

@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from common.config import DaemonConfig, Proxies
-from common.proxies import proxies_in_use, proxy_for, variables
+from common.wire.proxies import proxies_in_use, proxy_for, variables
 from tests.support.certificates import Authority
-from worker.images.registry_hosts import Hosts, is_off_limits
+from worker.images.registry.registry_hosts import Hosts, is_off_limits
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,10 @@ from typing import Any, cast
 
 import pytest
 
+from common.docker.image_reference import parse
 from common.errors import NotFound, Unavailable
-from common.image_reference import parse
-from worker.images.content_store import DiskFull
-from worker.images.repository import Repository
+from worker.images.registry.repository import Repository
+from worker.images.store.content_store import DiskFull
 
 
 async def test_a_full_disk_is_reported_even_if_the_registry_cannot_be_reached() -> None:

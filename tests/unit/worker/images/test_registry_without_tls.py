@@ -6,8 +6,8 @@ import pytest
 
 from common.config import Proxies
 from common.errors import Unavailable
-from worker.images.registry_client import Connection, Web
-from worker.images.registry_hosts import Host
+from worker.images.registry.registry_client import Connection, Web
+from worker.images.registry.registry_hosts import Host
 
 pytestmark = pytest.mark.real_time
 

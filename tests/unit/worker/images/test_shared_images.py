@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from common.config import DaemonConfig
+from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound
-from common.image_reference import parse
 from common.model.image import RegistryAuth
 from worker.images.image_service import Images
 from worker.images.shared_store import KEPT_S

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from worker.images.singleflight import Report, SingleFlight
+from worker.images.store.singleflight import Report, SingleFlight
 
 
 def ignore_progress(item: dict[str, Any]) -> None: ...

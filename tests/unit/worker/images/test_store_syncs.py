@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from common import files
 from common.config import DaemonConfig
-from common.image_reference import parse
-from worker.images import content_store as stores
-from worker.images.build_cache import Step
-from worker.images.content_store import Store
+from common.disk import files
+from common.docker.image_reference import parse
 from worker.images.image_service import Images
-from worker.images.index import Index, Record
+from worker.images.store import content_store as stores
+from worker.images.store.build_cache import Step
+from worker.images.store.content_store import Store
+from worker.images.store.index import Index, Record
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ import pytest
 import zstandard
 
 from common.errors import Invalid
-from worker.images.archives import Archive, expand
-from worker.images.manifest import platform
-from worker.images.tar_reader import decompressed, members, tar_of
+from worker.images.store.archives import Archive, expand
+from worker.images.store.manifest import platform
+from worker.images.tar.tar_reader import decompressed, members, tar_of
 
 BLOCK = tarfile.BLOCKSIZE
 END = bytes(2 * BLOCK)

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from common.errors import Unavailable
-from worker.images import layer_store
-from worker.images.content_store import DiskFull, Store
-from worker.images.layer_store import Layers
+from worker.images.store import layer_store
+from worker.images.store.content_store import DiskFull, Store
+from worker.images.store.layer_store import Layers
 
 
 @pytest.mark.real_time

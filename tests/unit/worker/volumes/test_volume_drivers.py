@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from common import docker_plugins
 from common.clock import SystemClock
-from common.docker_plugins import DockerPlugins, Place
+from common.docker import docker_plugins
+from common.docker.docker_plugins import DockerPlugins, Place
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
 from common.ids import Ids
 from tests.support.fake_plugin import FakePlugin, running

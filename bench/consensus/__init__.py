@@ -1,0 +1,4 @@
+"""Measures writes to the Raft log and the store, beside etcd.
+
+Start with `__main__.py`. A member is one manager in its own process; `load.py` makes the writes.
+"""

@@ -1,0 +1,90 @@
+"""Encrypts files on the disk with AES-256-GCM, piece by piece. Each file has its own key.
+
+A file's key is derived (HKDF-SHA-256, RFC 5869) from a data key, from a random salt in the file's
+header, and from the file's purpose. So a piece of one file cannot be decrypted in another file, and
+nonces need to differ only within one file.
+
+Nonces are random numbers of 96 bits. The offset of a piece would not be safe as its nonce: after a
+power failure, an incomplete piece is cut off, and another piece is written at the same offset. Then
+two pieces would have the same key and nonce, which breaks GCM. Random nonces hardly ever repeat:
+for 2^17 pieces, the probability is 2^-63. A segment of the Raft log has fewer pieces.
+"""
+
+import hashlib
+import hmac
+import os
+
+import msgspec
+
+from common.crypto.aead import TAG_BYTES, aes_256_gcm
+
+KEY_BYTES = 32
+SALT_BYTES = 32
+NONCE_BYTES = 12
+OVERHEAD = NONCE_BYTES + TAG_BYTES  # number of bytes that encryption adds to a piece
+
+
+class DecryptionFailed(Exception):
+    """The encrypted data was changed, or it was encrypted with another key or context."""
+
+
+class DataKey(msgspec.Struct, frozen=True, array_like=True):
+    """A key that encrypts the files of one manager, or the cluster's backups."""
+
+    id: str  # derived from the secret, so that a wrong secret is noticed
+    secret: bytes
+
+    def __repr__(self) -> str:
+        return f"DataKey({self.id})"
+
+    @property
+    def is_sound(self) -> bool:
+        return len(self.secret) == KEY_BYTES and self.id == _id_of(self.secret)
+
+
+def new_key() -> DataKey:
+    return key_of(os.urandom(KEY_BYTES))
+
+
+def key_of(secret: bytes) -> DataKey:
+    return DataKey(_id_of(secret), secret)
+
+
+def new_salt() -> bytes:
+    return os.urandom(SALT_BYTES)
+
+
+def derive(secret: bytes, salt: bytes, purpose: str) -> bytes:
+    """Return a key for one purpose (HKDF-SHA-256: extract, then the first block of expand)."""
+    extracted = hmac.digest(salt, secret, "sha256")
+    return hmac.digest(extracted, purpose.encode() + b"\x01", "sha256")
+
+
+class Sealer:
+    """Encrypts and decrypts the pieces of one file."""
+
+    def __init__(self, key: bytes) -> None:
+        self._aead = aes_256_gcm(key)
+
+    @classmethod
+    def of(cls, key: DataKey, salt: bytes, purpose: str) -> "Sealer":
+        """Return the Sealer for one file. `purpose` contains the file's name or kind."""
+        return cls(derive(key.secret, salt, purpose))
+
+    def seal(self, plain: bytes, context: bytes) -> bytes:
+        """Encrypt `plain`. To decrypt the result, `open` needs the same `context`."""
+        nonce = os.urandom(NONCE_BYTES)
+        return nonce + self._aead.encrypt(nonce, plain, context)
+
+    def open(self, sealed: bytes, context: bytes) -> bytes:
+        """Return the decrypted content of `sealed`. Raises DecryptionFailed."""
+        if len(sealed) < OVERHEAD:
+            raise DecryptionFailed
+        plain = self._aead.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], context)
+        if plain is None:
+            raise DecryptionFailed
+        return plain
+
+
+def _id_of(secret: bytes) -> str:
+    return hashlib.sha256(b"shoal data key" + secret).hexdigest()[:16]

@@ -1,0 +1,177 @@
+"""Chooses the addresses of a node that creates or joins a cluster.
+
+The user can give addresses in the daemon's settings and in the request. The settings take
+precedence. If this node advertises an address of its own machine, it must listen at the advertised
+port.
+"""
+
+import asyncio
+import ipaddress
+import socket
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from common import port_holder
+from common.asyncio_tasks import run_in_thread_shielded
+from common.config import DaemonConfig
+from common.errors import Invalid
+from node.host.address import (
+    Interface,
+    advertised,
+    bind,
+    data_address,
+    join_address,
+    listening,
+    split_port,
+)
+from node.membership.addresses.requests import InitRequest, JoinRequest
+
+_DEFAULT_LISTEN = "0.0.0.0:2377"  # Docker's clients send this address if the user gave none
+
+
+class Addresses(NamedTuple):
+    """The addresses of a node. `NodeIdentity` explains these fields."""
+
+    address: str
+    listen: str
+    data_address: str
+    advertise: str
+    data_path: str
+    has_own_address: bool
+    behind_nat: bool
+    listen_interface: str
+
+
+def is_listen_asked(asked: str) -> bool:
+    """Whether the request has a listen address, and not just the default of Docker's clients."""
+    return asked not in ("", _DEFAULT_LISTEN)
+
+
+def listen_address(
+    asked: str, config: DaemonConfig, interfaces: Sequence[Interface]
+) -> tuple[str, int]:
+    """Return the address and port at which this node listens.
+
+    `asked` is the listen address in the request. Raises Invalid, for example if it contradicts the
+    setting `listen_addr`.
+    """
+    wish = asked if is_listen_asked(asked) else ""
+    if not config.listen_addr:
+        return listening(wish, config.listen_port, interfaces)
+    found = listening(config.listen_addr, config.listen_port, interfaces)
+    if wish and listening(wish, config.listen_port, interfaces) != found:
+        raise Invalid(
+            f"listen address {asked} contradicts listen_addr = {config.listen_addr!r} in the "
+            "daemon's settings; leave out --listen-addr, or change the setting"
+        )
+    return found
+
+
+def check_port(host: str, port: int, listen_port: int, interfaces: Sequence[Interface]) -> None:
+    """Raise Invalid if the node advertises a port of this machine at which it does not listen.
+
+    An address that is not on this machine belongs to a router, which may translate the port.
+    """
+    if port != listen_port and any(host in one.addresses for one in interfaces):
+        raise Invalid(
+            f"other nodes cannot reach this one at {host}:{port}, as it listens on port "
+            f"{listen_port}; advertise {host}:{listen_port}, or listen on port {port}"
+        )
+
+
+def is_here(address: str, interfaces: Sequence[Interface]) -> bool:
+    """Whether `address` is a loopback address, or belongs to an interface of this machine."""
+    try:
+        is_loopback = ipaddress.ip_address(address).is_loopback
+    except ValueError:
+        return False  # `address` is a host name
+    return is_loopback or any(address in one.addresses for one in interfaces)
+
+
+def addresses(
+    asked: InitRequest | JoinRequest,
+    config: DaemonConfig,
+    interfaces: Sequence[Interface],
+    source: str = "",
+) -> Addresses:
+    """Return the addresses that the request and the settings ask for.
+
+    If they have no address to advertise, the node advertises `source`. If `source` is "", too,
+    `advertised` chooses the address. Raises Invalid.
+    """
+    listen = listen_address(asked.listen_addr, config, interfaces)
+    given = config.advertise_addr or asked.advertise_addr
+    data_path = config.data_path_addr or asked.data_path_addr
+    host, port = advertised(given or source, listen[1], interfaces)
+    check_port(host, port, listen[1], interfaces)
+    overlay = data_address(data_path, host, interfaces)
+    return Addresses(
+        address=join_address(host, port),
+        listen=join_address(*listen),
+        data_address=overlay,
+        advertise=given,
+        data_path=data_path,
+        has_own_address=is_here(host, interfaces),
+        behind_nat=not is_here(overlay, interfaces),
+        listen_interface=interface_in(config.listen_addr or asked.listen_addr, interfaces),
+    )
+
+
+def interface_in(given: str, interfaces: Sequence[Interface]) -> str:
+    """Return the name of the interface in HOST[:PORT], or "" if HOST is an address."""
+    return next((one.name for one in interfaces if one.name == given.partition(":")[0]), "")
+
+
+def bind_asked(listen: str, config: DaemonConfig) -> socket.socket:
+    """Return a socket that listens at `listen`, for a node that creates or joins a cluster.
+
+    Raises Invalid. If the port is in use, the error suggests another port for --listen-addr, or for
+    the setting `listen_addr` if the daemon has this setting. This function blocks.
+    """
+    if config.listen_addr:
+        return bind_set(listen, config)
+    host, port = split_port(listen, config.listen_port, "listen address")
+    return bind(host, port, f"stop that, or add --listen-addr {host}:{_other(port)}")
+
+
+def bind_set(listen: str, config: DaemonConfig) -> socket.socket:
+    """Return a socket that listens at `listen`, for a node that is already in a cluster.
+
+    Raises Invalid. If the port is in use, the error suggests another port for the setting
+    `listen_addr`. Call it in a thread, as `bind`.
+    """
+    host, port = split_port(listen, config.listen_port, "listen address")
+    setting = f'listen_addr = "{host}:{_other(port)}"'
+    return bind(host, port, f"stop that, or set {setting} for the daemon and restart shoald")
+
+
+async def bind_in_thread(bind: Callable[[], socket.socket]) -> socket.socket:
+    """Return the socket that `bind` opens in a thread. Raises the errors of `bind`.
+
+    If the caller is cancelled meanwhile, the socket is closed, so that its port is free again.
+    """
+    opened: list[socket.socket] = []
+    try:
+        await run_in_thread_shielded(lambda: opened.append(bind()))
+    except asyncio.CancelledError:
+        for each in opened:
+            each.close()
+        raise
+    return opened[0]
+
+
+def check_data_port(port: int) -> None:
+    """Raise Invalid if a program uses the UDP port of overlay networks.
+
+    The kernel's own VXLAN devices, such as those of Docker's networks, do not count: they can share
+    the port. Call this function in a thread: it blocks.
+    """
+    if program := port_holder.holders({("udp", port)}).get(("udp", port)):
+        raise Invalid(
+            f"UDP port {port} is in use by {program}; stop that, or add "
+            f"--data-path-port {_other(port)}, for overlay networks"
+        )
+
+
+def _other(port: int) -> int:
+    return port + 1 if port < 65535 else port - 1

@@ -1,0 +1,80 @@
+"""Creates a new certificate for a manager whose old one has expired or is damaged.
+
+The manager's Raft log contains the cluster's CA key, so the manager can sign its certificate
+itself. Otherwise, a cluster could never start again after it was off for longer than the lifetime
+of its certificates.
+"""
+
+import asyncio
+import logging
+
+from common.clock import Clock
+from common.crypto.csr import new_csr
+from common.crypto.tls import MANAGER, Credentials, Expired, Identity, inspect
+from common.errors import Invalid
+from common.model.cluster import Cluster
+from common.model.node import Node, Role
+from common.to_process import run_in_process
+from manager.ca import certificates
+from manager.force_new_cluster import stored_state
+from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted
+from manager.raft.storage import FileDisk
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity
+
+_NOT_YET_VALID = 9  # OpenSSL's error X509_V_ERR_CERT_NOT_YET_VALID
+
+log = logging.getLogger(__name__)
+
+
+async def create_credentials(
+    files: IdentityFiles, state: NodeIdentity, clock: Clock
+) -> Credentials:
+    """Create new credentials for this manager, save them and return them.
+
+    Raises Expired if this node cannot sign a certificate, and another ShoalError if its Raft log
+    cannot be read.
+    """
+    expired = Expired(
+        "this node's certificate has expired: make the node leave the cluster and join it again"
+    )
+    if not state.raft_id:
+        raise expired
+    view = await stored_state(
+        FileDisk(files.raft_folder, state.raft_id, keyring=files.keyring), clock
+    )
+    node, clusters = view.get(Node, state.node_id), view.find(Cluster)
+    if node is None or node.role is not Role.MANAGER or not clusters[0].root_ca.key:
+        raise expired
+    ca, identity = clusters[0].root_ca, Identity(node.id, MANAGER, state.cluster_id)
+    key, request = await run_in_process(new_csr)
+    signer = ca.certificate.encode(), ca.key.encode()
+    certificate = await run_in_process(certificates.sign, *signer, request, identity, clock.now())
+    made = Credentials(root=ca.trusted.encode(), certificate=certificate, key=key)
+    await asyncio.to_thread(inspect, made)  # with a wrong clock, not even the root is valid
+    await asyncio.to_thread(files.save_credentials, made, sealed=True)
+    log.warning("created a new certificate for this manager, because the old one was not usable")
+    return made
+
+
+def is_early(error: BaseException) -> bool:
+    """Whether `error` says that this node's certificate is not valid yet."""
+    return getattr(error.__cause__, "verify_code", 0) == _NOT_YET_VALID
+
+
+async def replace_credentials(
+    files: IdentityFiles, state: NodeIdentity, clock: Clock, trouble: Invalid
+) -> Credentials:
+    """Create new credentials for this manager, because its old ones have expired or are damaged.
+
+    `trouble` is the error about the old credentials.
+
+    Raises `trouble` or another ShoalError if this node cannot create new credentials.
+    """
+    if is_early(trouble):
+        raise trouble  # this machine's clock is wrong, so a new certificate would not help
+    try:
+        return await create_credentials(files, state, clock)
+    except (Expired, KeyMissing, LogCorrupted, AuthenticationFailed) as error:
+        if isinstance(trouble, Expired):
+            raise
+        raise trouble from error

@@ -1,0 +1,65 @@
+"""Refuses the certificates of removed nodes and former managers, at both ends of a connection.
+
+The node has this list from its last session, so the list can be outdated. Meanwhile, a former
+manager may have been promoted again, or may have continued the cluster alone. Therefore a manager's
+certificate that is newer than the list is accepted. Only the cluster's authority can issue one.
+"""
+
+import ssl
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from common.crypto import tls
+from common.crypto.tls import MANAGER, Identity
+from common.errors import Forbidden
+from common.protocol.dispatcher import Revoked, SessionUpdate, Welcome
+
+
+def updated(known: Revoked, update: SessionUpdate | Welcome, own_id: str) -> Revoked:
+    """Return the list that the node `own_id` uses after `update` from the leader.
+
+    A leader of an earlier release sends no list. Then `known` stays, without the present managers.
+    """
+    told, trusted = update.revoked, {own_id}
+    if told is None:
+        told = known
+        trusted.update(manager.node_id for manager in update.managers)
+    return replace(
+        told,
+        removed=tuple(id for id in told.removed if id not in trusted),
+        demoted=tuple(id for id in told.demoted if id not in trusted),
+    )
+
+
+def check(revoked: Revoked, identity: Identity, start: float, *, as_manager: bool) -> None:
+    """Raise Forbidden if the certificate of `identity` is revoked.
+
+    `start` is its `tls.start_of`. `as_manager`: the node wants to do what only managers may.
+    """
+    if identity.role == MANAGER and start > revoked.newest_start:
+        return
+    if identity.node_id in revoked.removed:
+        # Not NodeRemoved: a node that gets this error deletes its tasks, and the list may be old.
+        raise Forbidden(f"node {identity.node_id} was removed from the cluster")
+    if as_manager and identity.node_id in revoked.demoted:
+        raise Forbidden(f"node {identity.node_id} is not a manager any more")
+
+
+def refuse_servers(context: ssl.SSLContext, revoked: Callable[[], Revoked]) -> None:
+    """Let the handshakes of a client's `context` fail if the server's certificate is revoked."""
+
+    class Checked(ssl.SSLObject):
+        def do_handshake(self) -> None:
+            super().do_handshake()
+            if (identity := tls.peer_identity(self)) is None:
+                return  # an external authority
+            as_manager = self.server_hostname == MANAGER
+            try:
+                check(revoked(), identity, tls.start_of(self), as_manager=as_manager)
+            except Forbidden as error:
+                refusal = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, str(error))
+                refusal.verify_code, refusal.verify_message = tls.REVOKED, str(error)
+                raise refusal from error
+
+    context.sslobject_class = Checked

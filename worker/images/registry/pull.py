@@ -1,0 +1,231 @@
+"""Pulls images: first the manifest and configuration, then the layers, several at a time."""
+
+import asyncio
+import contextlib
+import errno
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from common.asyncio_tasks import gather_or_cancel
+from common.docker.image_reference import Reference
+from common.errors import Invalid, Unavailable
+from worker.images.registry.layer_fetcher import Peers
+from worker.images.registry.layer_server import Offers
+from worker.images.registry.repository import ImageSource
+from worker.images.store import manifest as manifests
+from worker.images.store.content_store import DiskFull, Store
+from worker.images.store.index import Layer, Record
+from worker.images.store.layer_store import Layers
+from worker.images.store.manifest import Descriptor, Index, Manifest, Platform
+from worker.images.store.singleflight import Report, SingleFlight
+
+_DOWNLOADS = 4  # simultaneous downloads from registries, for all pulls together
+
+
+class Pulled(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a pull: the image, and the digest to which its name referred.
+
+    `new`: whether this node did not have the image before.
+    """
+
+    record: Record
+    digest: str
+    new: bool
+
+
+class _Told(NamedTuple):
+    """The registry's answer about an image name.
+
+    `digest`: digest of the manifest or index to which the name refers. `manifest`: the manifest for
+    the wanted platform. `documents`: the original bytes of this manifest, and of the index if there
+    is one.
+    """
+
+    digest: str
+    manifest: Manifest
+    documents: list[bytes]
+
+
+class Puller:
+    """Pulls images from registries into the store."""
+
+    def __init__(self, store: Store, layers: Layers, shared: Callable[[str], Path]) -> None:
+        self._store = store
+        self._layers = layers
+        self._flights: SingleFlight[None] = SingleFlight()
+        self._slots = asyncio.Semaphore(_DOWNLOADS)
+        self.offers = Offers(store, self._flights, shared)
+
+    async def pull(
+        self,
+        repository: ImageSource,
+        reference: Reference,
+        wanted: Platform,
+        report: Report,
+        peers: Peers | None = None,
+    ) -> Pulled:
+        """Pull an image into the store. The caller adds it to the index.
+
+        Call it within `Store.busy`. Layers are downloaded from other nodes (`peers`) if possible.
+        """
+        told = await self._manifest(repository, reference, wanted)
+        manifest = told.manifest
+        report({"status": f"Pulling from {reference.path}", "id": reference.target})
+        raw = await self._config(repository, manifest)
+        config = manifests.parse_config(raw, len(manifest.layers), reference.familiar)
+        pairs = list(zip(manifest.layers, config.rootfs.diff_ids, strict=True))
+        try:
+            await asyncio.to_thread(self._check_room, manifest.layers)
+            await gather_or_cancel(
+                self._layer(repository, peers, *pair, report) for pair in _unique(pairs)
+            )
+        except DiskFull:
+            self._delete_partial_layers(manifest.layers)
+            raise
+        came = [await asyncio.to_thread(self._store.put_blob, data) for data in told.documents]
+        await asyncio.to_thread(self._store.put_blob, raw)
+        new = manifest.config.digest not in self._store.index.images
+        record = await asyncio.to_thread(self._record, manifest, came, pairs)
+        return Pulled(record=record, digest=told.digest, new=new)
+
+    async def close(self) -> None:
+        await self._flights.close()
+
+    async def _manifest(
+        self, repository: ImageSource, reference: Reference, wanted: Platform
+    ) -> _Told:
+        digest, data = await self._named(repository, reference)
+        documents, found = [data], manifests.parse(data, reference.familiar)
+        if isinstance(found, Index):
+            chosen = manifests.choose(found, wanted, reference.familiar).digest
+            data = await asyncio.to_thread(self._stored_manifest, chosen)
+            if not data:
+                _, data = await repository.manifest(chosen)
+            documents, found = [data, *documents], manifests.parse(data, reference.familiar)
+        if isinstance(found, Index):
+            raise Invalid(f"the index of {reference.familiar} points to another index")
+        return _Told(digest, found, documents)
+
+    async def _named(self, repository: ImageSource, reference: Reference) -> tuple[str, bytes]:
+        """Return the digest and the contents of the manifest or index to which a name refers.
+
+        Some registries limit the number of manifests that they send. So if an image of this
+        repository exists here, only the digest is requested first.
+        """
+        known = f"{reference.repository}@"
+        if any(name.startswith(known) for name in self._store.index.digests):
+            digest = await repository.digest(reference.target)
+            if digest and (data := await asyncio.to_thread(self._stored_manifest, digest)):
+                return digest, data
+        return await repository.manifest(reference.target)
+
+    def _stored_manifest(self, digest: str) -> bytes:
+        """Return a manifest from the local store, or b"" if the store does not have it.
+
+        Call it in a thread: it blocks.
+        """
+        try:
+            return self._store.read_blob(digest)
+        except OSError:
+            return b""
+
+    def _check_room(self, layers: Sequence[Descriptor]) -> None:
+        """Raise DiskFull if the missing layers do not fit on the disk.
+
+        Only their packed size counts, because the unpacked size is unknown.
+        """
+        missing = {
+            one.digest: one.size for one in layers if not self._store.has_blob(one.digest, one.size)
+        }
+        self._store.check_room(missing)
+
+    def _delete_partial_layers(self, layers: Sequence[Descriptor]) -> None:
+        """Delete the partly downloaded layers, because the disk is full.
+
+        Layers that another pull still downloads are kept.
+        """
+        for descriptor in layers:
+            if descriptor.digest not in self._flights:
+                self._store.partial(descriptor.digest).unlink(missing_ok=True)
+
+    async def _config(self, repository: ImageSource, manifest: Manifest) -> bytes:
+        with contextlib.suppress(OSError):
+            return await asyncio.to_thread(self._store.read_blob, manifest.config.digest)
+        return await repository.small_blob(manifest.config)
+
+    async def _layer(
+        self,
+        repository: ImageSource,
+        peers: Peers | None,
+        descriptor: Descriptor,
+        diff_id: str,
+        report: Report,
+    ) -> None:
+        def tell(item: dict[str, Any]) -> None:
+            report({**item, "id": descriptor.digest[7:19]})
+
+        has_blob = self._store.has_blob(descriptor.digest, descriptor.size)
+        if has_blob and self._store.has_layer(diff_id):
+            tell({"status": "Already exists"})
+            return
+        tell({"status": "Pulling fs layer"})
+
+        async def download(tell_all: Report) -> None:
+            await self._download(repository, peers, descriptor, tell_all)
+
+        if not has_blob:
+            await self._flights.run(descriptor.digest, download, tell)
+        blob = self._store.blob(descriptor.digest)
+        try:
+            await self._layers.ensure(blob, diff_id, tell)
+        except DiskFull:
+            raise
+        except (Invalid, Unavailable):
+            if not await asyncio.to_thread(self._is_damaged, descriptor.digest):
+                raise
+            await self._flights.run(descriptor.digest, download, tell)
+            await self._layers.ensure(blob, diff_id, tell)
+        tell({"status": "Pull complete"})
+
+    def _is_damaged(self, digest: str) -> bool:
+        """Whether a blob is damaged or missing, or the disk cannot read it.
+
+        A damaged file is renamed.
+        """
+        try:
+            self._store.check(digest)
+        except OSError as error:
+            return error.errno in (errno.ENOENT, errno.EIO)
+        return False
+
+    async def _download(
+        self, repository: ImageSource, peers: Peers | None, descriptor: Descriptor, tell: Report
+    ) -> None:
+        partial = self._store.partial(descriptor.digest)
+        if peers is None or not await peers.fetch(descriptor, partial, tell):
+            async with self._slots:
+                await repository.download(descriptor, partial, tell)
+        await asyncio.to_thread(self._store.adopt, partial, descriptor.digest)
+        tell({"status": "Download complete"})
+
+    def _record(
+        self, manifest: Manifest, came: Sequence[str], pairs: list[tuple[Descriptor, str]]
+    ) -> Record:
+        layers = tuple(
+            Layer(
+                blob=descriptor.digest,
+                diff_id=diff_id,
+                blob_size=descriptor.size,
+                media_type=descriptor.media_type,
+            )
+            for descriptor, diff_id in pairs
+        )
+        size = sum(self._store.layer_size(layer.diff_id) for layer in layers)
+        return Record(id=manifest.config.digest, layers=layers, manifests=tuple(came), size=size)
+
+
+def _unique(pairs: list[tuple[Descriptor, str]]) -> list[tuple[Descriptor, str]]:
+    return list({descriptor.digest: (descriptor, diff) for descriptor, diff in pairs}.values())

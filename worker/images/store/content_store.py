@@ -1,0 +1,420 @@
+"""Stores images on this node's disk: blobs by digest, and an index of names.
+
+images/
+  index.json            names and images, with a copy (common/disk/stored.py)
+  blobs/sha256/HEX      manifests, configurations, and layers as they were downloaded
+  ingest/               files that are still being written; an interrupted download is continued
+  layers/HEX/fs, size   unpacked layers by the digest of their tar
+  last-use.json         when each image was last used (last_use.py)
+  steps/KEY             results of build steps (build_cache.py)
+  trash/                files that are being deleted
+  empty/                an empty folder, for images without layers
+
+Blobs and layers get their final names only when they are complete. A file is deleted if neither the
+index nor a build step refers to it. New files are synced before the index or a build step refers to
+them. So a power failure only leaves files that can be deleted.
+
+A blob with a wrong digest is renamed to HEX.damaged. That file is deleted when the right blob is
+back, or when no image needs it any more. While `index.json.damaged` exists, images may be missing
+in the index. So files that seemed unneeded when the daemon started are kept.
+"""
+
+import contextlib
+import errno
+import hashlib
+import itertools
+import logging
+import os
+import secrets
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+
+from common.disk import stored
+from common.disk.remove_tree import put_away
+from common.docker.image_reference import is_digest, parse
+from common.errors import Unavailable
+from worker.images.store import damaged_index, layer_size
+from worker.images.store.index import Index, Record
+
+_CHUNK = 1024 * 1024
+_RESUME_S = 24 * 3600.0  # number of seconds for which an interrupted download is kept
+_INDEX = "index.json"
+_UNPACKED = 4  # an unpacked image takes about this many times the size of its download
+
+log = logging.getLogger(__name__)
+
+
+class DiskFull(Unavailable):
+    """The disk is full. `missing` is the approximate number of bytes that should be freed."""
+
+    missing = 1_000_000_000  # assumed if the number of bytes is unknown
+
+
+class Store:
+    """The folder with all images, and its index. Only one daemon may use it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.index = Index()
+        # Returns further images whose layers are needed, such as build results.
+        self.others: Callable[[], Iterable[Record]] = tuple
+        self._unsynced = False  # whether there are new blobs or layers since the last sync
+        self._syncing = threading.Lock()
+        self._incoming = 0
+        self._serials = itertools.count(1)
+        # This text is a part of temporary files' names. It is different after each daemon start.
+        self._mark = secrets.token_hex(8)
+        self._sizes: dict[str, int] = {}  # size of each existing layer's files, in bytes
+        # files that are kept, although neither an image nor a build step needs them
+        self._kept: frozenset[Path] = frozenset()
+
+    def open(self) -> None:
+        """Read the index, and delete files that a crash left incomplete.
+
+        Raises Unavailable. Call it in a thread: it blocks.
+        """
+        self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        for name in ("blobs/sha256", "ingest", "layers", "trash"):
+            (self.folder / name).mkdir(parents=True, exist_ok=True)
+        layers = self.folder / "layers"
+        for name in os.listdir(layers):
+            if is_digest(f"sha256:{name}") and os.path.isdir(f"{layers}/{name}/fs"):
+                self._sizes[f"sha256:{name}"] = layer_size.size_of(f"{layers}/{name}")
+        self.index = self._read()
+        for path in (self.folder / "ingest").iterdir():
+            if not is_digest(f"sha256:{path.name}"):
+                self._discard(path)
+        self._discard_old_downloads()
+        for path in (self.folder / "layers").glob(".*"):
+            self._discard(path)
+
+    def save(self, index: Index) -> None:
+        """Replace the index, first on disk and then in memory.
+
+        Calls must not overlap. Raises OSError, and Unavailable if the disk is full.
+        """
+        self.sync()
+        with full_disk(self.folder):
+            stored.replace(self.folder / _INDEX, stored.encode(index))
+        self.index = index
+
+    def save_removal(self, index: Index) -> None:
+        """Replace the index by one with fewer names. This is also possible on a full disk.
+
+        The copy of the index is then deleted first, because it has the size of the new index.
+        Raises the errors of `save`.
+        """
+        try:
+            self.save(index)
+        except DiskFull:
+            (self.folder / f"{_INDEX}{stored.COPY}").unlink(missing_ok=True)
+            self.save(index)
+
+    def sync(self) -> None:
+        """Sync new files to disk.
+
+        Call it in a thread, before an index or a build step that names these files is written.
+        """
+        with self._syncing, full_disk(self.folder):
+            if self._unsynced:
+                self._unsynced = False
+                try:
+                    _sync_all(self.folder)
+                except OSError:
+                    self._unsynced = True
+                    raise
+
+    @contextlib.contextmanager
+    def busy(self) -> Iterator[None]:
+        """Delete no unneeded files within this context.
+
+        Files of an image that is being added seem unneeded, because they are not in the index yet.
+        """
+        self._incoming += 1
+        try:
+            yield
+        finally:
+            self._incoming -= 1
+
+    def check_room(self, blobs: Mapping[str, int]) -> None:
+        """Raise DiskFull if the disk has no room for the missing parts of these blobs.
+
+        `blobs` maps digests to sizes.
+        """
+        size = sum(blobs.values())
+        for digest in blobs:
+            with contextlib.suppress(FileNotFoundError):
+                size -= self.partial(digest).stat().st_size
+        free = shutil.disk_usage(self.folder).free
+        if size > free:
+            error = DiskFull(
+                f"no space left on the disk of {self.folder}: the image needs {size / 1e6:.1f} MB "
+                f"and {free / 1e6:.1f} MB are free: remove images or other files"
+            )
+            error.missing = _UNPACKED * size - free
+            raise error
+
+    def blob(self, digest: str) -> Path:
+        """Return the path of a blob, whether it exists or not."""
+        assert is_digest(digest), digest
+        return self.folder / "blobs" / "sha256" / digest.removeprefix("sha256:")
+
+    def has_blob(self, digest: str, size: int = -1) -> bool:
+        """Whether a blob exists. With `size`, it must also have that many bytes."""
+        try:
+            found = self.blob(digest).stat().st_size
+        except FileNotFoundError:
+            return False
+        return size in (-1, found)
+
+    def read_blob(self, digest: str) -> bytes:
+        """Return the contents of a small blob.
+
+        Raises FileNotFoundError if it is missing or damaged. A damaged blob is renamed.
+        """
+        data = self.blob(digest).read_bytes()
+        self.check(digest, f"sha256:{hashlib.sha256(data).hexdigest()}")
+        return data
+
+    def check(self, digest: str, found: str = "") -> None:
+        """Check a blob. If its digest is wrong, rename it and raise FileNotFoundError.
+
+        `found` is the digest of the blob's contents. Without it, the blob is read. Call this method
+        in a thread: it blocks.
+        """
+        path = self.blob(digest)
+        if (found or digest_of(path)) == digest:
+            return
+        tags = self.index.tags.items()
+        users = {
+            next((parse(tag).familiar for tag, image in tags if image == record.id), record.id)
+            for record in self.index.images.values()
+            if digest in (record.id, *record.manifests, *(layer.blob for layer in record.layers))
+        }
+        stored.put_aside(
+            path,
+            "its digest is another",
+            f"It belongs to {', '.join(sorted(users)) or 'no image'}: pull or load that again, or "
+            "build it with --no-cache. Its containers can run.",
+        )
+        raise FileNotFoundError(errno.ENOENT, "the file was damaged", str(path))
+
+    def partial(self, digest: str) -> Path:
+        """Return the path of a partly downloaded blob, whether it exists or not."""
+        return self.folder / "ingest" / digest.removeprefix("sha256:")
+
+    def temporary(self, kind: str = "ingest") -> Path:
+        """Return a new path for a temporary file, which is deleted when the daemon starts again."""
+        return self.folder / kind / f".{self._mark}-{next(self._serials)}"
+
+    def put_blob(self, data: bytes) -> str:
+        """Store a small blob, and return its digest. Call it in a thread: it blocks."""
+        digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
+        try:
+            self.read_blob(digest)
+        except OSError:  # an existing file that cannot be read is replaced
+            temporary = self.temporary()
+            try:
+                with full_disk(self.folder):
+                    temporary.write_bytes(data)
+                self.adopt(temporary, digest)
+            finally:
+                with contextlib.suppress(OSError):
+                    temporary.unlink()
+        return digest
+
+    def adopt(self, path: Path, digest: str) -> None:
+        """Move a file into the store as the blob `digest`.
+
+        The caller must have checked the digest. Call it in a thread: it blocks.
+        """
+        with full_disk(self.folder):
+            if self.has_blob(digest):
+                # An image may need this blob, so a power failure must not leave an empty file.
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())
+            path.rename(self.blob(digest))
+        self._unsynced = True
+
+    def adopt_layer(self, path: Path, diff_id: str, size: int) -> None:
+        """Move a folder into the store as an unpacked layer, unless the layer exists.
+
+        `size` is the total size of its files, in bytes. Call it in a thread: it blocks.
+        """
+        with full_disk(self.folder):
+            (path / layer_size.NAME).write_text(layer_size.encode(size))
+        layer = self.layer(diff_id)
+        if layer.exists() and not (layer / "fs").exists():
+            self._discard(layer)  # the folder exists, but the layer's files are lost
+        try:
+            path.rename(layer)
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                raise
+        else:
+            self._unsynced = True
+        self._sizes[diff_id] = size
+
+    def layer(self, diff_id: str) -> Path:
+        """Return the folder of an unpacked layer, whether it exists or not."""
+        assert is_digest(diff_id), diff_id
+        return self.folder / "layers" / diff_id.removeprefix("sha256:")
+
+    def has_layer(self, diff_id: str) -> bool:
+        return diff_id in self._sizes and self.layer(diff_id).exists()
+
+    def lacks(self, record: Record) -> str:
+        """Return the diff id of a layer of the image that is not unpacked here, or "" for none."""
+        return next((one.diff_id for one in record.layers if one.diff_id not in self._sizes), "")
+
+    def whole(self, record: Record) -> bool:
+        """Whether all layers of an image exist, packed and unpacked."""
+        return all(self.has_blob(one.blob) and self.has_layer(one.diff_id) for one in record.layers)
+
+    def layer_size(self, diff_id: str) -> int:
+        """Return the size of a layer's files in bytes, or 0 if the layer is missing."""
+        return self._sizes.get(diff_id, 0)
+
+    def collect(self) -> None:
+        """Move unneeded files to the trash, unless an image is being added.
+
+        This is quick; `empty_trash` deletes the files.
+        """
+        if self._incoming:
+            # keep the files of an image that is being added; `collect` is called again afterwards
+            return
+        self._discard_old_downloads()
+        for path in self._unneeded():
+            if path not in self._kept:
+                if path.parent.name == "layers":
+                    self._sizes.pop(f"sha256:{path.name}", None)
+                self._discard(path)
+
+    def _discard_old_downloads(self) -> None:
+        """Move the files of downloads that were interrupted long ago to the trash."""
+        oldest = time.time() - _RESUME_S
+        for path in (self.folder / "ingest").iterdir():
+            if is_digest(f"sha256:{path.name}") and path.stat().st_mtime < oldest:
+                self._discard(path)
+
+    def is_in_doubt(self) -> bool:
+        """Whether images may be missing in the index, because it was damaged."""
+        return bool(stored.damaged_files(self.folder, [_INDEX]))
+
+    def keep_all(self) -> None:
+        """Keep all files that seem unneeded now, because containers may still need them."""
+        self._kept = frozenset(self._unneeded())
+
+    def _unneeded(self) -> Iterator[Path]:
+        more = [layer for record in self.others() for layer in record.layers]
+        blobs = self.index.blobs.union(layer.blob for layer in more)
+        layers = self.index.layers.union(layer.diff_id for layer in more)
+        for folder, needed in (("blobs/sha256", blobs), ("layers", layers)):
+            # There may be thousands of files, so no Path objects are created here.
+            for name in os.listdir(self.folder / folder):
+                if f"sha256:{name}" in needed:
+                    continue
+                hexadecimal, damaged, _ = name.partition(stored.DAMAGED)
+                digest = f"sha256:{hexadecimal}"
+                if is_digest(digest) and (
+                    digest not in needed or (damaged and self.has_blob(digest))
+                ):
+                    yield self.folder / folder / name
+
+    def empty_trash(self) -> None:
+        """Delete everything in the trash. Call it in a thread: it may block for long."""
+        with contextlib.suppress(OSError):  # the next call tries again
+            for path in (self.folder / "trash").iterdir():
+                with contextlib.suppress(OSError):
+                    if path.is_dir():
+                        shutil.rmtree(path, ignore_errors=True)
+                    else:
+                        path.unlink()
+
+    def _discard(self, path: Path) -> None:
+        """Move a file or folder to the trash, if it exists. On a read-only disk, it stays.
+
+        On a full disk, the trash may have no room for another name. Then a file is deleted at once,
+        which frees space. A folder waits for the next `collect`, because a half-deleted layer must
+        not keep its name.
+        """
+        with contextlib.suppress(OSError):
+            if put_away(path, self.temporary("trash")) == path:
+                path.unlink()
+
+    def _read(self) -> Index:
+        path = self.folder / _INDEX
+        try:
+            return stored.read(path, lambda data: stored.decode(data, Index))
+        except (FileNotFoundError, stored.Damaged) as error:
+            if isinstance(error, stored.Damaged) or any(self._unneeded()):
+                return self._rebuild(path, error)
+        except OSError as error:
+            raise Unavailable(
+                f"cannot read {path}: {error.strerror}. Repair the disk and restart the daemon; "
+                "if only this file cannot be read, move it away, so that its copy is used"
+            ) from error
+        # Create the file now, so that a missing file later means that it was lost.
+        stored.create(path, stored.encode(Index()))
+        return Index()
+
+    def _rebuild(self, path: Path, error: Exception) -> Index:
+        """Create a new index from the files in the store, and rename the damaged one."""
+        copy = path.with_name(path.name + stored.COPY)
+        left = [each for each in (path, copy) if each.exists()]
+        # If both files are missing, use damaged files that an earlier start has renamed. That start
+        # may have ended before it wrote a new index.
+        texts = left or stored.damaged_files(self.folder, [f"{_INDEX}*"])
+        log.warning("%s cannot be used; looking for images without it", path)
+        index = damaged_index.rebuilt(self, [each.read_bytes() for each in texts])
+        if copy.exists():
+            stored.put_aside(copy, "its original is damaged, too", "The next line says what to do.")
+        if not path.exists():
+            path.touch()
+        stored.put_aside(
+            path,
+            error if isinstance(error, stored.Damaged) else "it was missing",
+            f"Images found without it: {len(index.images)}; names: {len(index.tags)}. Look at "
+            "`docker image ls`, and pull, build or tag again what is missing. Until you move the "
+            "damaged file away, other files of images are kept, as containers may need them.",
+        )
+        self.save(index)
+        return index
+
+
+def _sync_all(folder: Path) -> None:
+    """Sync the whole file system, which is faster than syncing thousands of small files."""
+    import ctypes
+
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
+            number = ctypes.get_errno()
+            raise OSError(number, os.strerror(number), str(folder))
+    finally:
+        os.close(descriptor)
+
+
+@contextlib.contextmanager
+def full_disk(folder: Path) -> Iterator[None]:
+    """Turn the error for a full disk into DiskFull, whose text tells users what to do."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise DiskFull(
+                f"no space left on the disk of {folder}: remove images or other files"
+            ) from error
+        raise
+
+
+def digest_of(path: Path) -> str:
+    """Return the digest of a file. Call it in a thread: it blocks."""
+    total = hashlib.sha256()
+    with path.open("rb") as source:
+        while chunk := source.read(_CHUNK):
+            total.update(chunk)
+    return f"sha256:{total.hexdigest()}"

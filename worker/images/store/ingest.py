@@ -1,0 +1,123 @@
+"""Adds the files of new images and build steps to the store."""
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+
+from worker.images.store import archives, manifest
+from worker.images.store.content_store import Store, digest_of, full_disk
+from worker.images.store.index import Layer, Record
+from worker.images.store.layer_store import Layers
+
+
+class ImageIngest:
+    """Adds layers and configurations to the store.
+
+    Call all methods except `tidy` within `keeping_files`.
+    """
+
+    def __init__(self, store: Store, layers: Layers) -> None:
+        self._store = store
+        self._layers = layers
+
+    @contextlib.asynccontextmanager
+    async def keeping_files(self) -> AsyncIterator[None]:
+        """Keep all files of the store while a new image is being added.
+
+        At the end of the last such context, `tidy` deletes unneeded files.
+        """
+        try:
+            with self._store.busy():
+                yield
+        finally:
+            await self.tidy()
+
+    async def tidy(self) -> None:
+        """Delete files in the image store that no image and no build step needs.
+
+        While an image is being added, all of them are kept.
+        """
+        # `collect` runs on the event loop, so nobody can begin to use a file while it is removed.
+        self._store.collect()
+        await asyncio.to_thread(self._store.empty_trash)
+
+    @contextlib.contextmanager
+    def temporary(self, count: int) -> Iterator[tuple[Path, ...]]:
+        """Yield paths for temporary files, which are deleted at the end."""
+        paths = tuple(self._store.temporary() for _ in range(count))
+        try:
+            yield paths
+        finally:
+            for path in paths:
+                path.unlink(missing_ok=True)
+
+    async def receive(self, stream: AsyncIterator[bytes], path: Path) -> None:
+        """Write a stream to a file. Raises Unavailable if the disk is full."""
+        with full_disk(self._store.folder):
+            out = await asyncio.to_thread(path.open, "wb")
+            try:
+                async for chunk in stream:
+                    await asyncio.to_thread(out.write, chunk)
+            finally:
+                await asyncio.to_thread(out.close)
+
+    @contextlib.asynccontextmanager
+    async def folder(self) -> AsyncIterator[Path]:
+        """Yield a folder that `add_unpacked_layer` can move into the store.
+
+        If the folder was not moved, it is deleted at the end.
+        """
+        path = self._store.temporary("layers")
+        await asyncio.to_thread(path.mkdir)
+        try:
+            yield path
+        finally:
+            await asyncio.to_thread(shutil.rmtree, path, True)
+
+    async def add_unpacked_layer(self, packed: Path, folder: Path, size: int) -> Layer:
+        """Add the layer of the uncompressed tar `packed`, whose files are unpacked already.
+
+        The unpacked files are in `folder`/fs, and have `size` bytes in total.
+        """
+        digest = await asyncio.to_thread(digest_of, packed)
+        length = (await asyncio.to_thread(packed.stat)).st_size
+
+        def move_to_store() -> None:
+            self._store.adopt(packed, digest)
+            self._store.adopt_layer(folder, digest, size)
+
+        with full_disk(self._store.folder):
+            await asyncio.to_thread(move_to_store)
+        return Layer(blob=digest, diff_id=digest, blob_size=length, media_type=manifest.OCI_LAYER)
+
+    async def add_layer(self, path: Path, diff_id: str = "") -> Layer:
+        """Add the layer in the file `path` to the store, and unpack it.
+
+        Raises Unavailable. Raises Invalid if the layer is damaged, or if its diff id is not the
+        given one.
+        """
+        kind = await asyncio.to_thread(manifest.layer_media_type, path)
+        if not kind:  # the file has a compression that layers must not have
+            with self.temporary(1) as (plain,):
+                with full_disk(self._store.folder):
+                    await asyncio.to_thread(archives.expand, path, plain)
+                return await self.add_layer(plain, diff_id)
+        digest = await asyncio.to_thread(digest_of, path)
+        size = (await asyncio.to_thread(path.stat)).st_size
+        await asyncio.to_thread(self._store.adopt, path, digest)
+        blob = self._store.blob(digest)
+        if not diff_id and kind == manifest.OCI_LAYER:
+            diff_id = digest  # the file is not compressed, so both digests are equal
+        if diff_id:
+            await self._layers.ensure(blob, diff_id, lambda _: None)
+        else:
+            diff_id = (await self._layers.unpack(blob)).diff_id
+        return Layer(blob=digest, diff_id=diff_id, blob_size=size, media_type=kind)
+
+    async def add_config(self, raw: bytes, layers: Sequence[Layer]) -> Record:
+        """Store an image's configuration `raw` as a blob, and return the image's record."""
+        image_id = await asyncio.to_thread(self._store.put_blob, raw)
+        sizes = [self._store.layer_size(layer.diff_id) for layer in layers]
+        return Record(id=image_id, layers=tuple(layers), size=sum(sizes))

@@ -1,0 +1,123 @@
+"""Unpacks layers into the store. A layer appears in the store only when it is complete."""
+
+import asyncio
+import os
+import shutil
+import sys
+from pathlib import Path
+
+from common.asyncio_tasks import run_in_thread_shielded
+from common.errors import Invalid, Unavailable
+from worker.images.store.content_store import Store, full_disk
+from worker.images.store.singleflight import Report, SingleFlight
+from worker.images.tar.tar_reader import most_bytes
+from worker.images.tar.unpack import TooLarge, Unpacked, unpack
+
+# Layers above these limits are unpacked by a separate process. It takes 0.1 s to start, but does
+# not block the daemon's event loop through Python's global lock.
+_THREAD_LIMIT = 4 * 1024 * 1024  # largest packed layer that is unpacked in a thread, in bytes
+# maximum unpacked size in a thread, in bytes; a separate process unpacks larger layers
+_THREAD_MOST = 16 * _THREAD_LIMIT
+_AT_ONCE = min(4, max(2, os.cpu_count() or 1))
+
+
+class Layers:
+    """Unpacks blobs of the store into layers."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._flights: SingleFlight[None] = SingleFlight()
+        self._slots = asyncio.Semaphore(_AT_ONCE)
+
+    async def ensure(self, blob: Path, diff_id: str, report: Report) -> None:
+        """Unpack a blob if the layer `diff_id` is missing.
+
+        Raises the same errors as `unpack`.
+        """
+
+        async def work(tell: Report) -> None:
+            if self._store.has_layer(diff_id):
+                return
+            tell({"status": "Extracting"})
+            found = await self.unpack(blob, diff_id)
+            assert found.diff_id == diff_id
+
+        if not self._store.has_layer(diff_id):
+            await self._flights.run(diff_id, work, report)
+
+    async def unpack(self, blob: Path, expected: str = "") -> Unpacked:
+        """Unpack a blob, and store its files as a layer.
+
+        The layer's name is the resulting diff id. Raises Unavailable. Raises Invalid if the layer
+        is damaged, or if its diff id is not `expected`.
+        """
+        temporary = self._store.temporary("layers")
+        files = temporary / "fs"
+        try:
+            with full_disk(self._store.folder):
+                async with self._slots:
+                    await asyncio.to_thread(_fresh, files)
+                    done = await self._run(blob, files)
+                if expected and done.diff_id != expected:
+                    raise Invalid(
+                        f"a layer unpacks to {done.diff_id}, but the image's configuration says "
+                        f"{expected}: the image is damaged or forged"
+                    )
+                await asyncio.to_thread(self._store.adopt_layer, temporary, done.diff_id, done.size)
+        except OSError as error:
+            raise Unavailable(
+                f"a layer could not be unpacked: {error.strerror or error}"
+            ) from error
+        finally:
+            await asyncio.shield(asyncio.to_thread(shutil.rmtree, temporary, True))
+        return done
+
+    async def close(self) -> None:
+        await self._flights.close()
+
+    async def _run(self, blob: Path, files: Path) -> Unpacked:
+        size = (await asyncio.to_thread(blob.stat)).st_size
+        limit = most_bytes(size)
+        if size <= _THREAD_LIMIT:
+            try:
+                return await run_in_thread_shielded(unpack, blob, files, _THREAD_MOST)
+            except TooLarge:
+                await asyncio.to_thread(_fresh, files)
+        return await self._run_program(blob, files, limit)
+
+    async def _run_program(self, blob: Path, files: Path, limit: int) -> Unpacked:
+        argv = [sys.executable, "-m", "worker.images.tar.unpack", str(blob), str(files), str(limit)]
+        program = await asyncio.create_subprocess_exec(
+            *argv,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            cwd=Path(__file__).parents[3],
+        )
+        try:
+            out, complaint = await program.communicate()
+        except asyncio.CancelledError:
+            program.kill()
+            await program.wait()
+            raise
+        return _outcome(program.returncode, out.decode(), complaint.decode(errors="replace"))
+
+
+def _outcome(code: int | None, out: str, complaint: str) -> Unpacked:
+    """Return the result of `python -m worker.images.tar.unpack`. Raises Invalid, OSError."""
+    last = complaint.strip().splitlines()[-1] if complaint.strip() else f"exit code {code}"
+    if code == 0:
+        diff_id, size = out.split()
+        return Unpacked(diff_id, int(size))
+    if code == 3:
+        raise Invalid(last)
+    number, _, text = last.partition(" ")
+    if code == 4 and number.isdigit():
+        raise OSError(int(number), text)
+    raise OSError(last)
+
+
+def _fresh(files: Path) -> None:
+    shutil.rmtree(files.parent, ignore_errors=True)
+    files.mkdir(parents=True, mode=0o755)
+    files.chmod(0o755)

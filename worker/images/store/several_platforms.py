@@ -1,0 +1,62 @@
+"""Combines images of one build for several platforms under one name, with an index."""
+
+import contextlib
+import json
+from collections.abc import Sequence
+
+import msgspec
+
+from worker.images.store import manifest as manifests
+from worker.images.store.archives import manifest_of
+from worker.images.store.content_store import Store
+from worker.images.store.index import Record
+from worker.images.store.manifest import Descriptor, Index, Manifest, parse_config
+
+
+def join(store: Store, records: Sequence[Record]) -> tuple[list[tuple[Record, str]], str]:
+    """Write a manifest for each of `records`, and an index of these manifests.
+
+    Returns the records with the digests of their manifests, and the digest of the index. The image
+    that suits this machine best comes first. Call this function in a thread: it blocks.
+    """
+    joined = list[tuple[bool, int, int, Record, str]]()
+    entries = list[dict[str, object]]()
+    for record in records:
+        data = manifest_of(store, record)
+        digest = store.put_blob(data)
+        platform = parse_config(store.read_blob(record.id), len(record.layers), record.id).platform
+        told = {name: value for name, value in msgspec.to_builtins(platform).items() if value}
+        kind = {"mediaType": manifests.OCI_MANIFEST, "digest": digest, "size": len(data)}
+        entries.append({**kind, "platform": told})
+        rank = platform.rank(manifests.platform())
+        joined.append((rank is None, rank or 0, len(joined), record, digest))
+    head = {"schemaVersion": 2, "mediaType": manifests.OCI_INDEX}
+    index = store.put_blob(json.dumps({**head, "manifests": entries}).encode())
+    found = list[tuple[Record, str]]()
+    for *_, record, digest in sorted(joined, key=lambda one: one[:3]):
+        more = (digest, index) if not found else (digest,)
+        changed = msgspec.structs.replace(record, manifests=(*record.manifests, *more))
+        found.append((changed, digest))
+    return found, index
+
+
+def members(store: Store, record: Record) -> tuple[bytes, list[tuple[Record, str]]] | None:
+    """Return the index of the image `record`, and all images of this index.
+
+    Each image comes with the digest of its manifest. Returns None if `record` has no index of
+    several images, or if some of these are missing here. Call this function in a thread: it blocks.
+    """
+    for digest in reversed(record.manifests):
+        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError, RecursionError):
+            data = store.read_blob(digest)
+            entries = msgspec.json.decode(data, type=Index).manifests
+            found = [_member(store, entry) for entry in entries]
+            if len(found) > 1 and None not in found:
+                return data, [one for one in found if one is not None]
+    return None
+
+
+def _member(store: Store, entry: Descriptor) -> tuple[Record, str] | None:
+    manifest = msgspec.json.decode(store.read_blob(entry.digest), type=Manifest)
+    record = store.index.images.get(manifest.config.digest)
+    return (record, entry.digest) if record is not None else None

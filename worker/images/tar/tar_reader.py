@@ -1,0 +1,314 @@
+"""Reads untrusted tars: decompresses them in small pieces, and checks their headers.
+
+Python's tarfile trusts the sizes in headers, keeps all headers, and decompresses each piece
+completely. So a file of a few kilobytes could fill the memory. The header parser of tarfile also
+takes quadratic time for long headers, and blocks other threads meanwhile.
+"""
+
+import tarfile
+from collections.abc import Callable, Iterable, Iterator
+from typing import IO, Any, Protocol
+
+from common.errors import Invalid
+from worker.images.tar.gzip_codec import gunzip
+
+_CHUNK = 256 * 1024
+_HEADERS_MAX = 1024 * 1024  # largest total size of the headers of one member, in bytes
+_DIGITS_MAX = 8  # maximum bytes of a pax record's length field, with the space after it
+_NEWLINE = 0x0A
+_ZSTD_WINDOW = 128 * 1024 * 1024  # maximum memory for the window of a zstd frame
+_XZ_MEMORY = 128 * 1024 * 1024
+_MAGIC = {
+    b"\x1f\x8b": "gzip",
+    b"\x28\xb5\x2f\xfd": "zstd",
+    b"BZh": "bzip2",
+    b"\xfd7zXZ\0": "xz",
+}
+# Magic number of zstd frames without content: the first half-byte, and bytes 2 to 4. A file can
+# begin with such a frame (RFC 8878, 3.1.2).
+_SKIPPABLE = 0x5, b"\x2a\x4d\x18"
+MAGIC_SIZE = 6  # number of bytes needed to recognize a compression
+_MAX_MEMBERS = 5_000_000
+_MIN_LIMIT = 2 * 1024**3  # every archive may unpack to at least this many bytes
+_RATIO = 100  # a large archive may unpack to at most this many times its size
+_BAD_HEADER: tuple[type[tarfile.TarError], ...] = (
+    tarfile.InvalidHeaderError,  # type: ignore[attr-defined]
+    tarfile.TruncatedHeaderError,  # type: ignore[attr-defined]
+    # Raised for a damaged header that follows the header of a long file name.
+    tarfile.SubsequentHeaderError,  # type: ignore[attr-defined]
+)
+
+
+class ChunkReader:
+    """Presents chunks of bytes as a file that can only be read forwards."""
+
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks = chunks
+        self._rest = b""
+
+    def read(self, size: int) -> bytes:
+        while len(self._rest) < size:
+            chunk = next(self._chunks, b"")
+            if not chunk:
+                break
+            self._rest += chunk
+        data, self._rest = self._rest[:size], self._rest[size:]
+        return data
+
+
+class SafeTarInfo(tarfile.TarInfo):
+    """A member of a tar, with limits for its headers and a check of its size."""
+
+    @classmethod
+    def fromtarfile(cls, tarfile: Any) -> "SafeTarInfo":  # parameter name as in tarfile
+        file = tarfile.fileobj
+        if isinstance(file, _Headers):
+            return super().fromtarfile(tarfile)
+        tarfile.fileobj = _Headers(file)
+        try:
+            member: Any = super().fromtarfile(tarfile)
+        except RecursionError:
+            # tarfile calls itself once for each header, so too many headers cause this error.
+            raise Invalid("a member of the archive has hundreds of headers") from None
+        except (IndexError, ValueError, OverflowError) as error:
+            # tarfile does not check the maps of sparse files, and numbers in pax headers.
+            raise Invalid(f"a header in the archive is damaged: {error!s:.80}") from None
+        except _BAD_HEADER as error:
+            if tarfile.offset == 0:
+                raise
+            # tarfile would treat this as the end of the archive.
+            raise Invalid(f"a header in the archive is damaged: {error}") from None
+        finally:
+            tarfile.fileobj = file
+        if member.size < 0:
+            raise Invalid(f"a member of the archive has a size of {member.size}")
+        _check_pieces(member.sparse or ())
+        return member  # type: ignore[no-any-return]
+
+    def _proc_pax(self, tar: Any) -> Any:
+        """Read a pax header, and return the next member with the header's values."""
+        data = tar.fileobj.read(self._block(self.size))[: self.size]  # type: ignore[attr-defined]
+        if self.type == tarfile.XGLTYPE:
+            # Ignore global pax headers, as Docker does. tarfile would collect them without limit.
+            return self.fromtarfile(tar)
+        records = list(_records(data))
+        headers = dict(records)
+        member: Any = self.fromtarfile(tar)
+        # a sparse file has one of three formats, with different keys
+        if "GNU.sparse.map" in headers:
+            member._proc_gnusparse_01(member, headers)
+        elif "GNU.sparse.size" in headers:
+            offsets, sizes = (
+                [int(value) for key, value in records if key == f"GNU.sparse.{field}"]
+                for field in ("offset", "numbytes")
+            )
+            member.sparse = list(zip(offsets, sizes, strict=False))
+        elif (headers.get("GNU.sparse.major"), headers.get("GNU.sparse.minor")) == ("1", "0"):
+            member._proc_gnusparse_10(member, headers, tar)
+        member._apply_pax_info(headers, tar.encoding, tar.errors)
+        member.offset = self.offset
+        if "size" in headers:
+            filled = member.isreg() or member.type not in tarfile.SUPPORTED_TYPES
+            tar.offset = member.offset_data + (member._block(member.size) if filled else 0)
+        return member
+
+
+def _records(data: bytes) -> Iterator[tuple[str, str]]:
+    """Yield the records of a pax header, which are lines of `LENGTH KEY=VALUE`. Raises Invalid."""
+    at = 0
+    while at < len(data) and data[at]:
+        length, space, _ = data[at : at + _DIGITS_MAX].partition(b" ")
+        end = at + int(length) if length.isdigit() else 0
+        whole = at < end <= len(data) and data[end - 1] == _NEWLINE
+        key, equals, value = data[at + len(length) + 1 : end - 1].partition(b"=")
+        if not (whole and space and key and equals):
+            raise Invalid("a header in the archive is damaged")
+        yield key.decode("utf-8", "surrogateescape"), value.decode("utf-8", "surrogateescape")
+        at = end
+
+
+def _check_pieces(pieces: Iterable[tuple[int, int]]) -> None:
+    """Check that the pieces of a sparse file are in order. Raises Invalid.
+
+    Otherwise, tarfile would search through all pieces again and again.
+    """
+    end = 0
+    for offset, size in pieces:
+        if offset == size == 0:  # unused entries of the old sparse format
+            continue
+        if offset < end or size < 0:
+            raise Invalid("a sparse file in the archive has invalid pieces")
+        end = offset + size
+
+
+class _Headers:
+    """Reads the headers of one member from the archive file, and limits their total size."""
+
+    def __init__(self, file: Any) -> None:
+        self._file = file
+        self._left = _HEADERS_MAX
+        self.tell: Callable[[], int] = file.tell
+
+    def read(self, size: int) -> bytes:
+        self._left -= size
+        if size < 0 or self._left < 0:
+            raise Invalid(
+                f"a member of the archive has headers of more than {_HEADERS_MAX} bytes"
+                if size >= 0
+                else f"a header in the archive has a size of {size}"
+            )
+        data: bytes = self._file.read(size)
+        return data
+
+
+def most_bytes(size: int) -> int:
+    """Return how many bytes an archive of `size` bytes may unpack to."""
+    return max(_MIN_LIMIT, size * _RATIO)
+
+
+def tar_of(source: IO[bytes]) -> tarfile.TarFile:
+    """Open an archive, which can be read only once.
+
+    The archive can be uncompressed, or have any compression that Docker supports.
+
+    Raises Invalid and tarfile's errors, now or while the archive is read.
+    """
+    return plain_tar(ChunkReader(decompressed(source)))
+
+
+def plain_tar(pieces: ChunkReader) -> tarfile.TarFile:
+    """Open an uncompressed archive, which can be read only once."""
+    tar: tarfile.TarFile = tarfile.open(  # noqa: SIM115
+        fileobj=pieces,  # type: ignore[call-overload]
+        mode="r|", bufsize=_CHUNK, tarinfo=SafeTarInfo,
+        encoding="utf-8", errors="surrogateescape",
+    )  # fmt: skip
+    return tar
+
+
+def members(tar: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
+    """Yield the members of an archive.
+
+    Use each member before requesting the next one. Raises Invalid if there are too many.
+    """
+    count, member = 0, tar.next()
+    while member is not None:
+        if count >= _MAX_MEMBERS:
+            raise Invalid(f"the archive has more than {_MAX_MEMBERS} members")
+        yield member
+        # Empty tarfile's list of members, which would otherwise fill the memory.
+        tar.members = []  # type: ignore[attr-defined]
+        count, member = count + 1, _after(member, tar)
+
+
+def _after(member: tarfile.TarInfo, tar: tarfile.TarFile) -> tarfile.TarInfo | None:
+    """Return the next member, or None at the end.
+
+    The end mark and the padding of the last block can be missing. The docker command sends such an
+    archive for `docker build -f` with a Dockerfile outside the context.
+    """
+    try:
+        return tar.next()
+    except tarfile.ReadError:
+        if tar.fileobj.tell() < member.offset_data + member.size:
+            raise
+        return None
+
+
+def compression(head: bytes) -> str:
+    """Return the compression of a file that begins with `head`, or "" if it has none."""
+    if head[:1] and head[0] >> 4 == _SKIPPABLE[0] and head[1:4] == _SKIPPABLE[1]:
+        return "zstd"
+    return next((kind for magic, kind in _MAGIC.items() if head.startswith(magic)), "")
+
+
+def decompressed(source: IO[bytes]) -> Iterator[bytes]:
+    """Yield the decompressed contents of a file, in pieces of at most 256 KiB. Raises Invalid.
+
+    The first bytes show how the file is compressed.
+    """
+    head = b""
+    while len(head) < MAGIC_SIZE and (more := source.read(MAGIC_SIZE - len(head))):
+        head += more
+    whole = _Rejoined(head, source)
+    match compression(head):
+        case "gzip":
+            return gunzip(whole)
+        case "zstd":
+            return _unzstd(whole)
+        case "bzip2":
+            import bz2  # imported on first use, because bzip2 and xz are rare
+
+            return _inflated(whole, bz2.BZ2Decompressor, OSError)
+        case "xz":
+            import lzma
+
+            return _inflated(
+                whole, lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, _XZ_MEMORY), lzma.LZMAError
+            )
+    return iter(lambda: whole.read(_CHUNK), b"")
+
+
+class _Rejoined:
+    """A stream whose beginning `head` was already read. Returns `head` first, and then `rest`."""
+
+    def __init__(self, head: bytes, rest: IO[bytes]) -> None:
+        self._head = head
+        self._rest = rest
+
+    def read(self, size: int) -> bytes:
+        if not self._head:
+            return self._rest.read(size)
+        data, self._head = self._head[:size], self._head[size:]
+        return data
+
+
+def _unzstd(source: _Rejoined) -> Iterator[bytes]:
+    import zstandard  # imported on first use, because it takes 2 MB of memory
+
+    engine = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW)
+    with engine.stream_reader(
+        source,  # type: ignore[arg-type]
+        read_across_frames=True,
+        closefd=False,
+    ) as reader:
+        try:
+            while chunk := reader.read(_CHUNK):
+                yield chunk
+        except zstandard.ZstdError as error:
+            raise Invalid(f"the archive is damaged: {error}") from error
+
+
+class _Decompressor(Protocol):
+    """The common methods of the decompressors in bz2 and lzma."""
+
+    @property
+    def eof(self) -> bool: ...
+    @property
+    def needs_input(self) -> bool: ...
+    @property
+    def unused_data(self) -> bytes: ...
+    def decompress(self, data: bytes, max_length: int = -1) -> bytes: ...
+
+
+def _inflated(
+    source: _Rejoined, begin: Callable[[], _Decompressor], damage: type[Exception]
+) -> Iterator[bytes]:
+    """Yield the contents of all streams in a compressed file.
+
+    `damage` is the exception that the decompressor raises for damaged data.
+    """
+    data = source.read(_CHUNK)
+    while data.strip(b"\0"):  # the file may end with padding
+        engine = begin()
+        while not engine.eof:
+            if engine.needs_input and not data and not (data := source.read(_CHUNK)):
+                raise Invalid("the archive is damaged: its data end too early")
+            try:
+                chunk = engine.decompress(data, _CHUNK)
+            except damage as error:
+                raise Invalid(f"the archive is damaged: {error}") from error
+            data = b""
+            if chunk:
+                yield chunk
+        data = engine.unused_data or source.read(_CHUNK)
