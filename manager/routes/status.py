@@ -14,6 +14,7 @@ from common.model import routes
 from common.model.base import Model
 from common.model.node import Node, NodeState
 from common.model.task import Task, TaskState
+from common.wire import transports
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute
 from manager.store.view import View
@@ -105,16 +106,16 @@ async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[R
 
 
 async def _ask(address: str, route: RouteStatus, *, secure: bool) -> str:
-    if secure:
-        reader, writer = await asyncio.open_connection(
-            address, 443, ssl=tls.unverified_context(), server_hostname=route.host
-        )
-    else:
-        reader, writer = await asyncio.open_connection(address, 80)
+    http, https = routes.PORTS
+    reader, writer = await asyncio.open_connection(address, https if secure else http)
     try:
+        if secure:
+            # A step of its own: if uvloop is cancelled while it connects with TLS, it goes on with
+            # the handshake, and logs its failure as an error.
+            await writer.start_tls(tls.unverified_context(), server_hostname=route.host)
         request = f"HEAD {route.path or '/'} HTTP/1.1\r\nHost: {route.host}\r\n"
         writer.write(f"{request}User-Agent: shoal\r\nConnection: close\r\n\r\n".encode())
         mark = _MARK.search(await reader.readuntil(b"\r\n\r\n"))
     finally:
-        writer.transport.abort()
+        transports.abort(writer.transport)
     return mark[1].decode() if mark else "https" if secure else "http"
