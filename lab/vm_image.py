@@ -58,7 +58,15 @@ KINDS: dict[KindName, Kind] = {
     "stock": Kind(
         variant="important",
         packages=(),
-        offered=("python3", "ca-certificates", "iptables", "busybox-static", "curl", "docker.io"),
+        offered=(
+            "python3",
+            "ca-certificates",
+            "iptables",
+            "busybox-static",
+            "curl",
+            "docker.io",
+            "haproxy",
+        ),
         finish="""\
 rm -rf /etc/apt/sources.list.d/* /var/lib/apt/lists/*
 echo 'deb [trusted=yes] file:/opt/debs ./' >/etc/apt/sources.list
