@@ -111,7 +111,7 @@ class Client:
             raise LabError("the lab is not up")
         with open(f"/proc/{init.pid}/ns/net", "rb") as namespace:
             netns.setns(namespace.fileno(), fork=False)
-        return socket.socket()
+        return socket.socket(socket.AF_INET6 if ":" in self._address else socket.AF_INET)
 
     def get(
         self, name: str, *, tls: bool = False, headers: Mapping[str, str] | None = None

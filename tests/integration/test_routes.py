@@ -41,6 +41,10 @@ def clients(lab: Cluster) -> list[Client]:
     return [Client(lab, machine.ip) for machine in lab.machines]
 
 
+def ipv6(number: int) -> str:
+    return f"fd00:1ab::{number}"
+
+
 def shop(version: int, port: int = 8000) -> dict[str, Any]:
     return {
         "web": service(f"Shop.test:{port}", port=port, version=version, replicas=2),
@@ -66,6 +70,11 @@ def data(pem: bytes) -> dict[str, str]:
 @pytest.fixture(scope="module")
 def lab(cluster: Cluster) -> Cluster:
     """Return a manager and a worker with the stacks `shop` and `chat`."""
+    cluster.prepare(2, 1)
+    cluster.switch.run(["ip", "address", "add", f"{ipv6(99)}/64", "dev", "lab", "nodad"])
+    for number, machine in enumerate(cluster.machines, 1):
+        machine.boot()  # a running daemon would take up to a minute to notice the address
+        machine.exec("ip", "address", "add", f"{ipv6(number)}/64", "dev", "eth0", "nodad")
     cluster.up(2, 1)
     # A daemon that restarts slowly must not count as down, because its tasks would be replaced.
     api = cluster.machines[0].api
@@ -102,6 +111,13 @@ def test_host_and_path_choose_the_service(lab: Cluster) -> None:
     assert {name: version(name) for name in expected} == expected
     assert clients(lab)[0].get("chat.safe.test/a?b").location == "https://chat.safe.test/a?b"
     assert clients(lab)[0].shown_certificate("shop.test") == b""
+
+
+def test_routes_answer_at_the_ipv6_addresses_of_nodes(lab: Cluster) -> None:
+    for client in (Client(lab, ipv6(1)), Client(lab, ipv6(2))):
+        wait_until(lambda client=client: client.get("shop.test").status == 200, "IPv6", 90)
+        assert f"x-forwarded-for: {ipv6(99)}\r" in client.get("shop.test").text
+        assert client.get("chat.safe.test", tls=True).status == 200
 
 
 def test_users_see_the_routes_and_why_one_does_not_answer(lab: Cluster) -> None:
