@@ -24,7 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.containers import archive, enter_own_mounts
+from bench.containers.__main__ import archive, enter_own_mounts
 from bench.containers.http import IMAGE, Dockerd, Failed, HttpEngine, Shoald
 
 CLIENTS = 8

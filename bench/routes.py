@@ -195,7 +195,13 @@ tracemalloc.start()
 for name in own: importlib.import_module(name)
 print(tracemalloc.get_traced_memory()[0])
 """
-    names = "haproxy", "server_certificate", "model.routes", "model.certificates", "protocol.routes"
+    names = (
+        "haproxy",
+        "crypto.server_certificate",
+        "model.routes",
+        "model.certificates",
+        "protocol.routes",
+    )
     more = ["csv", "node.metrics.route_metrics", *(f"common.{name}" for name in names)]
     size = int(subprocess.check_output([sys.executable, "-c", script, *more]))
     print(f"a worker without routes holds {size >> 10} KiB for them")
