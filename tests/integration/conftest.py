@@ -128,6 +128,10 @@ def cluster(request: pytest.FixtureRequest, lab_allowed: None) -> Iterator[Clust
             differences = [
                 line for machine in cluster.machines for line in network_differences(machine)
             ]
+            for machine in cluster.machines if differences else ():
+                # A counter does not say what was repaired, and the logs go with the machines.
+                lines = machine.log_tail(10_000).splitlines()
+                print(*(line for line in lines if "level=info" not in line), sep="\n")  # noqa: T201
         finally:  # remove the machines even if a daemon does not answer
             cluster.down()
     assert differences == []
