@@ -177,7 +177,7 @@ async def test_a_leader_after_an_election_does_not_wait_for_dead_machines(
 async def test_a_node_sends_heartbeats_while_it_creates_its_networks(tmp_path: Path) -> None:
     world = AgentsWorld(tmp_path, seed=1, nodes=2)
     slow, ready = world.machines[0], asyncio.Event()
-    slow.networks.join = lambda *_: ready.wait()
+    slow.networks.join = lambda *_, **__: ready.wait()
     async with world.running():
         await all_ready(world)
         await asyncio.sleep(300)
