@@ -183,10 +183,10 @@ fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=500
 	INPUTS=$${INPUTS:-5000} $(BIN)/pytest -q --timeout 0 tests/unit/test_parsers.py -k withstands
 
 EXACT_TESTS := tests/unit/oracles $(wildcard tests/unit/worker/*/test_exact_*.py) \
-	tests/unit/worker/runtime/test_keeper_states.py tests/unit/worker/runtime/test_seccomp_oracle.py
+	tests/unit/worker/runtime/test_shim_states.py tests/unit/worker/runtime/test_seccomp_oracle.py
 
 .PHONY: exact
-exact: setup ## with new seeds until Ctrl-C: compare with libraries, and count lines through logs and the keeper's connection
+exact: setup ## with new seeds until Ctrl-C: compare with libraries, and count lines through logs and the shim's connection
 	@while first=$$((RANDOM << 30 | RANDOM << 15)); FIRST=$$first TIMES=5 $(BIN)/pytest -q -x --timeout 0 $(EXACT_TESTS); do :; done; \
 		echo "The last round had FIRST=$$first TIMES=5"; false
 

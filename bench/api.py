@@ -188,8 +188,8 @@ def main() -> None:
         parser.error("run it as root, because it creates containers")
     enter_own_mounts()
     try:
-        with tempfile.TemporaryDirectory(prefix="shoal-api-", dir="/var/tmp") as folder:
-            found = measure(options.peer, QUICK if options.quick else FULL, Path(folder))
+        with tempfile.TemporaryDirectory(prefix="shoal-api-", dir="/var/tmp") as directory:
+            found = measure(options.peer, QUICK if options.quick else FULL, Path(directory))
     except KeyboardInterrupt:
         sys.exit("stopped; nothing is left behind")
     except (Failed, OSError) as error:

@@ -34,8 +34,8 @@ VALUE_BYTES = 256
 Row = dict[str, float]
 
 
-async def measure(folder: Path, objects: int, writers: int) -> Row:
-    managers = Managers(folder, Authority(), "")
+async def measure(directory: Path, objects: int, writers: int) -> Row:
+    managers = Managers(directory, Authority(), "")
     load = Load(writers=writers, size=VALUE_BYTES, seconds=QUIET_S)
     try:
         await managers.start()
@@ -48,7 +48,7 @@ async def measure(folder: Path, objects: int, writers: int) -> Row:
         _, peak = memory_mb(leader.pid)
     finally:
         await managers.stop()
-    path = Path(f"{leader.settings.folder}.backup")
+    path = Path(f"{leader.settings.directory}.backup")
     key = new_backup_key(random.Random(1))
     return {
         "objects": objects,
@@ -95,10 +95,10 @@ def main() -> None:
     add("--json", action="store_true", help="print JSON instead of a table")
     options = parser.parse_args()
     with (  # not in /tmp, which is in memory on some machines
-        tempfile.TemporaryDirectory(prefix="shoal-bench-", dir="/var/tmp") as folder,
+        tempfile.TemporaryDirectory(prefix="shoal-bench-", dir="/var/tmp") as directory,
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
-        row = runner.run(measure(Path(folder), options.objects, options.writers))
+        row = runner.run(measure(Path(directory), options.objects, options.writers))
     if options.json:
         print(json.dumps({key: round(value, 3) for key, value in row.items()}))
     else:

@@ -108,8 +108,8 @@ def main() -> None:
     parser.add_argument("--peer", choices=["docker"], help="measure Docker, too")
     parser.add_argument("--times", type=int, default=10, help="builds of each kind (default: 10)")
     given = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
-        base = Path(folder)
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
+        base = Path(directory)
         archive = images.busybox(base / "image.tar", name=IMAGE).read_bytes()
         engines: list[HttpEngine] = [Shoald("shoal", base / "shoal")]
         if given.peer:

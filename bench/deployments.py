@@ -37,18 +37,18 @@ SNAPSHOT_ENTRIES = 500  # managers save a snapshot after this number of log entr
 POLL_S = 1.0  # seconds between two checks of the cluster
 OWN_SHARE = 10  # every tenth service has its own network, config and secret
 EACH = 4  # number of deployments of one service
-KEEPER = "runtime/shim/run.py"
+SHIM = "runtime/shim/run.py"
 
 
 class Held(msgspec.Struct, frozen=True, kw_only=True):
     """The resources that one machine and its daemon use while there is no container.
 
-    The keeper is the process that starts containers and outlives the daemon.
+    The shim is the process that starts containers and outlives the daemon.
     """
 
     daemon_kb: int  # private memory of the daemon
-    keeper_kb: int
-    descriptors: int  # open file descriptors of the daemon and the keeper
+    shim_kb: int
+    descriptors: int  # open file descriptors of the daemon and the shim
     threads: int
     processes: int
     mounts: int
@@ -87,12 +87,12 @@ def held(machine: Machine) -> Held:
     daemon = machine.daemon
     assert daemon is not None, f"the daemon of {machine.name} does not run"
     found = {process.pid: _command(process.pid) for process in machine.processes.values()}
-    keepers = [pid for pid, command in found.items() if KEEPER in command]
-    pids = [daemon.pid, *keepers]
+    shims = [pid for pid, command in found.items() if SHIM in command]
+    pids = [daemon.pid, *shims]
     state, run = _files(machine.state_dir), _files(machine.run_dir)
     return Held(
         daemon_kb=_private_kb(daemon.pid),
-        keeper_kb=sum(map(_private_kb, keepers)),
+        shim_kb=sum(map(_private_kb, shims)),
         descriptors=sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids),
         threads=sum(len(os.listdir(f"/proc/{pid}/task")) for pid in pids),
         processes=len(found),
@@ -131,10 +131,10 @@ def _private_kb(pid: int) -> int:
     return sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
 
 
-def _files(folder: Path) -> list[int]:
-    """Return the size of each file and folder below `folder`."""
+def _files(directory: Path) -> list[int]:
+    """Return the size of each file and directory below `directory`."""
     sizes = []
-    for path in folder.rglob("*"):
+    for path in directory.rglob("*"):
         try:
             sizes.append(path.lstat().st_size)
         except FileNotFoundError:
@@ -283,7 +283,7 @@ def main() -> int:
     began = time.monotonic()
     try:
         cluster.up(options.machines, 1, deadline_s=DEADLINE_S)
-        cluster.load(*(images.web_archive(cluster.folder / "images", each) for each in (1, 2)))
+        cluster.load(*(images.web_archive(cluster.directory / "images", each) for each in (1, 2)))
         _snapshot_often(cluster.machines[0])
         network = {"Name": NETWORK, "Driver": "overlay"}
         cluster.machines[0].api.post("/networks/create", network)

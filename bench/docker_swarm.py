@@ -9,24 +9,24 @@ from lab.vm_installed import with_docker
 from lab.vm_machine import VirtualMachine
 from lab.vms import VirtualCluster
 
-# Each machine gets its own, empty folders at these paths, which no setting can change. If dockerd
-# found the socket of this computer's containerd, it would use that one.
+# Each machine gets its own, empty directories at these paths, which no setting can change. If
+# dockerd found the socket of this computer's containerd, it would use that one.
 _SHARED = (Path("/run/containerd"), Path("/run/docker"))
 
 
-def hide_shared_folders(machine: Machine) -> None:
+def hide_shared_directories(machine: Machine) -> None:
     """Prepare `machine` for a dockerd with its own containerd."""
-    for folder in _SHARED:
-        folder.mkdir(exist_ok=True)
-        machine.exec("sh", "-c", f"mountpoint -q {folder} || mount -t tmpfs none {folder}")
+    for directory in _SHARED:
+        directory.mkdir(exist_ok=True)
+        machine.exec("sh", "-c", f"mountpoint -q {directory} || mount -t tmpfs none {directory}")
 
 
 class DockerMachine(Machine):
     """A lab machine that runs dockerd, with its own containerd, instead of shoald."""
 
     def daemon_command(self) -> list[str]:
-        hide_shared_folders(self)
-        settings = self.folder / "daemon.json"
+        hide_shared_directories(self)
+        settings = self.directory / "daemon.json"
         settings.write_text("{}")  # dockerd reads this file instead of this computer's own settings
         run = self.run_dir
         return [
@@ -45,10 +45,11 @@ class DockerCluster(Cluster):
 
     def down(self) -> None:
         super().down()
-        for folder in _SHARED:
-            # Errors are ignored: the folder may not exist, or this computer's own Docker uses it.
+        for directory in _SHARED:
+            # Errors are ignored: the directory may not exist, or this computer's own Docker uses
+            # it.
             with contextlib.suppress(OSError):
-                folder.rmdir()
+                directory.rmdir()
 
 
 class DockerVirtualMachine(VirtualMachine):

@@ -105,12 +105,12 @@ async def first_view(page: Page, address: str) -> list[float]:
     return took
 
 
-async def measure_console(daemon: Any, folder: Path) -> None:
+async def measure_console(daemon: Any, directory: Path) -> None:
     """Open the console in a browser, and print the measured times."""
     daemon.manager.dispatcher.logs = logs
     runner = web.AppRunner(make_app(daemon))
     await runner.setup()
-    path = folder / "api.sock"
+    path = directory / "api.sock"
     await web.UnixSite(runner, str(path)).start()
     async with Upstream(f"unix://{path}", None) as upstream, async_playwright() as playwright:
         server = ConsoleServer(Client(f"unix://{path}"), upstream)
@@ -139,15 +139,15 @@ async def measure_console(daemon: Any, folder: Path) -> None:
 async def main() -> None:
     """Run all measurements, and print the results."""
     with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        async with api_daemon(folder, patch) as daemon:
+        directory = Path(name)
+        async with api_daemon(directory, patch) as daemon:
             store = daemon.manager.store
             await fill(store, 100)
             cost = await scrape_cost(daemon)
             share = cost / SCRAPE_S
             print(f"metrics of 1000 tasks: {cost * 1000:.1f} ms, {share:.2%} of a core")
             await fill(store, SERVICES)
-            await measure_console(daemon, folder)
+            await measure_console(daemon, directory)
 
 
 if __name__ == "__main__":

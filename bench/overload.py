@@ -168,7 +168,7 @@ def main() -> int:
     cluster.down()
     try:
         _up(cluster, options.machines, options.managers)
-        cluster.load(images.web_archive(cluster.folder / "images", 1))
+        cluster.load(images.web_archive(cluster.directory / "images", 1))
         create(cluster, options.replicas)
         result = watch(cluster, options.replicas, options.seconds)
         if result.good and options.power_cut:

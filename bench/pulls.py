@@ -2,8 +2,8 @@
 
 Needs root, docker-registry and, for the comparison, Debian's docker.io. The image has 10 layers of
 30 MB with files from this machine's /usr. Each engine is a private daemon in its own network
-namespace, where a registry serves the same folder on loopback. The engines take turns. `cold` pulls
-the whole image, `one layer` only the topmost layer. The time is that from the request until
+namespace, where a registry serves the same directory on loopback. The engines take turns. `cold`
+pulls the whole image, `one layer` only the topmost layer. The time is that from the request until
 everything is unpacked, and the CPU time is that of the engine's own processes.
 """
 
@@ -67,18 +67,18 @@ class Place:
         self.engine.close()
 
 
-def fill(folder: Path) -> Path:
-    """Store two images in a registry's folder. Only their top layers differ.
+def fill(directory: Path) -> Path:
+    """Store two images in a registry's directory. Only their top layers differ.
 
     Return the path of the registry's configuration file.
     """
     packed = [layer(found) for _, found in zip(range(LAYERS + 1), files(LAYER_BYTES), strict=False)]
     architecture = manifests.platform().architecture
-    with registries.running(folder) as registry:
+    with registries.running(directory) as registry:
         for tag, top in (("1", LAYERS - 1), ("2", LAYERS)):
             layers = [*packed[: LAYERS - 1], packed[top]]
             registry.push(TestImage(*layers, architecture=architecture), "large", tag)
-    config = folder / "config.yml"
+    config = directory / "config.yml"
     settings = json.loads(config.read_text())
     settings["http"]["addr"] = f"127.0.0.1:{PORT}"
     config.write_text(json.dumps(settings))

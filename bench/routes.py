@@ -72,7 +72,7 @@ def speed(cluster: Cluster) -> bool:
     """Both proxies run in containers on m1 with a host port, and reach one task over an overlay."""
 
     def haproxy(name: str, config: str, **more: Any) -> dict[str, Any]:
-        path = cluster.folder / f"{name}.cfg"
+        path = cluster.directory / f"{name}.cfg"
         path.write_text(config)
         return {
             "image": routes.IMAGE,

@@ -65,8 +65,10 @@ class _Wire:
 class Soak:
     """Managers in this process. The first one leads."""
 
-    def __init__(self, folder: Path, members: int, config: RaftConfig, segment_bytes: int) -> None:
-        self._folder = folder
+    def __init__(
+        self, directory: Path, members: int, config: RaftConfig, segment_bytes: int
+    ) -> None:
+        self._directory = directory
         self._members = [Member(f"m{n}", f"node{n}", f"host{n}:1") for n in range(members)]
         self._drivers: dict[str, RaftNode] = {}
         self._stores: dict[str, Store] = {}
@@ -83,7 +85,7 @@ class Soak:
             )
 
     def _disk(self, member_id: str) -> FileDisk:
-        return FileDisk(self._folder / member_id, member_id, segment_bytes=self._segment_bytes)
+        return FileDisk(self._directory / member_id, member_id, segment_bytes=self._segment_bytes)
 
     async def run(
         self, updates: int, step: int, writers: int = WRITERS
@@ -135,7 +137,7 @@ class Soak:
 
     def _held(self, member_id: str, updates: int) -> Held:
         log, store = self._drivers[member_id].raft.log, self._stores[member_id]
-        files = _sizes(self._folder / member_id)
+        files = _sizes(self._directory / member_id)
         return Held(
             updates=updates,
             memory_mb=memory_mb(os.getpid())[0],
@@ -151,13 +153,13 @@ class Soak:
         )
 
 
-def _sizes(folder: Path) -> dict[str, int]:
-    """Return the sizes of the files in a folder.
+def _sizes(directory: Path) -> dict[str, int]:
+    """Return the sizes of the files in a directory.
 
     Files that disappear during the call are left out.
     """
     sizes = {}
-    for path in folder.iterdir():
+    for path in directory.iterdir():
         with contextlib.suppress(FileNotFoundError):
             sizes[path.name] = path.stat().st_size
     return sizes
@@ -186,8 +188,8 @@ def _change(number: int) -> Callable[[Tx], None]:
     return change
 
 
-async def _print(options: argparse.Namespace, folder: Path) -> None:
-    soak = Soak(folder, options.members, RaftConfig(), SEGMENT_BYTES)
+async def _print(options: argparse.Namespace, directory: Path) -> None:
+    soak = Soak(directory, options.members, RaftConfig(), SEGMENT_BYTES)
     print(
         f"{'updates':>8}{'memory MB':>11}{'disk MB':>9}{'files':>7}{'snapshot kB':>13}"
         f"{'log entries':>13}{'log kB':>8}{'ring':>6}{'objects':>9}{'tracked':>9}"
@@ -210,10 +212,10 @@ def main() -> None:
     add("--members", type=int, default=1, help="number of managers (default: 1)")
     options = parser.parse_args()
     with (  # not in /tmp, which is in memory on some machines
-        tempfile.TemporaryDirectory(prefix="shoal-soak-", dir="/var/tmp") as folder,
+        tempfile.TemporaryDirectory(prefix="shoal-soak-", dir="/var/tmp") as directory,
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
-        runner.run(_print(options, Path(folder)))
+        runner.run(_print(options, Path(directory)))
 
 
 if __name__ == "__main__":

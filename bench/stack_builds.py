@@ -38,16 +38,16 @@ COMPOSE = """services:
 """
 
 
-def shoal(via: Machine, folder: Path, *arguments: str) -> float:
-    """Run the command in `folder`, and return the seconds that it took."""
+def shoal(via: Machine, directory: Path, *arguments: str) -> float:
+    """Run the command in `directory`, and return the seconds that it took."""
     began = time.monotonic()
     variables = os.environ | {"SHOAL_HOST": via.host, "PYTHONPATH": str(Path(__file__).parents[1])}
     command = [sys.executable, "-m", "cli.main", *arguments]
-    subprocess.run(command, cwd=folder, env=variables, check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(command, cwd=directory, env=variables, check=True, stdout=subprocess.DEVNULL)
     return time.monotonic() - began
 
 
-def until_live(via: Machine, folder: Path) -> float:
+def until_live(via: Machine, directory: Path) -> float:
     """Deploy the stack, and return the seconds until all its new tasks run."""
 
     def is_live() -> bool:
@@ -55,30 +55,30 @@ def until_live(via: Machine, folder: Path) -> float:
         return sum(task["Status"]["State"] == "running" for task in tasks) == 3
 
     began = time.monotonic()
-    shoal(via, folder, "stack", "deploy", "--detach", "bench")
+    shoal(via, directory, "stack", "deploy", "--detach", "bench")
     wait_until(is_live, "the new tasks run", 120, 0.05)
     return time.monotonic() - began
 
 
-def measure(via: Machine, folder: Path, times: int) -> dict[str, list[float]]:
+def measure(via: Machine, directory: Path, times: int) -> dict[str, list[float]]:
     """Return the seconds of each kind of run."""
-    context = folder / "web"
+    context = directory / "web"
     context.mkdir()
     shutil.copy(shutil.which("busybox") or "busybox", context / "busybox")
     (context / "libraries").write_bytes(os.urandom(18_000_000))
     (context / "Dockerfile").write_text(DOCKERFILE)
     (context / "source").write_text("first")
-    (folder / "compose.yaml").write_text(COMPOSE.format("first"))
-    until_live(via, folder)
+    (directory / "compose.yaml").write_text(COMPOSE.format("first"))
+    until_live(via, directory)
     found: dict[str, list[float]] = {"build": [], "prebuilt": [], "changed": [], "unchanged": []}
     for number in range(times):
-        (folder / "compose.yaml").write_text(COMPOSE.format(number))
-        found["prebuilt"].append(until_live(via, folder))
+        (directory / "compose.yaml").write_text(COMPOSE.format(number))
+        found["prebuilt"].append(until_live(via, directory))
         (context / "source").write_text(f"built {number}")
-        found["build"].append(shoal(via, folder, "build", "web"))
+        found["build"].append(shoal(via, directory, "build", "web"))
         (context / "source").write_text(f"deployed {number}")
-        found["changed"].append(until_live(via, folder))
-        found["unchanged"].append(shoal(via, folder, "stack", "deploy", "--detach", "bench"))
+        found["changed"].append(until_live(via, directory))
+        found["unchanged"].append(shoal(via, directory, "stack", "deploy", "--detach", "bench"))
     return found
 
 
@@ -92,8 +92,8 @@ def main() -> None:
     try:
         cluster.up(3)
         via = next(machine for machine in cluster.machines if machine is not cluster.leader())
-        with tempfile.TemporaryDirectory() as folder:
-            found = measure(via, Path(folder), times)
+        with tempfile.TemporaryDirectory() as directory:
+            found = measure(via, Path(directory), times)
     finally:
         cluster.down()
     medians = {name: statistics.median(seconds) for name, seconds in found.items()}

@@ -52,7 +52,7 @@ def read_stack(text: str) -> None:
             raise FileNotFoundError(2, "No such file or directory")
         return text.encode()
 
-    request = project.Request(folder=Path("/p"), files=(Path("compose.yaml"),))
+    request = project.Request(directory=Path("/p"), files=(Path("compose.yaml"),))
     found = project.load(request, {}, read_file)
     stack.stack(found, "s")
     stack.text(found)

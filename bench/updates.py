@@ -25,22 +25,22 @@ from lab.scenario import PORT, REPLICAS, SERVICE, RunningLoad, Scenario
 
 PREFIX = "shoal-bench-updates"
 _PYTHON = os.path.realpath(sys.executable)
-# Folders with the libraries that Python needs.
-_FOLDERS = list(dict.fromkeys(("/lib", "/lib64", sys.base_prefix)))
+# Directories with the libraries that Python needs.
+_DIRECTORIES = list(dict.fromkeys(("/lib", "/lib64", sys.base_prefix)))
 
 
 class Updates(Scenario):
     """The lab's main scenario, with a server that keeps connections open."""
 
     def load_images(self) -> None:
-        self._folder.mkdir(parents=True, exist_ok=True)
+        self._directory.mkdir(parents=True, exist_ok=True)
         source = Path(__file__).with_name("updates_server.py").read_bytes()
-        folders = tuple(path.strip("/") for path in _FOLDERS)
-        server = images.layer({"server.py": images.File(source)}, folders)
+        directories = tuple(path.strip("/") for path in _DIRECTORIES)
+        server = images.layer({"server.py": images.File(source)}, directories)
         base = images.base_layer()
         for version in (1, 2):
             command = [_PYTHON, "-I", "-S", "/server.py", "80", str(version)]
-            path = self._folder / f"web-{version}.tar"
+            path = self._directory / f"web-{version}.tar"
             name = images.web_name(version)
             self.cluster.load(images.archive(path, name, [base, server], {"Cmd": command}))
 
@@ -48,9 +48,9 @@ class Updates(Scenario):
         machine = self.manager
         self.shoal(machine, "network", "create", "--driver", "overlay", "app")
         began = time.monotonic()
-        # The image's command is this computer's Python, so mount the folders that it needs.
+        # The image's command is this computer's Python, so mount the directories that it needs.
         mounts = []
-        for path in _FOLDERS:
+        for path in _DIRECTORIES:
             mounts += ["--mount", f"type=bind,src={os.path.realpath(path)},dst={path},ro"]
         probe = "/bin/timeout 2 /bin/wget -q -O /dev/null http://127.0.0.1/"
         self.shoal(

@@ -95,12 +95,12 @@ def main() -> None:
     options = parser.parse_args()
     if os.geteuid() != 0:
         sys.exit("bench.upgrade makes namespaces: run it as root")
-    with tempfile.TemporaryDirectory(prefix="shoal-releases-") as folder:
+    with tempfile.TemporaryDirectory(prefix="shoal-releases-") as directory:
         rounds = []
         for _ in range(options.rounds):
             found: dict[str, Figures] = {}
             for steps in CLUSTERS:
-                found |= measure(Path(folder), steps)
+                found |= measure(Path(directory), steps)
             rounds.append(found)
         show(rounds)
 

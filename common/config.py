@@ -47,7 +47,7 @@ class RaftTiming(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 class ResourceAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Devices, mounts and variables for containers that have a generic resource of this node."""
 
-    # Devices, or folders with devices: /dev/a, /dev/a:/dev/b or /dev/a:/dev/b:rwm
+    # Devices, or directories with devices: /dev/a, /dev/a:/dev/b or /dev/a:/dev/b:rwm
     devices: tuple[str, ...] = ()
     binds: tuple[str, ...] = ()  # mounts: /here:/there or /here:/there:ro
     env: tuple[str, ...] = ()  # environment variables: NAME=VALUE
@@ -105,9 +105,9 @@ class ImageCleanup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The settings of `shoald`."""
 
-    # Folder for data that survives reboots: containers, images, Raft log
+    # Directory for data that survives reboots: containers, images, Raft log
     state_dir: Path = Path("/var/lib/shoal")
-    run_dir: Path = Path("/run/shoal")  # folder for sockets and process ids; lost at a reboot
+    run_dir: Path = Path("/run/shoal")  # directory for sockets and process ids; lost at a reboot
     hosts: tuple[str, ...] = ()  # unix://PATH or tcp://ADDR:PORT; default unix://RUN_DIR/shoal.sock
     socket_group: str = "shoal"  # if this group exists, its members may use the API socket
     # Names that TCP clients without a certificate may use for this machine, besides localhost
@@ -126,7 +126,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     resource_access: dict[str, ResourceAccess] = {}
     # Rights that services may have on this node: "devices", "privileged"
     service_rights: tuple[str, ...] = ()
-    # Mount point of cgroup2, or the folder with the hierarchies of cgroup version 1
+    # Mount point of cgroup2, or the directory with the hierarchies of cgroup version 1
     cgroup_root: Path = Path("/sys/fs/cgroup")
     # Parent cgroup of containers without --cgroup-parent, below each hierarchy's mount point
     cgroup_parent: str = "shoal"
@@ -159,7 +159,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     registry_certs: Path = Path("/etc/docker/certs.d")
     proxies: Proxies = Proxies()  # proxies for servers outside the cluster
     image_cleanup: ImageCleanup = ImageCleanup()
-    # Folders with files that describe plugins (NAME.sock, NAME.spec, NAME.json), as in Docker
+    # Directories with files that describe plugins (NAME.sock, NAME.spec, NAME.json), as in Docker
     plugin_dirs: tuple[Path, ...] = (
         Path("/run/docker/plugins"),
         Path("/etc/docker/plugins"),
@@ -263,8 +263,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return int(self.listen_addr.partition(":")[2] or self.listen_port)
 
     @property
-    def csi_folder(self) -> Path:
-        """Return the folder with the sockets of storage plugins."""
+    def csi_directory(self) -> Path:
+        """Return the directory with the sockets of storage plugins."""
         return self.run_dir / "csi"
 
     @property
@@ -340,11 +340,14 @@ def _plain(complaint: str) -> str:
 
 def _path(kind: type, value: object) -> object:
     if kind is Path and isinstance(value, str | Path):
-        # Absolute, because the daemon's helper processes have other working folders
+        # Absolute, because the daemon's helper processes have other working directories
         return Path(value).absolute()
     raise TypeError(f"expected {kind.__name__}, got {value!r}")
 
 
-# Folder below the state folder with the cluster's backups; kept when the node leaves the cluster
-BACKUPS_FOLDER = "backups"
-SWARM_FOLDER = "swarm"  # folder below the state folder with the files of the cluster membership
+# Directory below the state directory with the cluster's backups; kept when the node leaves the
+# cluster
+BACKUPS_DIRECTORY = "backups"
+SWARM_DIRECTORY = (
+    "swarm"  # directory below the state directory with the files of the cluster membership
+)

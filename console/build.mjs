@@ -1,4 +1,4 @@
-// Builds the page into the folder from which `shoal console` serves it.
+// Builds the page into the directory from which `shoal console` serves it.
 import { build } from "esbuild";
 import { copyFile, mkdir, readFile, rm, writeFile } from "node:fs/promises";
 

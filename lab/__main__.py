@@ -126,15 +126,15 @@ def start(cluster: Cluster, machine: str) -> None:
 
 
 @lab.command()
-@click.argument("folder", required=False, type=click.Path(file_okay=False, path_type=Path))
+@click.argument("directory", required=False, type=click.Path(file_okay=False, path_type=Path))
 @click.option("--load", is_flag=True, help="Load the images on the machines of the lab, too.")
 @click.pass_obj
-def images(cluster: Cluster, folder: Path | None, load: bool) -> None:
+def images(cluster: Cluster, directory: Path | None, load: bool) -> None:
     """Save the images of the demo as archives.
 
-    They are written to FOLDER (default: `images` in the directory of the lab).
+    They are written to DIRECTORY (default: `images` in the directory of the lab).
     """
-    made = demo(folder or cluster.folder / "images")
+    made = demo(directory or cluster.directory / "images")
     if load:
         cluster.load(*made)
     for path in made:

@@ -19,8 +19,8 @@ def present(name: str) -> list[Path]:
     """Return the cgroup `name` and all cgroups below it in every hierarchy, children first."""
     found: list[Path] = []
     for hierarchy in hierarchies():
-        for folder, _, _ in os.walk(hierarchy / name, topdown=False):
-            found.append(Path(folder))
+        for directory, _, _ in os.walk(hierarchy / name, topdown=False):
+            found.append(Path(directory))
     return found
 
 
@@ -29,8 +29,8 @@ def thaw(name: str) -> None:
 
     This is only needed in version 1 of cgroups, where frozen processes cannot be killed.
     """
-    for folder in present(name):
-        state = folder / "freezer.state"
+    for directory in present(name):
+        state = directory / "freezer.state"
         with contextlib.suppress(OSError):
             if state.exists():
                 state.write_text("THAWED")
@@ -46,11 +46,11 @@ def remove(name: str, deadline_s: float = 10) -> list[Path]:
         raise ValueError(f"{name!r} is not a cgroup below the hierarchies")
     ends = time.monotonic() + deadline_s
     while left := present(name):
-        for folder in left:
+        for directory in left:
             with contextlib.suppress(OSError):
-                folder.rmdir()
+                directory.rmdir()
                 continue
-            _kill_members(folder)
+            _kill_members(directory)
         if time.monotonic() > ends:
             return present(name)
         if present(name):
@@ -58,9 +58,9 @@ def remove(name: str, deadline_s: float = 10) -> list[Path]:
     return []
 
 
-def _kill_members(folder: Path) -> None:
+def _kill_members(directory: Path) -> None:
     with contextlib.suppress(OSError):
-        for line in (folder / "cgroup.procs").read_text().split():
+        for line in (directory / "cgroup.procs").read_text().split():
             member = process.of(int(line))
             if member is not None and member.pid > 1:
                 member.signal(signal.SIGKILL)

@@ -50,9 +50,9 @@ class Cluster:
         if not prefix or len(prefix) > 24 or not _PREFIX_CHARACTERS.issuperset(prefix):
             raise LabError(f"prefix {prefix!r}: use 1 to 24 of a-z, 0-9 and -")
         self.prefix = prefix
-        self.folder = root / prefix
-        self.switch = Switch(self.folder / "switch", SUBNET)
-        self._file = self.folder / "lab.json"
+        self.directory = root / prefix
+        self.switch = Switch(self.directory / "switch", SUBNET)
+        self._file = self.directory / "lab.json"
         self._found = self._read()
         self.settings = (self._found.settings if self._found else {}) | (settings or {})
         count = self._found.machines if self._found else 0
@@ -182,9 +182,9 @@ class Cluster:
         left = cgroups.remove(self.prefix)
         if left:
             raise LabError(f"cgroup {left[0]} cannot be removed")
-        shutil.rmtree(self.folder, ignore_errors=True)
-        if self.folder.exists():
-            raise LabError(f"{self.folder} cannot be removed; is something mounted in it?")
+        shutil.rmtree(self.directory, ignore_errors=True)
+        if self.directory.exists():
+            raise LabError(f"{self.directory} cannot be removed; is something mounted in it?")
         self.machines = []
         self._found = None
 
@@ -204,8 +204,8 @@ class Cluster:
         address = IPv4Interface(f"{SUBNET[number]}/{SUBNET.prefixlen}")
         name = f"m{number}"
         parent = f"{self.prefix}/{name}"
-        folder = self.folder / name
-        return self.machine_type(name, folder, self.switch, address, parent, self.settings)
+        directory = self.directory / name
+        return self.machine_type(name, directory, self.switch, address, parent, self.settings)
 
     def _describe(self, machines: int, managers: int) -> None:
         if not 1 <= managers <= machines <= 200:
@@ -215,7 +215,7 @@ class Cluster:
                 f"lab {self.prefix} has {self._found.machines} machines; run `down` first"
             )
         self._found = Description(machines, managers, self.settings)
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(parents=True, exist_ok=True)
         files.replace(self._file, msgspec.json.encode(self._found))
         new = range(len(self.machines) + 1, machines + 1)
         self.machines += [self._machine(number) for number in new]
@@ -232,7 +232,7 @@ class Cluster:
 
     def _strays(self) -> list[Machine]:
         """Return the machines that may still run, if the file that lists all machines is lost."""
-        names = [path.parent.name for path in self.folder.glob("m*/init.json")]
+        names = [path.parent.name for path in self.directory.glob("m*/init.json")]
         return [self._machine(int(name[1:])) for name in names if name[1:].isdecimal()]
 
 

@@ -18,7 +18,7 @@ def run(cluster: Cluster) -> None:
     finally:
         _title("Cleaning up")
         cluster.down()
-        click.echo("Machines, containers, networks, cgroups and folders are gone.")
+        click.echo("Machines, containers, networks, cgroups and directories are gone.")
     _title("Figures")
     for what, figure in figures:
         click.echo(f"  {what:<58}{figure}")

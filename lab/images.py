@@ -72,8 +72,8 @@ def web_name(version: int) -> str:
     return f"web:{version}"
 
 
-def web_archive(folder: Path, version: int, *, healthcheck: bool = True) -> Path:
-    """Write an archive with a version of `web` into `folder`. Return its path. Raises LabError."""
+def web_archive(directory: Path, version: int, *, healthcheck: bool = True) -> Path:
+    """Write an archive with a version of `web` to `directory`. Return it. Raises LabError."""
     scripts = {
         "bin/entry": File(_ENTRY.replace("@VERSION@", str(version)).encode(), 0o755),
         "bin/healthy": File(_HEALTHY.encode(), 0o755),
@@ -82,7 +82,7 @@ def web_archive(folder: Path, version: int, *, healthcheck: bool = True) -> Path
     if healthcheck:
         config["Healthcheck"] = _HEALTHCHECK
     layers = [base_layer(), layer(scripts)]
-    return archive(folder / f"web-{version}.tar", web_name(version), layers, config)
+    return archive(directory / f"web-{version}.tar", web_name(version), layers, config)
 
 
 def busybox(path: Path, *, name: str = "busybox:latest") -> Path:
@@ -90,11 +90,11 @@ def busybox(path: Path, *, name: str = "busybox:latest") -> Path:
     return archive(path, name, [base_layer()], {"Cmd": ["/bin/sh"]})
 
 
-def demo(folder: Path) -> list[Path]:
-    """Write the archives of web:1, web:2 and busybox:latest to `folder`, and return their paths."""
-    folder.mkdir(parents=True, exist_ok=True)
-    made = [web_archive(folder, version) for version in (1, 2)]
-    return [*made, busybox(folder / "busybox.tar")]
+def demo(directory: Path) -> list[Path]:
+    """Write the archives of web:1, web:2 and busybox:latest to `directory`, and return them."""
+    directory.mkdir(parents=True, exist_ok=True)
+    made = [web_archive(directory, version) for version in (1, 2)]
+    return [*made, busybox(directory / "busybox.tar")]
 
 
 def base_layer() -> bytes:
@@ -116,12 +116,12 @@ def base_layer() -> bytes:
     return layer(members, ("tmp", "proc", "sys", "dev", "root"))
 
 
-def layer(members: Mapping[str, File], folders: tuple[str, ...] = ()) -> bytes:
+def layer(members: Mapping[str, File], directories: tuple[str, ...] = ()) -> bytes:
     """Return an image layer as a tar. The same members always give the same bytes."""
     parents = {str(parent) for name in members for parent in Path(name).parents} - {"."}
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as tar:
-        for name in sorted(parents | set(folders)):
+        for name in sorted(parents | set(directories)):
             info = tarfile.TarInfo(name)
             info.type, info.mode = tarfile.DIRTYPE, 0o1777 if name == "tmp" else 0o755
             tar.addfile(info)

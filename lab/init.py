@@ -37,23 +37,23 @@ def _mount(source: str, target: str, kind: str, flags: int) -> None:
     _check(done, f"mount {kind or source} on {target}")
 
 
-def _own_view(folder: str) -> None:
+def _own_view(directory: str) -> None:
     """Make mounts private to this machine, and mount its own /proc, /sys and boot id."""
     _mount("none", "/", "", _MS_REC | _MS_PRIVATE)
     _mount("proc", "/proc", "proc", _HARMLESS)
     # A new /sys hides the cgroups that are mounted in the old one, so mount them again.
-    aside = os.path.join(folder, "cgroup")
+    aside = os.path.join(directory, "cgroup")
     os.makedirs(aside, exist_ok=True)
     _mount("/sys/fs/cgroup", aside, "", _MS_BIND | _MS_REC)
     _mount("sysfs", "/sys", "sysfs", _HARMLESS)
     _mount(aside, "/sys/fs/cgroup", "", _MS_BIND | _MS_REC)
     _check(_libc.umount2(aside.encode(), _MNT_DETACH), f"umount {aside}")
-    _new_boot(folder)
+    _new_boot(directory)
 
 
-def _new_boot(folder: str) -> None:
+def _new_boot(directory: str) -> None:
     """Create a boot id for this machine. The kernel's boot id is the same for all machines."""
-    identity = os.path.join(folder, "boot_id")
+    identity = os.path.join(directory, "boot_id")
     with open("/proc/sys/kernel/random/uuid") as fresh, open(identity, "w") as file:
         file.write(fresh.read())
     _mount(identity, "/proc/sys/kernel/random/boot_id", "", _MS_BIND)
@@ -77,10 +77,10 @@ def _reap_for_ever() -> None:
             continue
 
 
-def _be_machine(hostname: str, folder: str) -> None:
+def _be_machine(hostname: str, directory: str) -> None:
     if not sys.stdin.readline():
         return  # the lab's process died before it recorded the id of this process
-    _own_view(folder)
+    _own_view(directory)
     socket.sethostname(hostname)
     _loopback_up()
     os.write(1, b"ready\n")
@@ -91,8 +91,8 @@ def _be_machine(hostname: str, folder: str) -> None:
 
 
 def main() -> None:
-    """Run the machine: `init.py HOSTNAME FOLDER`."""
-    hostname, folder = sys.argv[1:]
+    """Run the machine: `init.py HOSTNAME DIRECTORY`."""
+    hostname, directory = sys.argv[1:]
     wanted = _CLONE_NEWNS | _CLONE_NEWUTS | _CLONE_NEWPID | _CLONE_NEWNET
     _check(_libc.unshare(wanted), "unshare")
     child = os.fork()
@@ -100,7 +100,7 @@ def main() -> None:
         os.write(1, b"%d\n" % child)
         os._exit(0)
     try:
-        _be_machine(hostname, folder)
+        _be_machine(hostname, directory)
     except OSError as error:
         os.write(2, f"{error}\n".encode())
     finally:

@@ -56,9 +56,9 @@ def difference(before: Snapshot, after: Snapshot) -> list[str]:
 
 
 def _processes(prefix: str) -> list[str]:
-    """Return the processes of daemons, keepers, lab machines and containers.
+    """Return the processes of daemons, shims, lab machines and containers.
 
-    A keeper is a process that starts containers and continues to run without the daemon. Processes
+    A shim is a process that starts containers and continues to run without the daemon. Processes
     on lab machines and in containers are recognized by their process id namespace, because it
     differs from that of this process.
     """
@@ -92,9 +92,9 @@ def _mounts(prefix: str) -> list[str]:
     return [line.split(" ", 3)[3] for line in lines if not prefix or f"/{prefix}/" in line]
 
 
-def _names(folder: Path) -> list[str]:
+def _names(directory: Path) -> list[str]:
     with contextlib.suppress(FileNotFoundError):
-        return os.listdir(folder)
+        return os.listdir(directory)
     return []
 
 
@@ -102,10 +102,10 @@ def _cgroups(prefix: str) -> list[str]:
     if prefix:
         return [str(path) for path in cgroups.present(prefix)]
     return [
-        folder
+        directory
         for hierarchy in cgroups.hierarchies()
-        for folder, _, _ in os.walk(hierarchy)
-        if folder != str(hierarchy)
+        for directory, _, _ in os.walk(hierarchy)
+        if directory != str(hierarchy)
     ]
 
 

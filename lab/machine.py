@@ -1,4 +1,4 @@
-"""One machine of the lab: its namespaces, network cable and folders, and its daemon."""
+"""One machine of the lab: its namespaces, network cable and directories, and its daemon."""
 
 import contextlib
 import os
@@ -23,7 +23,7 @@ _START = 'echo $$ > "$1.new" && mv "$1.new" "$1" && shift && exec "$@"'
 
 
 class Machine(Namespaces):
-    """A simulated machine. Its state folder survives `kill`, like a disk.
+    """A simulated machine. Its state directory survives `kill`, like a disk.
 
     `name` is its host name, and also the name of its port at the switch.
     """
@@ -31,17 +31,17 @@ class Machine(Namespaces):
     def __init__(
         self,
         name: str,
-        folder: Path,
+        directory: Path,
         switch: Switch,
         address: IPv4Interface,
         cgroup_parent: str,
         settings: dict[str, object] | None = None,
     ) -> None:
-        super().__init__(name, folder)
-        self.folder = folder
-        self.state_dir = folder / "state"
-        self.run_dir = folder / "run"
-        self.log = folder / "daemon.log"
+        super().__init__(name, directory)
+        self.directory = directory
+        self.state_dir = directory / "state"
+        self.run_dir = directory / "run"
+        self.log = directory / "daemon.log"
         self.address = address
         self.cgroup_parent = cgroup_parent
         self.api = Api(self.run_dir / "shoal.sock")
@@ -66,7 +66,7 @@ class Machine(Namespaces):
         if init is None:
             return None
         with contextlib.suppress(FileNotFoundError, ValueError):
-            return process.find_inside(init, int((self.folder / "daemon.pid").read_text()))
+            return process.find_inside(init, int((self.directory / "daemon.pid").read_text()))
         return None
 
     @property
@@ -77,8 +77,8 @@ class Machine(Namespaces):
 
     def boot(self) -> None:
         """Create the machine's namespaces and cable, without a daemon. Safe to repeat."""
-        for folder in (self.state_dir, self.run_dir):
-            folder.mkdir(parents=True, exist_ok=True)
+        for directory in (self.state_dir, self.run_dir):
+            directory.mkdir(parents=True, exist_ok=True)
         super().up()
         if not self._is_plugged():
             self._switch.plug(self, self.address)
@@ -86,8 +86,8 @@ class Machine(Namespaces):
     def start_daemon(self, deadline_s: float = 30, *, code: Path | None = None) -> None:
         """Start the machine and its daemon, and wait until the API answers.
 
-        `code` is the folder with the packages of another release (default: those of this project).
-        Raises LabError, and DaemonEnded if the daemon ends at once.
+        `code` is the directory with the packages of another release (default: those of this
+        project). Raises LabError, and DaemonEnded if the daemon ends at once.
         """
         self.boot()
         if self.daemon is None:
@@ -116,7 +116,7 @@ class Machine(Namespaces):
         if left:
             raise LabError(f"{self.name}: cgroup {left[0]} cannot be removed")
         shutil.rmtree(self.run_dir, ignore_errors=True)
-        (self.folder / "daemon.pid").unlink(missing_ok=True)
+        (self.directory / "daemon.pid").unlink(missing_ok=True)
 
     def reboot(self, deadline_s: float = 60) -> None:
         """Restart the machine after the daemon has stopped the containers.
@@ -168,7 +168,7 @@ class Machine(Namespaces):
 
     def daemon_command(self) -> list[str]:
         """Write the daemon's configuration, and return the command that starts the daemon."""
-        config = self.folder / "shoald.toml"
+        config = self.directory / "shoald.toml"
         settings = {"hostname": self.name, "cgroup_parent": self.cgroup_parent} | self.settings
         settings["hosts"] = [self.host, *cast(list[str], settings.get("hosts", []))]
         files.replace(config, toml(settings).encode())
@@ -176,12 +176,12 @@ class Machine(Namespaces):
         return [*daemon, "--state-dir", str(self.state_dir), "--run-dir", str(self.run_dir)]
 
     def _launch(self, code: Path) -> None:
-        pid_file = str(self.folder / "daemon.pid")
+        pid_file = str(self.directory / "daemon.pid")
         argv = ["setsid", "--fork", "sh", "-c", _START, "sh", pid_file, *self.daemon_command()]
         Path(pid_file).unlink(missing_ok=True)
         self.run_dir.mkdir(parents=True, exist_ok=True)
         with self.log.open("ab") as log:
-            command = self.enter(argv, folder=code)
+            command = self.enter(argv, directory=code)
             subprocess.run(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True)
         wait_until(Path(pid_file).exists, f"{self.name}: the daemon starts", 10, 0.005)
 

@@ -30,12 +30,12 @@ def check_tools() -> None:
 
 
 class Namespaces:
-    """The namespaces of one machine. Their data in `folder` lets later commands find them."""
+    """The namespaces of one machine. Their data in `directory` lets later commands find them."""
 
-    def __init__(self, name: str, folder: Path) -> None:
+    def __init__(self, name: str, directory: Path) -> None:
         self.name = name
-        self._folder = folder
-        self._record = folder / "init.json"
+        self._directory = directory
+        self._record = directory / "init.json"
 
     @property
     def init(self) -> Process | None:
@@ -46,10 +46,10 @@ class Namespaces:
         """Create the namespaces, unless they exist. Raises LabError."""
         if self.init is not None:
             return
-        self._folder.mkdir(parents=True, exist_ok=True)
-        argv = [sys.executable, "-I", "-S", str(_INIT), self.name, str(self._folder)]
+        self._directory.mkdir(parents=True, exist_ok=True)
+        argv = [sys.executable, "-I", "-S", str(_INIT), self.name, str(self._directory)]
         with (
-            (self._folder / "init.log").open("wb") as log,
+            (self._directory / "init.log").open("wb") as log,
             subprocess.Popen(
                 argv,
                 stdin=subprocess.PIPE,
@@ -72,7 +72,7 @@ class Namespaces:
                 raise LabError(f"process {init.pid} of {self.name} does not die")
         self._record.unlink(missing_ok=True)
 
-    def enter(self, argv: Sequence[str], folder: Path | None = None) -> list[str]:
+    def enter(self, argv: Sequence[str], directory: Path | None = None) -> list[str]:
         """Return the command that runs `argv` in the namespaces.
 
         Raises LabError if they do not exist.
@@ -81,7 +81,7 @@ class Namespaces:
         if init is None:
             raise LabError(f"{self.name} is not up; start it first")
         command = ["nsenter", f"--target={init.pid}", "--mount", "--uts", "--net", "--pid", "--"]
-        return [*command, "env", f"--chdir={folder or '/'}", *argv]
+        return [*command, "env", f"--chdir={directory or '/'}", *argv]
 
     def run(
         self,
@@ -125,7 +125,7 @@ class Namespaces:
             raise LabError(f"cannot set up {self.name}: {self._complaint()}")
 
     def _complaint(self) -> str:
-        text = (self._folder / "init.log").read_text(errors="replace").strip()
+        text = (self._directory / "init.log").read_text(errors="replace").strip()
         return text.splitlines()[-1] if text else "no reason given; are you root?"
 
 

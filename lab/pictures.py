@@ -31,8 +31,8 @@ def main() -> None:
     cluster = Cluster("pictures")
     try:
         cluster.up(machines=3)
-        with tempfile.TemporaryDirectory() as folder:
-            cluster.load(*(images.web_archive(Path(folder), number) for number in (1, 2)))
+        with tempfile.TemporaryDirectory() as directory:
+            cluster.load(*(images.web_archive(Path(directory), number) for number in (1, 2)))
         _deploy(cluster)
         with _console(cluster.machines[0].host) as link, sync_playwright() as playwright:
             browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))

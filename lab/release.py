@@ -9,7 +9,7 @@ from pathlib import Path
 from lab.machine import Machine
 from lab.namespaces import LabError
 
-PRESENT = Path(__file__).resolve().parents[1]  # the folder with the current code
+PRESENT = Path(__file__).resolve().parents[1]  # the directory with the current code
 COMMITS = {
     "0.1.0": "5dd9990d05481a1641f4b9ad7d3ac57480685454",
     "0.2.0": "2d99656c274e87a66da7c5843631400dfe215ffc",
@@ -18,13 +18,13 @@ LAST = list(COMMITS)[-1]  # the only release that has to work in a cluster with 
 _PACKAGES = ("common", "manager", "node", "worker")  # the Python packages that a daemon needs
 
 
-def extract(version: str, folder: Path) -> Path:
-    """Write the daemon's code of a release to `folder`, unless `folder` exists. Return `folder`.
+def extract(version: str, directory: Path) -> Path:
+    """Write the daemon's code of a release to `directory`, unless it exists. Return it.
 
     Raises LabError if git does not have the release, for example in a shallow clone.
     """
-    if folder.exists():
-        return folder
+    if directory.exists():
+        return directory
     commit = COMMITS[version]
     command = ["git", "-C", str(PRESENT), "archive", commit, *_PACKAGES]
     done = subprocess.run(command, capture_output=True, check=False)
@@ -37,19 +37,19 @@ def extract(version: str, folder: Path) -> Path:
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
         # Debian 12's Python 3.11.2 has no filters, and newer ones warn without one.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(folder)
-    return folder
+        archive.extractall(directory)
+    return directory
 
 
 def install(machine: Machine, code: Path) -> Path:
-    """Install the release in `code` on `machine`. Return the folder from which to start its daemon.
+    """Install the release in `code` on `machine`. Return its daemon's working directory.
 
     A running daemon continues, but its files are replaced, as with `pip install --upgrade`.
     """
-    folder = machine.folder / "code"
-    folder.mkdir(parents=True, exist_ok=True)
+    directory = machine.directory / "code"
+    directory.mkdir(parents=True, exist_ok=True)
     for package in _PACKAGES:
-        new = folder / f"{package}.new"
+        new = directory / f"{package}.new"
         new.symlink_to(code / package)
-        os.replace(new, folder / package)
-    return folder
+        os.replace(new, directory / package)
+    return directory

@@ -32,7 +32,7 @@ def load_image(cluster: Cluster) -> None:
     source = Path(__file__).with_name("route_server.py").read_bytes()
     layers = [images.base_layer(), images.layer({"server.py": images.File(source)})]
     config = {"Entrypoint": [os.path.realpath(sys.executable), "-I", "-S", "/server.py"]}
-    cluster.load(images.archive(cluster.folder / "route-server.tar", IMAGE, layers, config))
+    cluster.load(images.archive(cluster.directory / "route-server.tar", IMAGE, layers, config))
 
 
 def service(

@@ -60,7 +60,7 @@ class Scenario:
     def __init__(self, cluster: Cluster, say: Callable[[str], None]) -> None:
         self.cluster = cluster
         self._say = say
-        self._folder = cluster.folder / "story"
+        self._directory = cluster.directory / "story"
         self.health_interval = "500ms"
 
     # Commands that a user would run
@@ -109,8 +109,8 @@ class Scenario:
 
     def load_images(self) -> None:
         """Load two versions of the service's image on every machine, without a registry."""
-        self._folder.mkdir(parents=True, exist_ok=True)
-        archives = [images.web_archive(self._folder, version) for version in (1, 2)]
+        self._directory.mkdir(parents=True, exist_ok=True)
+        archives = [images.web_archive(self._directory, version) for version in (1, 2)]
         self.cluster.load(*archives)
 
     def create(self, replicas: int = REPLICAS) -> float:
@@ -355,12 +355,12 @@ class Scenario:
         network namespace. A request without an answer after `timeout_s` seconds has failed. The
         context begins when the requests do. At its end, it waits for the last answers.
         """
-        self._folder.mkdir(parents=True, exist_ok=True)
-        until = self._folder / f"load-{machine.name}-{time.monotonic_ns()}"
+        self._directory.mkdir(parents=True, exist_ok=True)
+        until = self._directory / f"load-{machine.name}-{time.monotonic_ns()}"
         command = [*within, sys.executable, "-m", "lab.load", url, "--until", str(until)]
         command += ["--workers", str(workers), "--timeout", f"{timeout_s:g}", "--announce"]
         command += options
-        argv = machine.enter(command, folder=_PROJECT)
+        argv = machine.enter(command, directory=_PROJECT)
         # No buffer, because `communicate` would miss what `readline` has left in it.
         process = subprocess.Popen(argv, stdout=subprocess.PIPE, bufsize=0)
         assert process.stdout is not None

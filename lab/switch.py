@@ -21,11 +21,11 @@ _IFF_UP = 1
 class Switch(Namespaces):
     """The network switch. Its ports have the names of the machines."""
 
-    def __init__(self, folder: Path, subnet: IPv4Network) -> None:
-        super().__init__("switch", folder)
+    def __init__(self, directory: Path, subnet: IPv4Network) -> None:
+        super().__init__("switch", directory)
         self.address = IPv4Interface(f"{subnet[-2]}/{subnet.prefixlen}")
         # Exists after the first cut in one direction. Until then, nft has no rules to show.
-        self._has_rules = folder / "has-rules"
+        self._has_rules = directory / "has-rules"
 
     def up(self) -> None:
         """Create the bridge. Safe to repeat."""

@@ -25,9 +25,9 @@ class Upgrade(Scenario):
     """
 
     def __init__(self, cluster: Cluster, releases: Path | None = None) -> None:
-        """`releases` is the folder for the code of old releases."""
+        """`releases` is the directory for the code of old releases."""
         super().__init__(cluster, lambda line: None)
-        self._releases = releases or cluster.folder / "releases"
+        self._releases = releases or cluster.directory / "releases"
 
     def up(self, version: str, machines: int, managers: int) -> None:
         """Start a cluster in which all machines run the code of `version`."""
@@ -106,7 +106,7 @@ class Upgrade(Scenario):
 
     def serve(self, replicas: int) -> None:
         """Run a service with health checks and a published port, and a client on its network."""
-        self.cluster.load(images.web_archive(self.cluster.folder, 1))
+        self.cluster.load(images.web_archive(self.cluster.directory, 1))
         create = ("service", "create", "--no-resolve-image", "--detach", "--network", _NETWORK)
         self.shoal(self.manager, "network", "create", "--driver", "overlay", _NETWORK)
         self.shoal(

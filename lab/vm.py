@@ -93,9 +93,9 @@ def run(
     `drive` is the value of QEMU's option `-drive`, and `options` are further options. Raises
     LabError if QEMU is missing, or if the machine ends before the command does.
     """
-    with tempfile.TemporaryDirectory(prefix="lab-vm-") as folder:
-        tree, status = Path(folder, "tree.tar"), Path(folder, "status")
-        log = Path(console or Path(folder, "console"))
+    with tempfile.TemporaryDirectory(prefix="lab-vm-") as directory:
+        tree, status = Path(directory, "tree.tar"), Path(directory, "status")
+        log = Path(console or Path(directory, "console"))
         _pack(tree, shlex.join(command))
         argv = vm_qemu.command(disk, drive, log, memory=memory, cpus=cpus)
         with _running([*argv, *_channels(tree, status), *options]) as machine:

@@ -1,12 +1,12 @@
 """Builds the disks of virtual machines: a Debian with its own kernel, systemd and cgroup v2.
 
-There are two kinds of disks. `stock` is a standard Debian. It has a folder of packages, from which
-apt can install Docker and everything that Shoal needs. `tests` has everything that the project's
-tests use.
+There are two kinds of disks. `stock` is a standard Debian. It has a directory of packages, from
+which apt can install Docker and everything that Shoal needs. `tests` has everything that the
+project's tests use.
 
 mmdebstrap builds each disk once, in /var/cache/shoal-vm (or SHOAL_VM_CACHE). A disk takes 1 GB. It
 is built again when the settings in this file change. A `tests` disk is also built again when the
-project's dependencies change. The folder with the disks can be deleted at any time.
+project's dependencies change. The directory with the disks can be deleted at any time.
 """
 
 import hashlib
@@ -131,7 +131,7 @@ Name=eth0
 DHCP=ipv4
 """
 
-# On the virtual machine, pip can only install packages from the folder /opt/wheels.
+# On the virtual machine, pip can only install packages from the directory /opt/wheels.
 _PIP = """\
 [global]
 no-index = true
@@ -161,27 +161,27 @@ install -m 0600 /opt/key.pub /root/.ssh/authorized_keys
 
 
 class Image(NamedTuple):
-    """The folder with a virtual machine's disk, kernel and ssh key."""
+    """The directory with a virtual machine's disk, kernel and ssh key."""
 
-    folder: Path
+    directory: Path
     arch: str
 
     @property
     def kernel(self) -> Path:
-        return self.folder / "vmlinuz"
+        return self.directory / "vmlinuz"
 
     @property
     def initrd(self) -> Path:
-        return self.folder / "initrd.img"
+        return self.directory / "initrd.img"
 
     @property
     def disk(self) -> Path:
-        return self.folder / "root.img"
+        return self.directory / "root.img"
 
     @property
     def key(self) -> Path:
         """The private ssh key that gives access as root."""
-        return self.folder / "key"
+        return self.directory / "key"
 
 
 def image(debian: str, arch: str = "amd64", kind: KindName = "tests") -> Image:
@@ -192,8 +192,8 @@ def image(debian: str, arch: str = "amd64", kind: KindName = "tests") -> Image:
     release = RELEASES[debian]
     cache = Path(os.environ.get("SHOAL_VM_CACHE", "/var/cache/shoal-vm"))
     name = f"{release.suite}-{arch}-{kind}"
-    folder = cache / f"{name}-{_fingerprint(release, kind)}"
-    if not folder.exists():
+    directory = cache / f"{name}-{_fingerprint(release, kind)}"
+    if not directory.exists():
         if os.geteuid() != 0:
             raise LabError("building the machine's disk needs root")
         cache.mkdir(parents=True, exist_ok=True)
@@ -201,8 +201,8 @@ def image(debian: str, arch: str = "amd64", kind: KindName = "tests") -> Image:
             _build(Path(work), release, arch, kind)
             for old in cache.glob(f"{name}-*"):
                 shutil.rmtree(old)
-            os.rename(Path(work, "image"), folder)
-    return Image(folder, arch)
+            os.rename(Path(work, "image"), directory)
+    return Image(directory, arch)
 
 
 def _fingerprint(release: Release, kind: KindName) -> str:

@@ -21,8 +21,8 @@ apt-get update -q
 DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends docker.io
 """
 
-# Arguments: the disk, an empty folder, the project, and the commands that install the package. The
-# script runs in a mount namespace of its own, so its mounts disappear when it ends.
+# Arguments: the disk, an empty directory, the project, and the commands that install the package.
+# The script runs in a mount namespace of its own, so its mounts disappear when it ends.
 _INSTALL = """\
 set -e
 mount -o loop "$1" "$2"
@@ -69,27 +69,27 @@ def _with(base: Image, name: str, digest: str, commands: str) -> Image:
     `digest` is different for each version of the package and the commands. If there is no disk with
     this digest, this creates one, and removes those with other digests.
     """
-    beginning = f"{base.folder.name}-{name}-"
-    folder = base.folder.with_name(beginning + digest)
-    if not folder.exists():
-        with tempfile.TemporaryDirectory(dir=folder.parent, prefix="new-") as work:
+    beginning = f"{base.directory.name}-{name}-"
+    directory = base.directory.with_name(beginning + digest)
+    if not directory.exists():
+        with tempfile.TemporaryDirectory(dir=directory.parent, prefix="new-") as work:
             made = Image(Path(work, "image"), base.arch)
-            copy(base, made.folder)
+            copy(base, made.directory)
             _install(made, Path(work), commands)
-            for old in folder.parent.glob(f"{beginning}*"):
+            for old in directory.parent.glob(f"{beginning}*"):
                 shutil.rmtree(old)
-            made.folder.rename(folder)
-    return Image(folder, base.arch)
+            made.directory.rename(directory)
+    return Image(directory, base.arch)
 
 
-def copy(source: Image, folder: Path, *, link: bool = False) -> None:
-    """Copy an image to a new folder. With `link`, make hard links instead, if possible."""
-    folder.mkdir(parents=True)
-    for path in source.folder.iterdir():
+def copy(source: Image, directory: Path, *, link: bool = False) -> None:
+    """Copy an image to a new directory. With `link`, make hard links instead, if possible."""
+    directory.mkdir(parents=True)
+    for path in source.directory.iterdir():
         options = ["--link"] if link else ["--sparse=always", "--reflink=auto"]
-        command = ["cp", *options, str(path), str(folder)]
+        command = ["cp", *options, str(path), str(directory)]
         if subprocess.run(command, capture_output=link, check=not link).returncode:
-            subprocess.run(["cp", "--sparse=always", str(path), str(folder)], check=True)
+            subprocess.run(["cp", "--sparse=always", str(path), str(directory)], check=True)
 
 
 def _install(made: Image, work: Path, commands: str) -> None:

@@ -41,14 +41,14 @@ class VirtualMachine(Machine):
     def __init__(
         self,
         name: str,
-        folder: Path,
+        directory: Path,
         switch: Switch,
         address: IPv4Interface,
         cgroup_parent: str,
         settings: dict[str, object] | None = None,
     ) -> None:
-        super().__init__(name, folder, switch, address, cgroup_parent, settings)
-        self.image = Image(folder.parent / "image", str(self.settings["arch"]))
+        super().__init__(name, directory, switch, address, cgroup_parent, settings)
+        self.image = Image(directory.parent / "image", str(self.settings["arch"]))
 
     @property
     def daemon(self) -> Process | None:
@@ -67,12 +67,12 @@ class VirtualMachine(Machine):
         if self.init is not None:
             return
         self.run_dir.mkdir(parents=True, exist_ok=True)
-        disk = self.folder / "disk.qcow2"
+        disk = self.directory / "disk.qcow2"
         if not disk.exists():
             backing = ("-F", "raw", "-b", str(self.image.disk))
             subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", *backing, disk], check=True)
         self._switch.run(["sh", "-c", f"ip link show {self.name} 2>/dev/null || {self._plug()}"])
-        inner = self.folder / "qemu.pid"
+        inner = self.directory / "qemu.pid"
         self._switch.run([*self._qemu(disk), "-daemonize", "-pidfile", str(inner)])
         assert self._switch.init is not None
         number = int(inner.read_text())
@@ -118,7 +118,7 @@ class VirtualMachine(Machine):
         self._record.unlink(missing_ok=True)
         shutil.rmtree(self.run_dir, ignore_errors=True)
 
-    def enter(self, argv: Sequence[str], folder: Path | None = None) -> list[str]:
+    def enter(self, argv: Sequence[str], directory: Path | None = None) -> list[str]:
         """Return the command that runs `argv` on the machine as root.
 
         `argv` gets a terminal if this process has one.
@@ -126,8 +126,8 @@ class VirtualMachine(Machine):
         if self.init is None:
             raise LabError(f"{self.name} is off; start it first")
         command = shlex.join(argv)
-        if folder:
-            command = f"cd {shlex.quote(str(folder))} && {command}"
+        if directory:
+            command = f"cd {shlex.quote(str(directory))} && {command}"
         terminal = ("-t",) if os.isatty(0) and os.isatty(1) else ()
         return self._switch.enter([*self.ssh(*terminal), f"root@{self.ip}", command])
 
@@ -136,7 +136,7 @@ class VirtualMachine(Machine):
 
     def _is_up(self) -> bool:
         if self.init is None:
-            raise DaemonEnded(f"{self.name} ended by itself; see {self.folder}/console")
+            raise DaemonEnded(f"{self.name} ended by itself; see {self.directory}/console")
         self.api.get("/_ping", deadline_s=10)
         return True
 
@@ -155,7 +155,7 @@ class VirtualMachine(Machine):
         command = vm_qemu.command(
             self.image,
             f"file={disk},format=qcow2",
-            self.folder / "console",
+            self.directory / "console",
             f"systemd.hostname={self.name} ip={address}",
             memory=_MEMORY,
             cpus=1,

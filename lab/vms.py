@@ -32,7 +32,7 @@ class VirtualCluster(Cluster):
         self._debian = debian
 
     def prepare(self, machines: int = 3, managers: int | None = None) -> None:
-        image = self.folder / "image"
+        image = self.directory / "image"
         # Use a copy, because the cached image may be replaced while the machines run.
         if not image.exists():
             copy(self.disk(self._debian, _ARCH), image, link=True)

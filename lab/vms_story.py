@@ -84,7 +84,7 @@ class _Story:
         """Run `shoal node add` outside the machines, with an `ssh` that has their key."""
         machines = self._cluster.machines
         assert isinstance(machines[0], VirtualMachine)
-        ssh = self._cluster.folder / "bin/ssh"
+        ssh = self._cluster.directory / "bin/ssh"
         ssh.parent.mkdir(exist_ok=True)
         real = shlex.join([shutil.which("ssh") or "ssh", *machines[0].ssh()[1:]])
         ssh.write_text(f'#!/bin/sh\nexec {real} "$@"\n')

@@ -30,7 +30,7 @@ from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.garbage_collector import GarbageCollector
-from manager.orchestrator.home_keeper import HomeKeeper
+from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.reaper import Reaper
 from manager.orchestrator.rebalance import Rebalancer
 from manager.orchestrator.volume_enforcer import VolumeEnforcer
@@ -58,8 +58,8 @@ class ManagerParts:
         rng: random.Random,
         config: DaemonConfig,
     ) -> None:
-        """`config` contains the folders of this machine's plugins."""
-        self._storage = csi.CSIPlugins(config.csi_folder)
+        """`config` contains the directories of this machine's plugins."""
+        self._storage = csi.CSIPlugins(config.csi_directory)
         self._plugins = DockerPlugins(config.plugin_dirs, config.proxies)
         self._authority = AcmeClient(proxies=config.proxies)
         self._store = store
@@ -102,7 +102,7 @@ class ManagerParts:
             BackupJobs(self._ids),
             ConstraintEnforcer(),
             VolumeEnforcer(),
-            HomeKeeper(),
+            HomeReconciler(),
             Reaper(),
             GarbageCollector(),
             Autoscaler(dispatcher.usage),

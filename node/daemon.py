@@ -19,13 +19,13 @@ import msgspec
 from aiohttp import web
 
 from common.clock import Clock
-from common.config import SWARM_FOLDER, DaemonConfig
+from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import NotManager
 from common.ids import Ids
 from common.protocol.usage_history import RouteTraffic
 from common.to_process import run_in_process
 from common.wire.message_stream import Stream
-from node.daemon_folders import make_folders, only_daemon
+from node.daemon_directories import make_directories, only_daemon
 from node.host.limits import HEAD_LIMIT
 from node.host.malloc import freeze
 from node.host.systemd import (
@@ -153,7 +153,7 @@ class Daemon:
             from node.membership import create_cluster, join_cluster, leave_cluster, recover_cluster  # noqa: F401
             from node.membership.credentials.identity import IdentityFiles
             from node.membership.member import MembershipDeps
-            from node.membership.serving.image_keeper import ImageKeeper
+            from node.membership.serving.image_holder import ImageHolder
             from node.membership.swarm import Swarm
             from worker.agent.usage_history import UsageHistory
 
@@ -171,7 +171,7 @@ class Daemon:
                 make_parts=self._make_parts,
                 machine=self._worker.machine,
                 read_layer=self._worker.images.offer,
-                make_image_keeper=lambda client, node_id: ImageKeeper(
+                make_image_holder=lambda client, node_id: ImageHolder(
                     images=self.images,
                     users=self.engine.references.image_users,
                     client=client,
@@ -252,7 +252,7 @@ class Daemon:
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Run the daemon until `stopping` is set. Raises ShoalError if it cannot start."""
-        make_folders(self.config)
+        make_directories(self.config)
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(only_daemon(self.config.state_dir))
             tls = server_context(self.config)
@@ -262,7 +262,7 @@ class Daemon:
                 stack.callback(listening.close)
             await stack.enter_async_context(self._worker.opened())
             stack.push_async_callback(self._close_swarm)
-            if (self.config.state_dir / SWARM_FOLDER).exists():
+            if (self.config.state_dir / SWARM_DIRECTORY).exists():
                 await self.load_swarm().start()
                 self._log_kept_listen_address()
             runner = web.AppRunner(

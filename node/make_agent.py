@@ -55,7 +55,7 @@ def make_agent(
 
     files, holders = TaskFiles(), ImagePeerDirectory()
     volumes = ClusterVolumes(
-        worker.cluster_volumes, CSIPlugins(config.csi_folder), partial(has_path, worker.engine)
+        worker.cluster_volumes, CSIPlugins(config.csi_directory), partial(has_path, worker.engine)
     )
 
     async def peers(task: Task) -> Peers:
@@ -88,7 +88,7 @@ def make_agent(
         files=files,
         networks=worker.networks,
         volumes=volumes,
-        task_db=worker.agent_folder / "journal.db",
+        task_db=worker.agent_directory / "journal.db",
         describe=description,
         clock=clock,
         rng=rng,

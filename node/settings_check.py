@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from common.clock import SystemClock
 from common.config import DaemonConfig, load
 from common.errors import Invalid, ShoalError
-from node.daemon_folders import make_folders, only_daemon
+from node.daemon_directories import make_directories, only_daemon
 from node.host.address import bind, listening, machine_interfaces, split_port
 from node.listeners.api_sockets import TCP, UNIX, open_sockets, tcp_address
 from node.listeners.tls_transport import server_context
@@ -51,7 +51,7 @@ def check(
 def _check(
     new: DaemonConfig, old: DaemonConfig, unix_sockets: list[str], cluster_listener: str
 ) -> None:
-    make_folders(new)
+    make_directories(new)
     if new.state_dir.resolve() != old.state_dir.resolve():
         with only_daemon(new.state_dir):
             pass

@@ -74,8 +74,10 @@ class Worker:
         # replaced when an agent is created
         self.route_counters: Callable[[], Awaitable[list[RouteCounters]]] | None = None
         self.boot_id = ""  # see `node.host.node_description.boot_id`
-        self.agent_folder = config.state_dir / "agent"  # folder of the agent's database
-        self.cluster_volumes = config.state_dir / "csi"  # folder with the state of cluster volumes
+        self.agent_directory = config.state_dir / "agent"  # directory of the agent's database
+        self.cluster_volumes = (
+            config.state_dir / "csi"
+        )  # directory with the state of cluster volumes
 
     @contextlib.asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
@@ -107,7 +109,7 @@ class Worker:
                     await self.engine.renew_resolv_confs()
 
     def _prepare(self) -> None:
-        """Find out whether the machine has rebooted, and link the folder for cluster volumes."""
+        """Find out whether the machine has rebooted, and link the directory for cluster volumes."""
         run_dir = self._config.run_dir
         self.boot_id, is_new = boot_id(run_dir, self._rng)
         cluster_mounts.link(self.cluster_volumes, run_dir, after_boot=is_new)
@@ -131,7 +133,7 @@ class Worker:
         await self.networks.leave()
         self.images.managers = None
         await self.images.shared.clear()
-        await asyncio.to_thread(shutil.rmtree, self.agent_folder, ignore_errors=True)
+        await asyncio.to_thread(shutil.rmtree, self.agent_directory, ignore_errors=True)
         if failed:
             raise Unavailable(
                 "this node has left the cluster, but some containers could not be removed or "
@@ -144,7 +146,7 @@ class Worker:
         from common.csi.client import CSIPlugins
         from worker.volumes.cluster_volumes import forget
 
-        await forget(self.cluster_volumes, CSIPlugins(self._config.csi_folder))
+        await forget(self.cluster_volumes, CSIPlugins(self._config.csi_directory))
 
     async def _forget(self, container: Container) -> None:
         if container.task:

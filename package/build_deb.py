@@ -5,7 +5,7 @@ requirements.txt pins. If npm has built the web console's page, the package cont
 the same tools, the same commit and page produce the same bytes.
 
 The package works with each Python version in PYTHONS. The compiled modules of a dependency are the
-same for all versions, or have different names, so they can be in the same folder.
+same for all versions, or have different names, so they can be in the same directory.
 """
 
 import argparse
@@ -88,7 +88,7 @@ def main() -> None:
 
 
 def build(output: Path, arch: str, *, fast: bool = False) -> Path:
-    """Write shoal_VERSION_ARCH.deb into the folder `output`, and return its path.
+    """Write shoal_VERSION_ARCH.deb into the directory `output`, and return its path.
 
     With `fast`, the package is larger, and dpkg-deb is not needed: `shoal node add` builds it so on
     any laptop. Raises BuildError.
@@ -144,8 +144,8 @@ def _add_program(root: Path, source: Path, arch: str) -> None:
     packages = home / "site-packages"
     with ThreadPoolExecutor() as pool:
         unpacked = list(pool.map(lambda python: _dependencies(source, python, arch), PYTHONS))
-    for folder in unpacked:
-        merge(folder, packages)
+    for directory in unpacked:
+        merge(directory, packages)
     for python in PYTHONS:
         link = home / f"lib/python{python}/site-packages"
         link.parent.mkdir(parents=True)
@@ -162,21 +162,21 @@ def _add_program(root: Path, source: Path, arch: str) -> None:
 
 
 def _dependencies(source: Path, python: str, arch: str) -> Path:
-    """Download, check and unpack the pinned wheels for one Python version. Return their folder."""
-    folder = source.with_name(python)
+    """Download, check and unpack the pinned wheels for one Python. Return their directory."""
+    directory = source.with_name(python)
     machine = _MACHINES[arch]
     platforms = [f"manylinux_2_{minor}_{machine}" for minor in range(_GLIBC, 16, -1)]
     platforms.append(f"manylinux2014_{machine}")
     _output(
         *(sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"),
-        *("--target", str(folder), "--no-compile", "--no-deps", "--require-hashes"),
+        *("--target", str(directory), "--no-compile", "--no-deps", "--require-hashes"),
         *("--only-binary=:all:", f"--python-version={python}"),
         *(f"--platform={each}" for each in platforms),
         *("--requirement", str(source / "package/requirements.txt")),
     )
-    # The folder `bin` has programs of the dependencies, which Shoal does not use.
-    shutil.rmtree(folder / "bin", ignore_errors=True)
-    return folder
+    # The directory `bin` has programs of the dependencies, which Shoal does not use.
+    shutil.rmtree(directory / "bin", ignore_errors=True)
+    return directory
 
 
 def merge(source: Path, target: Path) -> None:
@@ -216,21 +216,21 @@ def _add_man_pages(root: Path, source: Path) -> None:
 
 
 def _add_documents(root: Path, source: Path, committed: int) -> None:
-    folder = root / "usr/share/doc/shoal"
-    shutil.copytree(source / "docs", folder)
-    shutil.copy(source / "CHANGELOG.md", folder)
+    directory = root / "usr/share/doc/shoal"
+    shutil.copytree(source / "docs", directory)
+    shutil.copy(source / "CHANGELOG.md", directory)
     maintainer = Parser().parsestr((source / "package/control").read_text())["Maintainer"]
     entry = (
         f"shoal ({VERSION}) unstable; urgency=medium\n\n  * CHANGELOG.md says what is new.\n\n"
         f" -- {maintainer}  {formatdate(committed)}\n"
     )
-    _write(folder / "changelog.gz", gzip.compress(entry.encode(), mtime=0))
+    _write(directory / "changelog.gz", gzip.compress(entry.encode(), mtime=0))
     notices = "\n".join(_notices(root / "usr/lib/shoal/site-packages"))
     console = source / _CONSOLE.relative_to(PROJECT) / "LICENSES.txt"
     if console.exists():
         notices += f"\n{'=' * 78}\nThe web console contains:\n\n{console.read_text()}"
     own = (source / "package/copyright").read_text()
-    _write(folder / "copyright", (own + notices).encode())
+    _write(directory / "copyright", (own + notices).encode())
 
 
 def _notices(packages: Path) -> Iterator[str]:
@@ -255,13 +255,13 @@ def _add_control(root: Path, source: Path, arch: str) -> None:
     values = {"VERSION": VERSION, "ARCHITECTURE": arch, "INSTALLED_SIZE": str(size // 1024)}
     for name, value in values.items():
         text = text.replace(f": {name}\n", f": {value}\n")
-    folder = root / "DEBIAN"
-    _write(folder / "control", text.encode())
+    directory = root / "DEBIAN"
+    _write(directory / "control", text.encode())
     settings = sorted(path for path in (root / "etc").rglob("*") if path.is_file())
     names = "".join(f"/{path.relative_to(root)}\n" for path in settings)
-    _write(folder / "conffiles", names.encode())
+    _write(directory / "conffiles", names.encode())
     for name in ("postinst", "prerm", "postrm"):
-        _write(folder / name, (source / "package" / name).read_bytes(), mode=0o755)
+        _write(directory / name, (source / "package" / name).read_bytes(), mode=0o755)
 
 
 def _normalise(root: Path, committed: int) -> None:

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Installs the package of `make package` on a machine with Debian 12 or 13. Run it as root:
-#   provision.sh [SOURCE]   (default: the folder above this one)
+#   provision.sh [SOURCE]   (default: the directory above this one)
 # It can be repeated, for example to install a newer package.
 set -euo pipefail
 

@@ -64,14 +64,14 @@ async def _measure(
     return row
 
 
-async def _run(options: argparse.Namespace, folder: Path) -> dict[str, object]:
+async def _run(options: argparse.Namespace, directory: Path) -> dict[str, object]:
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     until = time.monotonic() + options.budget
     authority = Authority()
-    managers = Managers(folder, authority, options.profile)
-    etcd = Etcd(folder / "etcd", free_port, _files(folder, authority))
+    managers = Managers(directory, authority, options.profile)
+    etcd = Etcd(directory / "etcd", free_port, _files(directory, authority))
     rows: list[dict[str, object]] = []
     try:
         await managers.start()
@@ -104,7 +104,7 @@ async def _run(options: argparse.Namespace, folder: Path) -> dict[str, object]:
     return {"writes": rows, "failover_s": [round(each, 3) for each in rounds]} | state
 
 
-def _files(folder: Path, authority: Authority) -> list[Path]:
+def _files(directory: Path, authority: Authority) -> list[Path]:
     """Write the root certificate, and a certificate and key for localhost, to PEM files.
 
     Return the paths of these files.
@@ -112,7 +112,7 @@ def _files(folder: Path, authority: Authority) -> list[Path]:
     certificate, key = authority.issue("localhost")
     paths = []
     for name, text in [("root", authority.root.decode()), ("cert", certificate), ("key", key)]:
-        path = folder / f"etcd-{name}.pem"
+        path = directory / f"etcd-{name}.pem"
         path.touch(0o600)
         path.write_text(text)
         paths.append(path)
@@ -193,10 +193,10 @@ def main() -> None:
         parser.error("--peer etcd: there is no etcd here; install the package etcd-server")
     try:
         with (  # not in /tmp, which is in memory on some machines
-            tempfile.TemporaryDirectory(prefix="shoal-consensus-", dir="/var/tmp") as folder,
+            tempfile.TemporaryDirectory(prefix="shoal-consensus-", dir="/var/tmp") as directory,
             asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
         ):
-            result = runner.run(_run(options, Path(folder)))
+            result = runner.run(_run(options, Path(directory)))
     except (asyncio.CancelledError, KeyboardInterrupt):
         sys.exit("stopped; nothing is left behind")
     except (OSError, ValueError) as error:  # TimeoutError is a subclass of OSError

@@ -121,7 +121,7 @@ class Worker:
 
 
 def _settings_file(settings: Settings) -> Path:
-    file = Path(f"{settings.folder}.json")
+    file = Path(f"{settings.directory}.json")
     file.touch(0o600)
     file.write_bytes(msgspec.json.encode(settings))
     return file
@@ -130,22 +130,22 @@ def _settings_file(settings: Settings) -> Path:
 class Managers:
     """Three managers that form a cluster."""
 
-    def __init__(self, folder: Path, authority: Authority, profile: str) -> None:
+    def __init__(self, directory: Path, authority: Authority, profile: str) -> None:
         self._leads: asyncio.Queue[tuple[Worker, News]] = asyncio.Queue(64)
-        self._folder, self._authority = folder, authority
-        self.workers = [self._worker(folder, authority, number, profile) for number in range(3)]
+        self._directory, self._authority = directory, authority
+        self.workers = [self._worker(directory, authority, number, profile) for number in range(3)]
         self.leader = self.workers[0]
 
-    def _worker(self, folder: Path, authority: Authority, number: int, profile: str) -> Worker:
+    def _worker(self, directory: Path, authority: Authority, number: int, profile: str) -> Worker:
         """Prepare a manager, without starting it. Manager number 0 creates the cluster."""
         certificate, key = authority.issue(f"node{number}")
         address = f"127.0.0.1:{free_port()}"
-        home = folder / f"member{number}"
+        home = directory / f"member{number}"
         home.mkdir()
         settings = Settings(
             member=Member(f"raft{number}", f"node{number}", address, learner=True),
             cluster_id=CLUSTER,
-            folder=str(home),
+            directory=str(home),
             front_port=free_port(),
             root=authority.root.decode(),
             certificate=certificate,
@@ -193,7 +193,7 @@ class Managers:
 
         Return the measured values, and the new manager, which is still running.
         """
-        joiner = self._worker(self._folder, self._authority, len(self.workers), "")
+        joiner = self._worker(self._directory, self._authority, len(self.workers), "")
         await joiner.start()
         self.workers.append(joiner)
         result = await self.leader.ask(Order(add=joiner.settings.member, load=load))

@@ -20,13 +20,15 @@ READY_S = 15.0
 class Etcd:
     """A cluster of etcd, which runs from `start` to `stop`."""
 
-    def __init__(self, folder: Path, free_port: Callable[[], int], credentials: list[Path]) -> None:
+    def __init__(
+        self, directory: Path, free_port: Callable[[], int], credentials: list[Path]
+    ) -> None:
         """Prepare the cluster.
 
         `credentials` are PEM files: a root certificate, and a certificate for localhost with its
         key.
         """
-        self._folder = folder
+        self._directory = directory
         self._credentials = [str(path) for path in credentials]
         self._peers = [free_port() for _ in range(3)]
         self._clients = [free_port() for _ in range(3)]
@@ -39,7 +41,7 @@ class Etcd:
 
     async def start(self) -> None:
         """Start the cluster. Raises OSError if etcd is not installed or does not become ready."""
-        self._folder.mkdir()
+        self._directory.mkdir()
         members = ",".join(f"m{i}=https://localhost:{port}" for i, port in enumerate(self._peers))
         for number in range(3):
             self._processes.append(self._spawn(number, members))
@@ -49,7 +51,7 @@ class Etcd:
                 while not await asyncio.to_thread(self._find_leader):  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
         except TimeoutError as error:
-            log = (self._folder / "m0.log").read_text()[-500:]
+            log = (self._directory / "m0.log").read_text()[-500:]
             raise OSError(f"etcd does not get ready; the end of its log: {log}") from error
 
     async def load(self, load: Load) -> dict[str, float]:
@@ -67,7 +69,7 @@ class Etcd:
         peer = self._peers[number]
         options = {
             "name": f"m{number}",
-            "data-dir": str(self._folder / f"m{number}"),
+            "data-dir": str(self._directory / f"m{number}"),
             "listen-peer-urls": f"https://127.0.0.1:{peer}",
             "initial-advertise-peer-urls": f"https://localhost:{peer}",
             "listen-client-urls": client,
@@ -81,7 +83,7 @@ class Etcd:
             "logger": "zap",
             "log-level": "warn",
         }
-        with (self._folder / f"m{number}.log").open("wb") as log:
+        with (self._directory / f"m{number}.log").open("wb") as log:
             return subprocess.Popen(
                 # `setpriv` ends etcd together with the benchmark
                 [

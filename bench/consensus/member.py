@@ -60,7 +60,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     member: Member
     cluster_id: str
-    folder: str
+    directory: str
     front_port: int  # port for plain HTTP on loopback, for a client in another process
     root: str
     certificate: str
@@ -118,7 +118,7 @@ class Process:
         self._raft = RaftNode(
             member_id=settings.member.id,
             config=RaftConfig(),
-            disk=FileDisk(Path(settings.folder), settings.member.id),
+            disk=FileDisk(Path(settings.directory), settings.member.id),
             network=self._peers,
             machine=self._store,
             rng=random.Random(),
@@ -127,7 +127,7 @@ class Process:
     async def run(self) -> None:
         settings = self._settings
         if settings.first:
-            disk = FileDisk(Path(settings.folder), settings.member.id)
+            disk = FileDisk(Path(settings.directory), settings.member.id)
             await bootstrap(disk, settings.member)
             await disk.close()
         gc.freeze()  # exclude existing objects from garbage collection, as the daemon does
@@ -259,7 +259,7 @@ class Process:
             pieces = live_backup(
                 self._store, self._settings.member.node_id, status.term, now, is_current=True
             )
-            with open(f"{self._settings.folder}.backup", "wb") as file:  # noqa: ASYNC230
+            with open(f"{self._settings.directory}.backup", "wb") as file:  # noqa: ASYNC230
                 while piece := await asyncio.to_thread(next, pieces, b""):
                     size += file.write(piece)
             took = time.monotonic() - began

@@ -325,13 +325,13 @@ def idle(engine: HttpEngine) -> dict[str, dict[str, float]]:
 # --- all measurements
 
 
-def archive(folder: Path) -> tuple[bytes, bytes]:
+def archive(directory: Path) -> tuple[bytes, bytes]:
     """Return the image archive for the engines, and its lowest layer for the runtimes."""
     base = images.base_layer()
     line = b"a line of a log as programs write them, of one hundred bytes with its end".ljust(99)
     data = ((line + b"\n") * (_LINES // 100 + 1))[:_LINES]
     lines = images.layer({"lines": images.File(data)})
-    path = images.archive(folder / "image.tar", IMAGE, [base, lines], {"Cmd": ["sh"]})
+    path = images.archive(directory / "image.tar", IMAGE, [base, lines], {"Cmd": ["sh"]})
     return path.read_bytes(), base
 
 
@@ -406,7 +406,7 @@ def _goals(result: dict[str, Any]) -> Iterator[Goal]:
             yield Goal(what, ratio, goal, at_least=goal > 1)
     yield Goal("last ten starts of many : first ten", ours["last_ms"] / ours["first_ms"], 1.5)
     whole = sum(each["pss_mb"] for each in result["idle"]["shoal"].values())
-    yield Goal("MB of daemon and keeper, idle (PSS)", whole, 60)
+    yield Goal("MB of daemon and shim, idle (PSS)", whole, 60)
 
 
 # --- output
@@ -495,8 +495,8 @@ def main() -> None:
         parser.error("run it as root, because it creates containers")
     enter_own_mounts()
     try:
-        with tempfile.TemporaryDirectory(prefix="shoal-containers-", dir="/var/tmp") as folder:
-            result = measure(peers, QUICK if options.quick else FULL, Path(folder))
+        with tempfile.TemporaryDirectory(prefix="shoal-containers-", dir="/var/tmp") as directory:
+            result = measure(peers, QUICK if options.quick else FULL, Path(directory))
     except KeyboardInterrupt:
         sys.exit("stopped; nothing is left behind")
     except (Failed, OSError) as error:

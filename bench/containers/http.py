@@ -106,8 +106,8 @@ class Namespaces:
 class HttpEngine(abc.ABC):
     """An engine that is controlled through Docker's API.
 
-    `name` is shown in the results. `base` is the folder with all data of the engine. The engine's
-    own processes have this path in their command lines, so `processes` can find them.
+    `name` is shown in the results. `base` is the directory with all data of the engine. The
+    engine's own processes have this path in their command lines, so `processes` can find them.
     """
 
     def __init__(self, name: str, base: Path) -> None:
@@ -221,7 +221,7 @@ class HttpEngine(abc.ABC):
     # --- end of the engine
 
     def close(self) -> None:
-        """Remove the containers, stop the daemon, wait for its processes, and delete its folder."""
+        """Remove the containers, stop the daemon, wait for its processes, and delete its files."""
         if self._daemon is not None and self._daemon.poll() is None:
             with contextlib.suppress(OSError, Failed):
                 for found in json.loads(self.api.ask("GET", "/containers/json?all=1")):
@@ -260,13 +260,13 @@ class Shoald(HttpEngine):
 
         Then start the daemon, and load the image.
         """
-        folders = [str(_PROJECT / name) for name in _PACKAGES]
+        directories = [str(_PROJECT / name) for name in _PACKAGES]
         compiling = [
             sys.executable,
             "-m",
             "compileall",
             "-q",
-            *folders,
+            *directories,
             sysconfig.get_path("purelib"),
         ]
         subprocess.run(compiling, env={**os.environ, **self._environment()}, check=False)

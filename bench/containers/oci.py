@@ -34,8 +34,8 @@ _RUN_S = 30
 class Runtime:
     """Runs containers with crun or runc.
 
-    The bundle is created before the measured start. The root file system is a plain folder, while
-    the engines mount an overlay.
+    The bundle is created before the measured start. The root file system is a plain directory,
+    while the engines mount an overlay.
     """
 
     def __init__(self, program: str, base: Path, layer: bytes) -> None:

@@ -84,8 +84,8 @@ def mounts(pid: int) -> int:
 
 def cgroups(parent: str) -> int:
     """Return the number of cgroups directly below `parent`, with cgroup v1 in all hierarchies."""
-    folders = (_CGROUPS / parent, *_CGROUPS.glob(f"*/{parent}"))
-    return sum(path.is_dir() for folder in folders for path in folder.glob("*"))
+    directories = (_CGROUPS / parent, *_CGROUPS.glob(f"*/{parent}"))
+    return sum(path.is_dir() for directory in directories for path in directory.glob("*"))
 
 
 def remove_cgroup(parent: str) -> None:

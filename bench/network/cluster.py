@@ -59,9 +59,9 @@ def reachable(machines: int, turns: int, report: Report) -> None:
 
 
 def _prepare(cluster: Cluster) -> Api:
-    archive = images.busybox(cluster.folder / "busybox.tar")
+    archive = images.busybox(cluster.directory / "busybox.tar")
     load = images.archive(
-        cluster.folder / "load.tar", "load:latest", [images.base_layer(), _program_layer()], {}
+        cluster.directory / "load.tar", "load:latest", [images.base_layer(), _program_layer()], {}
     )
     cluster.load(archive, load)
     api = cluster.machines[0].api

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from bench.containers.procs import remove_cgroup
-from bench.docker_swarm import DockerCluster, hide_shared_folders
+from bench.docker_swarm import DockerCluster, hide_shared_directories
 from bench.network.compare import PORT, SINK, Size, Way, compare, server
 from bench.network.report import Report
 from bench.network.tools import BenchError, Place, running
@@ -45,8 +45,8 @@ async def haproxy(place: Place, backend: str) -> AsyncIterator[int]:
     ]  # fmt: skip
     for port, target in ((PROXY_PORT, PORT), (PROXY_SINK, SINK)):
         lines += [f"listen p{port}", f"  bind :{port}", f"  server s {backend}:{target}"]
-    with tempfile.TemporaryDirectory() as folder:
-        config = Path(folder) / "haproxy.cfg"
+    with tempfile.TemporaryDirectory() as directory:
+        config = Path(directory) / "haproxy.cfg"
         config.write_text("\n".join(lines) + "\n")
         async with running(place, "haproxy", "-db", "-f", str(config)) as pid:
             wait_until(lambda: _listens(place), "haproxy listens", 10)
@@ -92,7 +92,7 @@ class Dockerd:
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
-        self._socket = f"unix://{machine.folder}/docker.sock"
+        self._socket = f"unix://{machine.directory}/docker.sock"
         self._process: subprocess.Popen[bytes] | None = None
         self._group = f"{_PREFIX}-{machine.name}-{os.getpid()}"
 
@@ -103,8 +103,8 @@ class Dockerd:
 
     def start(self) -> None:
         self.machine.boot()
-        hide_shared_folders(self.machine)
-        base = self.machine.folder
+        hide_shared_directories(self.machine)
+        base = self.machine.directory
         (base / "none.json").write_text("{}")
         words = [
             "dockerd", "--host", self._socket, "--data-root", f"{base}/data",

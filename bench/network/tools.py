@@ -38,12 +38,12 @@ class Load(NamedTuple):
 
 @cache
 def program(source: str = "network_load.c") -> str:
-    """Compile a program of this folder, and return its path. Raises BenchError if cc is missing."""
+    """Compile a program of this directory, and return its path. Raises BenchError without cc."""
     if shutil.which("cc") is None:
         raise BenchError("the load is a C program: apt-get install gcc libc6-dev")
-    folder = tempfile.mkdtemp(prefix="shoal-bench-")
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    path = Path(folder) / "load"
+    directory = tempfile.mkdtemp(prefix="shoal-bench-")
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    path = Path(directory) / "load"
     subprocess.run(["cc", "-O2", "-o", path, Path(__file__).with_name(source)], check=True)
     return str(path)
 

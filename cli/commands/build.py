@@ -180,7 +180,7 @@ def build(
     if path == "-":
         context = build_context.from_stream(stdin, dockerfile)
     else:
-        context = build_context.from_folder(Path(path), dockerfile, stdin)
+        context = build_context.from_directory(Path(path), dockerfile, stdin)
     built: list[str] = []
     targets = build_caches.read(given["cache_to"], "--cache-to")
     sources = build_caches.read(given["cache_from"], "--cache-from")

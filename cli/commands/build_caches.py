@@ -1,7 +1,7 @@
 """Implements `--cache-from` and `--cache-to` of `shoal build`, which share results of build steps.
 
 The history of an image lists the steps that created its layers, so an image can serve as a cache.
-It can be saved in a registry, or as an archive in a folder.
+It can be saved in a registry, or as an archive in a directory.
 """
 
 import contextlib
@@ -24,13 +24,13 @@ _CHUNK = 1024 * 1024
 
 
 class Cache(NamedTuple):
-    """A place for a build cache: the image named `image`, or an archive in `folder`.
+    """A place for a build cache: the image named `image`, or an archive in `directory`.
 
     If both are empty, the built image itself is the cache.
     """
 
     image: str = ""
-    folder: Path | None = None
+    directory: Path | None = None
     every_stage: bool = False  # whether to save the images of all build stages (mode=max)
 
 
@@ -55,7 +55,7 @@ def _one(text: str, option: str) -> Cache:
     if mode == "max" and kind != "local":
         raise CliError(f"{option} {text}: mode=max is for type=local only; leave it out")
     if kind == "local":
-        return Cache(folder=Path(value), every_stage=mode == "max")
+        return Cache(directory=Path(value), every_stage=mode == "max")
     return Cache(image=value)
 
 
@@ -63,14 +63,14 @@ def _one(text: str, option: str) -> Cache:
 def loaded(client: Client, caches: Sequence[Cache]) -> Iterator[list[str]]:
     """Yield the names of the images that serve as caches.
 
-    Caches in folders are loaded into the daemon, and removed from it when this context ends. A
-    folder without a cache is left out. Raises CliError.
+    Caches in directories are loaded into the daemon, and removed from it when this context ends. A
+    directory without a cache is left out. Raises CliError.
     """
     names, found = [cache.image for cache in caches if cache.image], list[str]()
     try:
         for cache in caches:
-            if cache.folder is not None:
-                found += _load(client, cache.folder / _ARCHIVE)
+            if cache.directory is not None:
+                found += _load(client, cache.directory / _ARCHIVE)
         yield names + found
     finally:
         _remove(client, found)
@@ -111,8 +111,8 @@ def save(client: Client, caches: Sequence[Cache], stages: Sequence[str]) -> None
     for cache in caches:
         if cache.image:
             _push(client, cache.image, stages[-1])
-        elif cache.folder is not None:
-            _write(client, cache.folder, stages if cache.every_stage else stages[-1:])
+        elif cache.directory is not None:
+            _write(client, cache.directory, stages if cache.every_stage else stages[-1:])
 
 
 def _push(client: Client, name: str, image: str) -> None:
@@ -133,22 +133,22 @@ def _push(client: Client, name: str, image: str) -> None:
             raise CliError(f"--cache-to {name}: {item['error']}")
 
 
-def _write(client: Client, folder: Path, images: Sequence[str]) -> None:
-    """Write an archive with `images` to `folder`. Once complete, it replaces an older archive."""
+def _write(client: Client, directory: Path, images: Sequence[str]) -> None:
+    """Write an archive with `images` to `directory`. Once complete, it replaces an older one."""
     mark, names = uuid.uuid4().hex[:12], list[str]()
-    new = folder / f"{_ARCHIVE}.{mark}"
+    new = directory / f"{_ARCHIVE}.{mark}"
     try:
         for number, image in enumerate(dict.fromkeys(images)):
             client.post(f"/images/{image}/tag", repo=_NAME, tag=f"{mark}-{number}")
             names.append(f"{_NAME}:{mark}-{number}")
         answer = client.open("GET", "/images/get", query={"names": names})
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
         with new.open("wb") as out:
             while data := answer.read(_CHUNK):
                 out.write(data)
-        new.replace(folder / _ARCHIVE)
+        new.replace(directory / _ARCHIVE)
     except OSError as error:
-        raise CliError(f"--cache-to {folder}: {error.strerror}") from error
+        raise CliError(f"--cache-to {directory}: {error.strerror}") from error
     finally:
         new.unlink(missing_ok=True)
         _remove(client, names)

@@ -1,4 +1,4 @@
-"""Creates the tar archive that `shoal build` sends: usually a folder without its ignored files.
+"""Creates the tar archive that `shoal build` sends: usually a directory without its ignored files.
 
 The archive is created while it is sent, so it needs no space on the disk.
 """
@@ -16,7 +16,7 @@ from cli.flags import small_files
 from common.docker.dockerignore import FILE, DockerIgnore, names
 
 CHUNK = 1024 * 1024
-# Name in the archive for a Dockerfile that `-f` takes from standard input or from another folder
+# Name in the archive for a Dockerfile that `-f` takes from standard input or from another directory
 _ELSEWHERE = ".dockerfile-from-elsewhere"
 _PACKED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ")
 _Piece = tarfile.TarInfo | bytes  # the header of a file, or some of its data
@@ -25,7 +25,7 @@ _Piece = tarfile.TarInfo | bytes  # the header of a file, or some of its data
 class Context(NamedTuple):
     """The build context as a tar archive, and the name of the Dockerfile in it.
 
-    After the last chunk of a folder, `digest` returns a digest of its files without their times.
+    After the last chunk of a directory, `digest` returns a digest of its files without their times.
     """
 
     chunks: Iterator[bytes]
@@ -33,15 +33,15 @@ class Context(NamedTuple):
     digest: Callable[[], str] = str
 
 
-def from_folder(folder: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
-    """Return the build context for a folder. Raises CliError.
+def from_directory(directory: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
+    """Return the build context for a directory. Raises CliError.
 
-    `dockerfile` is a path, "" for the Dockerfile in the folder, or "-" for standard input.
+    `dockerfile` is a path, "" for the Dockerfile in the directory, or "-" for standard input.
     """
-    if not folder.is_dir():
+    if not directory.is_dir():
         raise CliError(
-            f"{folder} is not a directory: name the directory with the files for the build (for a "
-            "Git repository, clone it first)"
+            f"{directory} is not a directory: name the directory with the files for the build (for "
+            "a Git repository, clone it first)"
         )
     extra, name, listing = b"", "Dockerfile", None
     if dockerfile == "-":
@@ -51,14 +51,14 @@ def from_folder(folder: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
     elif dockerfile:
         path = Path(dockerfile).resolve()
         try:
-            name = path.relative_to(folder.resolve()).as_posix()
-        except ValueError:  # the Dockerfile is outside the folder
+            name = path.relative_to(directory.resolve()).as_posix()
+        except ValueError:  # the Dockerfile is outside the directory
             extra, name, listing = _read(path), _ELSEWHERE, Path(f"{path}{FILE}")
-    elif not (folder / name).exists() and (folder / name.lower()).exists():
+    elif not (directory / name).exists() and (directory / name.lower()).exists():
         name = name.lower()
-    if not extra and not (folder / name).is_file():
-        raise CliError(f"there is no {folder / name}: name the Dockerfile with -f")
-    text = _ignored([listing or folder / f"{name}{FILE}", folder / FILE])
+    if not extra and not (directory / name).is_file():
+        raise CliError(f"there is no {directory / name}: name the Dockerfile with -f")
+    text = _ignored([listing or directory / f"{name}{FILE}", directory / FILE])
     more = {}
     # Add the Dockerfile and a .dockerignore file for it, which lists both: COPY must ignore them.
     if extra:
@@ -67,7 +67,7 @@ def from_folder(folder: Path, dockerfile: str, stdin: IO[bytes]) -> Context:
     total = hashlib.sha256()
 
     def chunks() -> Iterator[bytes]:
-        for piece in _packed(folder, DockerIgnore(text), name, more):
+        for piece in _packed(directory, DockerIgnore(text), name, more):
             if isinstance(piece, bytes):
                 total.update(piece)
                 yield piece
@@ -131,24 +131,24 @@ def _ignored(listings: list[Path]) -> str:
 
 
 def _packed(
-    folder: Path, ignored: DockerIgnore, dockerfile: str, more: dict[str, bytes]
+    directory: Path, ignored: DockerIgnore, dockerfile: str, more: dict[str, bytes]
 ) -> Iterator[_Piece]:
     # Always send these files. The daemon needs them, and removes them itself if they are ignored.
     always = {dockerfile, FILE, *names(dockerfile)}
     linked: dict[tuple[int, int], str] = {}
     try:
-        for path in _walk(folder, "", ignored, always):
-            yield from _member(folder / path, path, linked)
+        for path in _walk(directory, "", ignored, always):
+            yield from _member(directory / path, path, linked)
     except OSError as error:
-        name = error.filename or folder
+        name = error.filename or directory
         raise CliError(f"cannot read {name}: {error.strerror}; ignore it in {FILE}?") from error
     for name, data in more.items():
         yield _text(name, data)
     yield _END
 
 
-def _walk(folder: Path, below: str, ignored: DockerIgnore, always: set[str]) -> Iterator[str]:
-    for entry in sorted(os.scandir(folder / below), key=lambda entry: entry.name):
+def _walk(directory: Path, below: str, ignored: DockerIgnore, always: set[str]) -> Iterator[str]:
+    for entry in sorted(os.scandir(directory / below), key=lambda entry: entry.name):
         path = f"{below}/{entry.name}".lstrip("/")
         out = path in ignored and path not in always
         if not out:
@@ -156,9 +156,9 @@ def _walk(folder: Path, below: str, ignored: DockerIgnore, always: set[str]) -> 
         if entry.is_dir(follow_symlinks=False):
             holds = any(name.startswith(f"{path}/") for name in always)
             if not out or ignored.has_exceptions or holds:
-                for inner in _walk(folder, path, ignored, always):
-                    # Send an ignored folder if it contains a file that is not ignored. This
-                    # preserves the folder's mode and time.
+                for inner in _walk(directory, path, ignored, always):
+                    # Send an ignored directory if it contains a file that is not ignored. This
+                    # preserves the directory's mode and time.
                     if out:
                         yield path
                         out = False

@@ -97,8 +97,8 @@ def _copy_out(client: Client, ref: str, path: str, target: str, how: How) -> Non
     if target == "-":
         shutil.copyfileobj(response, sys.stdout.buffer, CHUNK)
         return
-    is_folder = bool(_told(response)["mode"] & _GO_DIRECTORY)
-    if target.endswith("/") and not here.is_dir() and not is_folder:
+    is_directory = bool(_told(response)["mode"] & _GO_DIRECTORY)
+    if target.endswith("/") and not here.is_dir() and not is_directory:
         raise CliError(f"cannot copy to {target}: there is no such directory; create it first")
     if here.is_dir():
         parent, name = here, PurePosixPath(path).name
@@ -107,7 +107,7 @@ def _copy_out(client: Client, ref: str, path: str, target: str, how: How) -> Non
         parent, name = here.parent, here.name
     if not parent.is_dir():
         raise CliError(f"cannot copy to {target}: there is no directory {parent}; create it first")
-    if is_folder and here.exists() and not here.is_dir():
+    if is_directory and here.exists() and not here.is_dir():
         raise CliError(f"cannot copy the directory {path} over the file {target}; name a directory")
     with tarfile.open(fileobj=response, mode="r|") as archive:
         unpack(archive, parent, name, owners=how.owners)
@@ -122,7 +122,7 @@ def _copy_in(client: Client, source: str, ref: str, path: str, how: How) -> None
     here = Path(source)
     if not here.exists() and not (here.is_symlink() and not how.follow):
         raise CliError(f"{source}: there is no such file or directory")
-    folder, name = _destination(client, here, source, ref, path)
+    directory, name = _destination(client, here, source, ref, path)
     if how.follow or source.endswith(("/", "/.")):
         here = here.resolve()
     with tempfile.TemporaryFile() as packed:
@@ -132,22 +132,22 @@ def _copy_in(client: Client, source: str, ref: str, path: str, how: How) -> None
         except OSError as error:
             raise CliError(f"cannot read {error.filename}: {error.strerror}") from error
         packed.seek(0)
-        _send(client, ref, folder, packed, how)
+        _send(client, ref, directory, packed, how)
 
 
 def _destination(client: Client, here: Path, source: str, ref: str, path: str) -> tuple[str, str]:
-    """Return the container's folder for the copy, and the name that the copy gets there.
+    """Return the container's directory for the copy, and the name that the copy gets there.
 
-    The name "." means that only the contents of a folder are copied. Raises CliError.
+    The name "." means that only the contents of a directory are copied. Raises CliError.
     """
     try:
         there, found = _followed(client, ref, path)
     except ApiError as error:
         if error.status == 404:
             raise
-        folder = path if path.endswith(("/", "/.")) else PurePosixPath(path).parent
+        directory = path if path.endswith(("/", "/.")) else PurePosixPath(path).parent
         raise CliError(
-            f"container {ref}: there is no directory {folder}; create it first"
+            f"container {ref}: there is no directory {directory}; create it first"
         ) from error
     if found is None and path.endswith("/") and not here.is_dir():
         raise CliError(f"container {ref}: there is no directory {path}; create it first")
@@ -185,11 +185,11 @@ def _stat(client: Client, ref: str, path: str) -> dict[str, Any] | None:
         return None
 
 
-def _send(client: Client, ref: str, folder: str, packed: IO[bytes], how: How) -> None:
+def _send(client: Client, ref: str, directory: str, packed: IO[bytes], how: How) -> None:
     client.open(
         "PUT",
         f"/containers/{ref}/archive",
-        query={"path": folder, "noOverwriteDirNonDir": True, "copyUIDGID": how.owners},
+        query={"path": directory, "noOverwriteDirNonDir": True, "copyUIDGID": how.owners},
         body=_chunks(packed),
         content_type="application/x-tar",
         patient=True,

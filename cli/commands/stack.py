@@ -348,7 +348,7 @@ def _spec(
     from common.compose import project, stack
 
     request = project.Request(
-        folder=_working_folder(),
+        directory=_working_directory(),
         files=tuple(map(Path, files)),
         env_files=env_files,
         name=name or "",
@@ -376,8 +376,8 @@ def _read_file(path: Path) -> bytes:
         return file.read(FILE_BYTES_MAX + 1)
 
 
-def _working_folder() -> Path:
-    """Return the current folder. Like $PWD in a shell, its path can contain symbolic links."""
+def _working_directory() -> Path:
+    """Return the current directory. Like $PWD in a shell, its path can contain symbolic links."""
     named = Path(os.environ.get("PWD", ""))
     with contextlib.suppress(OSError):
         if named.is_absolute() and named.samefile("."):

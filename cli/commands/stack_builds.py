@@ -109,7 +109,7 @@ def _context(build: Build) -> build_context.Context:
         raise CliError(
             f"there is no {build.context / names[0]}; correct context: or dockerfile: under build:"
         )
-    return build_context.from_folder(build.context, build.dockerfile, io.BytesIO())
+    return build_context.from_directory(build.context, build.dockerfile, io.BytesIO())
 
 
 def _sources(build: Build, context: build_context.Context) -> str:

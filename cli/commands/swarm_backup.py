@@ -14,7 +14,7 @@ from cli.output import backup as texts
 from cli.output import format as fmt
 from cli.output.command import pass_client, text_option
 from cli.output.new_file import new_file
-from common.config import BACKUPS_FOLDER
+from common.config import BACKUPS_DIRECTORY
 from common.errors import ShoalError
 from common.model.base import to_builtins
 
@@ -230,8 +230,8 @@ def explain_backups(client: Client) -> None:
 
     Creates the key if there is none.
     """
-    folder = f"{client.get('/info')['DockerRootDir']}/{BACKUPS_FOLDER}"
-    click.echo(f"Each manager keeps its newest 7 backups in {folder}.")
+    directory = f"{client.get('/info')['DockerRootDir']}/{BACKUPS_DIRECTORY}"
+    click.echo(f"Each manager keeps its newest 7 backups in {directory}.")
     if sys.stdout.isatty():
         click.echo()
         _show_key(client, rotate=False, err=False)

@@ -1,7 +1,7 @@
 """Implements `shoal uninstall`, which deletes all data of Shoal on this machine.
 
 If containers or network interfaces are left, the command starts a daemon once more. The daemon
-removes them, together with firewall rules, cgroups and mounts. Then the daemon's folders are
+removes them, together with firewall rules, cgroups and mounts. Then the daemon's directories are
 deleted, but not the contents of file systems mounted in them.
 """
 
@@ -26,11 +26,11 @@ from common.disk.mount_table import read_mounts
 from common.disk.remove_tree import remove_tree
 from common.errors import Invalid
 
-_PYTHON = (sys.executable, "-P", "-m")  # -P: do not import modules from the current folder
+_PYTHON = (sys.executable, "-P", "-m")  # -P: do not import modules from the current directory
 _CODE = str(Path(__file__).resolve().parents[2])  # in a wheel, Python does not search there
 _CONFIG = Path("/etc/shoal/shoald.toml")
-# Seconds to wait until the keeper process has ended. It starts containers, and ends after them.
-_KEEPER_END_S = 3.0
+# Seconds to wait until the shim process has ended. It starts containers, and ends after them.
+_SHIM_END_S = 3.0
 
 
 @click.command()
@@ -70,11 +70,11 @@ def uninstall(
         raise CliError(f"there is no {settings.state_dir}; give the daemon's file with --config")
     run_dir = settings.run_dir
     data = () if keep_data else (settings.state_dir,)
-    # Volumes are mounted in two folders beside `run_dir`: see `mount.py` and `cluster_mounts.py` in
-    # worker/volumes.
+    # Volumes are mounted in two directories beside `run_dir`: see `mount.py` and
+    # `cluster_mounts.py` in worker/volumes.
     mounts = ("volume-mounts", "cluster-volumes")
     beside = (run_dir.with_name(f"{run_dir.name}-{name}") for name in mounts)
-    folders = (*data, run_dir, *beside)
+    directories = (*data, run_dir, *beside)
     kept = (settings.state_dir / "volumes",) if keep_volumes else ()
     with _without_daemon(settings):
         runs = _has_containers(settings)
@@ -82,10 +82,10 @@ def uninstall(
         click.echo(f"This stops all containers. It keeps {settings.state_dir}, and deletes:")
     else:
         click.echo("This deletes all containers, images, volumes and cluster data in:")
-    for folder in filter(Path.exists, folders):
-        click.echo(f"  {folder}")
-    for folder in kept:
-        click.echo(f"It keeps {folder}.")
+    for directory in filter(Path.exists, directories):
+        click.echo(f"  {directory}")
+    for directory in kept:
+        click.echo(f"It keeps {directory}.")
     if dry_run:
         return
     if runs and not force:
@@ -95,7 +95,9 @@ def uninstall(
     if runs or _has_links(settings):
         _clean_up(settings, config, keep_data)
     with _without_daemon(settings):
-        left = [path for folder in folders for path in delete(folder, mount_points(), kept)]
+        left = [
+            path for directory in directories for path in delete(directory, mount_points(), kept)
+        ]
         remove_sockets(settings.api_hosts)
     for path in left:
         click.echo(f"{path} is kept: something is mounted there, or it cannot be deleted", err=True)
@@ -129,10 +131,10 @@ def _without_daemon(settings: DaemonConfig) -> Iterator[None]:
 def _has_containers(settings: DaemonConfig) -> bool:
     """Whether containers still run.
 
-    As long as they do, the keeper process holds a lock. The keeper process ends a moment after the
-    last container, so this function waits up to `_KEEPER_END_S` for the lock.
+    As long as they do, the shim process holds a lock. The shim process ends a moment after the
+    last container, so this function waits up to `_SHIM_END_S` for the lock.
     """
-    ends = time.monotonic() + _KEEPER_END_S
+    ends = time.monotonic() + _SHIM_END_S
     while time.monotonic() < ends:
         try:
             with open(settings.run_dir / "keeper.lock", "rb") as lock:
@@ -148,7 +150,7 @@ def _has_containers(settings: DaemonConfig) -> bool:
 def _has_links(settings: DaemonConfig) -> bool:
     """Whether network interfaces of a killed daemon are left.
 
-    The alias of such an interface begins with the daemon's state folder.
+    The alias of such an interface begins with the daemon's state directory.
     """
     for alias in Path("/sys/class/net").glob("*/ifalias"):
         with contextlib.suppress(OSError):  # the network interface was removed meanwhile
@@ -194,8 +196,8 @@ def _daemon(
 
     The function returns the command's output. Raises CliError if the daemon does not start.
     """
-    with tempfile.TemporaryDirectory() as folder, open(f"{folder}/log", "w+b") as log:
-        place = Path(folder, "shoal.sock")
+    with tempfile.TemporaryDirectory() as directory, open(f"{directory}/log", "w+b") as log:
+        place = Path(directory, "shoal.sock")
         start = [*_PYTHON, "node.main", "--host", f"unix://{place}"]
         start += ["--config", str(config)] if config is not None else []
         daemon = subprocess.Popen(
@@ -230,22 +232,22 @@ def _run(host: str, *command: str) -> str:
     return done.stdout.strip()
 
 
-# --- folders
+# --- directories
 
 
-def delete(folder: Path, mounts: frozenset[Path], kept: Iterable[Path] = ()) -> list[Path]:
-    """Delete `folder` with its contents, except for the file systems mounted in it, and `kept`.
+def delete(directory: Path, mounts: frozenset[Path], kept: Iterable[Path] = ()) -> list[Path]:
+    """Delete `directory` with its contents, except for the file systems mounted in it, and `kept`.
 
     `mounts` are all mount points. Returns the paths that are left, without `kept`.
     """
-    folder, kept = folder.resolve(), {path.resolve() for path in kept}
+    directory, kept = directory.resolve(), {path.resolve() for path in kept}
     protected = mounts | kept
     left: list[Path] = []
-    if folder.exists():
-        for entry in list(folder.iterdir()):
+    if directory.exists():
+        for entry in list(directory.iterdir()):
             left += _delete(entry, protected)
-        with contextlib.suppress(OSError):  # the folder is not empty, or a disk is mounted there
-            folder.rmdir()
+        with contextlib.suppress(OSError):  # the directory is not empty, or a disk is mounted there
+            directory.rmdir()
     return [path for path in left if path not in kept]
 
 

@@ -27,7 +27,7 @@ from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 
-PAGE = Path(__file__).with_name("page")  # `make console` creates this folder
+PAGE = Path(__file__).with_name("page")  # `make console` creates this directory
 BODY_MAX = 16 << 20  # maximum size of a request, in bytes
 _TOKEN = "X-Shoal-Token"
 # Prefix of the token in the subprotocol, the only header that a page can set for a WebSocket.

@@ -95,5 +95,5 @@ def _load(name: str, source: str) -> project.Project:
             2, "the console has no other files; use: shoal stack deploy", str(path)
         )
 
-    request = project.Request(folder=Path("/"), files=(Path(_NAME),), name=name)
+    request = project.Request(directory=Path("/"), files=(Path(_NAME),), name=name)
     return project.load(request, {}, read)

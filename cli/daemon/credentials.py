@@ -162,8 +162,8 @@ def _ask(helper: str, verb: str, text: str) -> str:
 
 
 def _file() -> Path:
-    folder = os.environ.get("DOCKER_CONFIG")
-    return (Path(folder) if folder else Path.home() / ".docker") / "config.json"
+    directory = os.environ.get("DOCKER_CONFIG")
+    return (Path(directory) if directory else Path.home() / ".docker") / "config.json"
 
 
 def _read() -> dict[str, Any]:

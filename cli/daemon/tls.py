@@ -20,9 +20,9 @@ def client_context(ca: str = "", certificate: str = "", key: str = "") -> ssl.SS
     Files that are not given come from DOCKER_CERT_PATH or ~/.docker. Raises CliError if a file
     cannot be read or is not valid.
     """
-    folder = Path(os.environ.get("DOCKER_CERT_PATH") or Path.home() / ".docker")
+    directory = Path(os.environ.get("DOCKER_CERT_PATH") or Path.home() / ".docker")
     ca, certificate, key = (
-        given or str(folder / name)
+        given or str(directory / name)
         for given, name in ((ca, "ca.pem"), (certificate, "cert.pem"), (key, "key.pem"))
     )
     for path in (ca, certificate, key):

@@ -87,16 +87,16 @@ class Port(NamedTuple):
 class Disk(NamedTuple):
     """The file system of the daemon's data.
 
-    `place` is the state folder, or its nearest existing parent folder.
+    `place` is the state directory, or its nearest existing parent directory.
     """
 
     place: str
     filesystem: str
     free: int  # bytes
     free_files: int  # number of files that can still be created; -1: no limit
-    types: bool  # whether folders store the types of their entries (d_type)
+    types: bool  # whether directories store the types of their entries (d_type)
     nearly_full: bool = False
-    # Folder in the state folder -> its size in bytes, if the disk is nearly full.
+    # Directory in the state directory -> its size in bytes, if the disk is nearly full.
     sizes: Mapping[str, int] = {}
 
 

@@ -34,7 +34,7 @@ _SYSCTLS = (
     "net.bridge.bridge-nf-call-iptables",
     "net.ipv4.conf.all.rp_filter",
 )
-_CONTROLLERS = ("cpu", "memory", "pids")  # folders of the controllers in cgroup version 1
+_CONTROLLERS = ("cpu", "memory", "pids")  # directories of the controllers in cgroup version 1
 _ARGUMENTS = ("/boot/firmware/cmdline.txt", "/boot/cmdline.txt")  # files of Raspberry Pi OS
 _TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
 _NFT_S = 5
@@ -85,9 +85,9 @@ def _system() -> frozenset[str]:
 
 def _kernel() -> Kernel:
     release = os.uname().release
-    folder = Path("/lib/modules", release)
+    directory = Path("/lib/modules", release)
     config = _text(f"/boot/config-{release}") or _own_config()
-    lists = _text(folder / "modules.builtin"), _text(folder / "modules.dep")
+    lists = _text(directory / "modules.builtin"), _text(directory / "modules.dep")
     modules = {
         name: "ready"
         if Path("/sys/module", name).exists()
@@ -216,8 +216,8 @@ def _synchronized() -> bool | None:
     return None if state < 0 else state != _TIME_ERROR
 
 
-def _disk(folder: Path) -> Disk:
-    place = next(path for path in (folder, *folder.parents) if path.is_dir())
+def _disk(directory: Path) -> Disk:
+    place = next(path for path in (directory, *directory.parents) if path.is_dir())
     room = disk_room.read_room(place)
     mount = mount_of(str(place.resolve()), read_mounts())
     return Disk(
@@ -227,18 +227,20 @@ def _disk(folder: Path) -> Disk:
         free_files=room.free_files if room.files else -1,
         types=_tells_types(place),
         nearly_full=room.is_low,
-        sizes=disk_room.sizes(folder, place) if room.is_low and os.access(place, os.R_OK) else {},
+        sizes=disk_room.sizes(directory, place)
+        if room.is_low and os.access(place, os.R_OK)
+        else {},
     )
 
 
-def _tells_types(folder: Path) -> bool:
-    """Whether readdir(3) returns the types of a folder's entries, which overlayfs needs."""
+def _tells_types(directory: Path) -> bool:
+    """Whether readdir(3) returns the types of a directory's entries, which overlayfs needs."""
     libc = ctypes.CDLL(None)
     libc.opendir.restype = libc.readdir.restype = ctypes.c_void_p
     libc.readdir.argtypes = libc.closedir.argtypes = [ctypes.c_void_p]
-    stream = libc.opendir(os.fsencode(folder))
+    stream = libc.opendir(os.fsencode(directory))
     if not stream:
-        return True  # this user may not read the folder, so assume that it stores the types
+        return True  # this user may not read the directory, so assume that it stores the types
     try:
         entry = libc.readdir(stream)
         # Fields of struct dirent: inode, offset, length, type.

@@ -324,7 +324,7 @@ def _time_service(facts: Facts) -> tuple[str, ...]:
 
 
 def _disk(facts: Facts) -> Iterator[Problem]:
-    disk, folder = facts.disk, facts.settings.state_dir
+    disk, directory = facts.disk, facts.settings.state_dir
     if disk.filesystem in _NO_OVERLAY or disk.filesystem.startswith("fuse"):
         text = f"{disk.place} is on {disk.filesystem}, which cannot hold containers"
         yield "error", f"{text}; put state_dir on ext4, xfs or btrfs", _state_dir(facts)
@@ -338,15 +338,15 @@ def _disk(facts: Facts) -> Iterator[Problem]:
     elif disk.filesystem in ("tmpfs", "ramfs"):
         text = f"{disk.place} is in memory: after a reboot the node has lost its cluster"
         yield "warning", text, _state_dir(facts)
-    yield from _room(disk, folder)
+    yield from _room(disk, directory)
 
 
 def _state_dir(facts: Facts) -> tuple[str, ...]:
     return _set(facts, "state_dir", '"/mnt/DISK/shoal"')
 
 
-def _room(disk: Disk, folder: str) -> Iterator[Problem]:
-    free = f"only {disk.free / _GIB:.1f} GiB are free for {folder}"
+def _room(disk: Disk, directory: str) -> Iterator[Problem]:
+    free = f"only {disk.free / _GIB:.1f} GiB are free for {directory}"
     taken = disk_room.largest(disk.sizes)
     more = f"; Shoal has there: {taken}" if taken else ""
     remedy = tuple(filter(None, [disk_room.remedy(disk.sizes)]))
@@ -357,7 +357,7 @@ def _room(disk: Disk, folder: str) -> Iterator[Problem]:
     elif disk.nearly_full:
         yield "warning", f"{free}: the disk is nearly full{more}", remedy
     if 0 <= disk.free_files < _FILES_MIN:
-        text = f"only {disk.free_files} more files fit on the disk of {folder}: pulls will fail"
+        text = f"only {disk.free_files} more files fit on the disk of {directory}: pulls will fail"
         yield "error", text, ()
 
 

@@ -21,14 +21,14 @@ _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _PASS = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY  # needs no permission to list
 
 
-def unpack(archive: tarfile.TarFile, folder: Path, name: str, *, owners: bool = False) -> None:
-    """Unpack an archive of one file or folder into `folder`, under the name `name`.
+def unpack(archive: tarfile.TarFile, directory: Path, name: str, *, owners: bool = False) -> None:
+    """Unpack an archive of one file or directory into `directory`, under the name `name`.
 
-    If `name` is "", only the contents of the archived folder are written. The new files belong to
-    the current user. If `owners` is set and the user is root, they keep the archive's owners.
+    If `name` is "", only the contents of the archived directory are written. The new files belong
+    to the current user. If `owners` is set and the user is root, they keep the archive's owners.
     Raises CliError.
     """
-    writer = _Writer(archive, folder, name, owners and os.geteuid() == 0)
+    writer = _Writer(archive, directory, name, owners and os.geteuid() == 0)
     for member in archive:
         inner = writer.path(member.name)
         if ".." in inner.parts or inner.is_absolute():
@@ -45,19 +45,19 @@ def unpack(archive: tarfile.TarFile, folder: Path, name: str, *, owners: bool = 
                 writer.write(member, inner)
         except (tarfile.TarError, OSError, ValueError, OverflowError) as error:
             reason = getattr(error, "strerror", None) or error
-            raise CliError(f"cannot write {folder / inner}: {reason}") from error
+            raise CliError(f"cannot write {directory / inner}: {reason}") from error
 
 
 class _Writer:
-    def __init__(self, archive: tarfile.TarFile, folder: Path, name: str, owners: bool) -> None:
+    def __init__(self, archive: tarfile.TarFile, directory: Path, name: str, owners: bool) -> None:
         self._archive = archive
-        self._folder = folder
+        self._directory = directory
         self._name = name
         self._owners = owners
         self._written: set[PurePosixPath] = set()  # all that hard links may name
 
     def path(self, name: str) -> PurePosixPath:
-        """Return where a member goes. The archive's top folder is `.` for `PATH/.`."""
+        """Return where a member goes. The archive's top directory is `.` for `PATH/.`."""
         return PurePosixPath(self._name, name.partition("/")[2].lstrip("/"))
 
     def write(self, member: tarfile.TarInfo, inner: PurePosixPath) -> None:
@@ -120,7 +120,7 @@ class _Writer:
 
     @contextlib.contextmanager
     def _parent(self, inner: PurePosixPath) -> Iterator[int]:
-        fd = os.open(self._folder, _PASS)
+        fd = os.open(self._directory, _PASS)
         try:
             for part in inner.parts[:-1]:
                 if (kind := _kind(fd, part)) == stat.S_IFLNK:

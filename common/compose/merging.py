@@ -12,7 +12,7 @@ from typing import Any
 
 from common.compose import builds, ports
 from common.compose.document import Override, Reset, refilled
-from common.compose.paths import Folder
+from common.compose.paths import Directory
 from common.compose.problems import Keys, Problems
 
 EXTENDS_MAX = 50  # maximum length of a chain of services that extend each other
@@ -28,10 +28,10 @@ _LISTS = ("dns", "dns_search", "tmpfs")  # keys whose value is a list or a singl
 _FILES = frozenset({"secrets", "configs"})  # sections with objects whose `file` is a path
 
 
-def normal(tree: Tree, folder: Folder) -> Tree:
-    """Return `tree` in the forms that `merged` needs. Relative paths are resolved from `folder`."""
+def normal(tree: Tree, directory: Directory) -> Tree:
+    """Return `tree` in the forms that `merged` needs. Relative paths start from `directory`."""
     marked: list[Keys] = []
-    tree = _normal(_unmarked(tree, (), marked), folder)
+    tree = _normal(_unmarked(tree, (), marked), directory)
     for *above, name in reversed(marked):  # inner marks first
         holder: Any = tree
         for key in above:
@@ -54,37 +54,39 @@ def _unmarked(value: Any, keys: Keys, marked: list[Keys]) -> Any:
     return plain(value) if isinstance(value, list) else value
 
 
-def _normal(tree: Tree, folder: Folder) -> Tree:
+def _normal(tree: Tree, directory: Directory) -> Tree:
     services = tree.get("services")
     if isinstance(services, dict):
         tree["services"] = {
-            name: _service(service, folder) if isinstance(service, dict) else service
+            name: _service(service, directory) if isinstance(service, dict) else service
             for name, service in services.items()
         }
     for kind in _FILES:
         if isinstance(files := tree.get(kind), dict):
-            tree[kind] = {name: _with_path(file, "file", folder) for name, file in files.items()}
+            tree[kind] = {name: _with_path(file, "file", directory) for name, file in files.items()}
     if isinstance(volumes := tree.get("volumes"), dict):
-        tree["volumes"] = {name: _bound(volume, folder) for name, volume in volumes.items()}
+        tree["volumes"] = {name: _bound(volume, directory) for name, volume in volumes.items()}
     return tree
 
 
-def _bound(volume: Any, folder: Folder) -> Any:
-    """Return `volume`. If the volume is a folder of the node, make `device` an absolute path."""
+def _bound(volume: Any, directory: Directory) -> Any:
+    """Return `volume`. If the volume is a directory of the node, make `device` an absolute path."""
     options = volume.get("driver_opts") if isinstance(volume, dict) else None
     if not isinstance(options, dict) or not isinstance(device := options.get("device"), str):
         return volume
     if "bind" not in str(options.get("o", "")).split(","):
         return volume
-    return volume | {"driver_opts": options | {"device": _bind_source(device, folder)}}
+    return volume | {"driver_opts": options | {"device": _bind_source(device, directory)}}
 
 
-def _service(service: Tree, folder: Folder) -> Tree:
+def _service(service: Tree, directory: Directory) -> Tree:
     service = _with_mappings(service)
     if isinstance(deploy := service.get("deploy"), dict):
         service["deploy"] = _with_mappings(deploy)
     if isinstance(build := service.get("build"), str | dict):
-        service["build"] = _build({"context": build} if isinstance(build, str) else build, folder)
+        service["build"] = _build(
+            {"context": build} if isinstance(build, str) else build, directory
+        )
     for name in ("depends_on", "networks"):
         if isinstance(value := service.get(name), list) and all(
             isinstance(each, str) for each in value
@@ -100,20 +102,20 @@ def _service(service: Tree, folder: Folder) -> Tree:
             for each in (addresses if isinstance(addresses, list) else [addresses])
         ]
     if isinstance(value := service.get("env_file"), list):
-        service["env_file"] = [_env_file(each, folder) for each in value]
+        service["env_file"] = [_env_file(each, directory) for each in value]
     if isinstance(value := service.get("volumes"), list):
-        service["volumes"] = [_volume(each, folder) for each in value]
+        service["volumes"] = [_volume(each, directory) for each in value]
     return service
 
 
-def _build(build: Tree, folder: Folder) -> Tree:
+def _build(build: Tree, directory: Directory) -> Tree:
     build = _with_mappings(build, ("args", "ssh"))
     is_remote = builds.REMOTE.match(str(build.get("context")))
-    return build if is_remote else dict(_with_path(build, "context", folder))
+    return build if is_remote else dict(_with_path(build, "context", directory))
 
 
-def with_contexts(tree: Tree, folder: Path) -> Tree:
-    """Return `tree` with `folder` as the context of each build that has none.
+def with_contexts(tree: Tree, directory: Path) -> Tree:
+    """Return `tree` with `directory` as the context of each build that has none.
 
     Call it after the merge: a later file that only adds `args` must not change the context.
     """
@@ -121,7 +123,7 @@ def with_contexts(tree: Tree, folder: Path) -> Tree:
         return tree
     return tree | {
         "services": {
-            name: service | {"build": build | {"context": str(folder)}}
+            name: service | {"build": build | {"context": str(directory)}}
             if isinstance(service, dict)
             and isinstance(build := service.get("build"), dict)
             and build.get("context") is None
@@ -146,28 +148,34 @@ def _assigned(text: str) -> tuple[str, str | None]:
     return str(name), after if found else None
 
 
-def _env_file(value: Any, folder: Folder) -> Any:
-    return folder.absolute(value) if isinstance(value, str) else _with_path(value, "path", folder)
+def _env_file(value: Any, directory: Directory) -> Any:
+    return (
+        directory.absolute(value)
+        if isinstance(value, str)
+        else _with_path(value, "path", directory)
+    )
 
 
-def _volume(value: Any, folder: Folder) -> Any:
+def _volume(value: Any, directory: Directory) -> Any:
     if isinstance(value, str):
         source, colon, rest = value.partition(":")
-        return refilled(value, _bind_source(source, folder) + colon + rest) if colon else value
+        return refilled(value, _bind_source(source, directory) + colon + rest) if colon else value
     if isinstance(value, dict) and isinstance(path := value.get("source"), str):
         is_path = value.get("type") == "bind"
-        return value | {"source": folder.absolute(path) if is_path else _bind_source(path, folder)}
+        return value | {
+            "source": directory.absolute(path) if is_path else _bind_source(path, directory)
+        }
     return value
 
 
-def _bind_source(text: str, folder: Folder) -> str:
+def _bind_source(text: str, directory: Directory) -> str:
     """Return the source of a mount. A relative path becomes absolute."""
-    return folder.absolute(text) if text.startswith((".", "~")) else text
+    return directory.absolute(text) if text.startswith((".", "~")) else text
 
 
-def _with_path(holder: Any, field: str, folder: Folder) -> Any:
+def _with_path(holder: Any, field: str, directory: Directory) -> Any:
     if isinstance(holder, dict) and isinstance(path := holder.get(field), str):
-        return holder | {field: folder.absolute(path)}
+        return holder | {field: directory.absolute(path)}
     return holder
 
 

@@ -1,4 +1,4 @@
-"""Resolves paths in compose files, which are relative to the project's folder."""
+"""Resolves paths in compose files, which are relative to the project's directory."""
 
 import os.path
 from pathlib import Path
@@ -7,8 +7,8 @@ from typing import NamedTuple
 from common.compose.document import refilled
 
 
-class Folder(NamedTuple):
-    """The folder to which paths are relative, and the home folder that ~ stands for."""
+class Directory(NamedTuple):
+    """The directory to which paths are relative, and the home directory that ~ stands for."""
 
     path: Path
     home: str = ""

@@ -15,7 +15,7 @@ from common.compose import document, env_files, merging
 from common.compose.decode_text import ReadFile, read_text
 from common.compose.document import Filled
 from common.compose.merging import Tree
-from common.compose.paths import Folder
+from common.compose.paths import Directory
 from common.compose.problems import Keys, Problems
 from common.compose.section import Section
 from common.compose.variables import substitute
@@ -36,7 +36,7 @@ class Project(msgspec.Struct, frozen=True):
     environment: Mapping[str, str]
     problems: Problems
     read_file: ReadFile
-    folder: Path  # in messages, the paths of files in this folder are relative to it
+    directory: Path  # in messages, the paths of files in this directory are relative to it
     name: str  # name of the stack; "" if it has none
 
     @property
@@ -53,7 +53,7 @@ class Project(msgspec.Struct, frozen=True):
 class Request(msgspec.Struct, frozen=True):
     """The compose files to read. Variables such as COMPOSE_FILE replace missing fields."""
 
-    folder: Path  # relative paths start from this folder
+    directory: Path  # relative paths start from this directory
     files: tuple[Path, ...] = ()
     env_files: tuple[Path, ...] = ()
     name: str = ""  # name of the stack
@@ -66,71 +66,72 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     Invalid.
     """
     problems = Problems()
-    reader = _Files(read_file, request.folder, problems)
+    reader = _Files(read_file, request.directory, problems)
     environment, files = outside, request.files
     if not files:  # .env can set COMPOSE_FILE
-        environment = _variables(reader, request, request.folder, outside)
-        files = _chosen(reader, request.folder, environment, problems)
-    files = tuple(file if file == STDIN else _absolute(request.folder, file) for file in files)
-    folder = request.folder if files[0] == STDIN else files[0].parent
-    if request.files or folder != request.folder:
-        environment = _variables(reader, request, folder, environment)
+        environment = _variables(reader, request, request.directory, outside)
+        files = _chosen(reader, request.directory, environment, problems)
+    files = tuple(file if file == STDIN else _absolute(request.directory, file) for file in files)
+    directory = request.directory if files[0] == STDIN else files[0].parent
+    if request.files or directory != request.directory:
+        environment = _variables(reader, request, directory, environment)
     loader = _Loader(files=reader, environment=environment, problems=problems)
     name = request.name or environment.get(_NAME, "") or loader.name(files)
     loader.environment |= {_NAME: name} if name else {}
-    trees = [tree for file in files for tree in loader.whole(file, folder)]
+    trees = [tree for file in files for tree in loader.whole(file, directory)]
     return Project(
-        tree=merging.with_contexts(merging.joined(trees), folder),
+        tree=merging.with_contexts(merging.joined(trees), directory),
         environment=loader.environment,
         problems=problems,
         read_file=read_file,
-        folder=request.folder,
+        directory=request.directory,
         name=name,
     )
 
 
-def _absolute(folder: Path, file: Path | str) -> Path:
-    return Path(os.path.normpath(folder / file))
+def _absolute(directory: Path, file: Path | str) -> Path:
+    return Path(os.path.normpath(directory / file))
 
 
 def _chosen(
-    reader: "_Files", folder: Path, environment: Mapping[str, str], problems: Problems
+    reader: "_Files", directory: Path, environment: Mapping[str, str], problems: Problems
 ) -> tuple[Path, ...]:
-    """Return the files that COMPOSE_FILE names, or else the nearest one in or above `folder`."""
+    """Return the files that COMPOSE_FILE names, or else the nearest one in or above `directory`."""
     separator = environment.get("COMPOSE_PATH_SEPARATOR") or ":"
     if named := [*filter(None, environment.get("COMPOSE_FILE", "").split(separator))]:
         return tuple(map(Path, named))
-    for path in (above / name for above in (folder, *folder.parents) for name in USUAL_NAMES):
+    for path in (above / name for above in (directory, *directory.parents) for name in USUAL_NAMES):
         if reader.exists(path):
-            if path.parent != folder:
+            if path.parent != directory:
                 problems.note((), f"the compose file is {path}")
             return (path,)
-    raise Invalid(f"there is no {USUAL_NAMES[0]} in {folder}: name the file with -f FILE")
+    raise Invalid(f"there is no {USUAL_NAMES[0]} in {directory}: name the file with -f FILE")
 
 
 def _variables(
-    reader: "_Files", request: Request, folder: Path, outside: Mapping[str, str]
+    reader: "_Files", request: Request, directory: Path, outside: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the variables in `outside` and in env files. `outside` has priority.
 
-    The env files are those in `request`, or else those in COMPOSE_ENV_FILES, or else `folder`/.env.
+    The env files are those in `request`, or else those in COMPOSE_ENV_FILES, or else
+    `directory`/.env.
     """
     named = request.env_files or tuple(
         map(Path, filter(None, outside.get("COMPOSE_ENV_FILES", "").split(",")))
     )
     if not named:
         is_off = outside.get("COMPOSE_DISABLE_ENV_FILE", "").lower() in ("1", "true")
-        named = (folder / ".env",) if not is_off and reader.exists(folder / ".env") else ()
-    return reader.variables([_absolute(request.folder, file) for file in named], outside)
+        named = (directory / ".env",) if not is_off and reader.exists(directory / ".env") else ()
+    return reader.variables([_absolute(request.directory, file) for file in named], outside)
 
 
 class _Files:
     """Reads env files and compose files. Each compose file is parsed only once."""
 
-    def __init__(self, read_file: ReadFile, folder: Path, problems: Problems) -> None:
-        """In messages, the paths of files in `folder` are relative to `folder`."""
+    def __init__(self, read_file: ReadFile, directory: Path, problems: Problems) -> None:
+        """In messages, the paths of files in `directory` are relative to `directory`."""
         self._read_file = read_file
-        self._folder = folder
+        self._directory = directory
         self._problems = problems
         self._documents: dict[Path, list[Tree]] = {}
         self._includes = 0
@@ -149,7 +150,7 @@ class _Files:
     def documents(self, path: Path) -> list[Tree]:
         """Return the YAML documents of a compose file. Raises Invalid."""
         if path not in self._documents:
-            name = shown(path, self._folder)
+            name = shown(path, self._directory)
             text = read_text(self._read_file, path, name)
             self._documents[path] = found = document.read(text, name, self._problems)
             if len(found) > 1:
@@ -161,7 +162,7 @@ class _Files:
         """Count the included file `path`. Raises Invalid if there are more than INCLUDES_MAX."""
         self._includes += 1
         if self._includes > INCLUDES_MAX:
-            name = shown(path, self._folder)
+            name = shown(path, self._directory)
             raise Invalid(f"{name}: files are included more than {INCLUDES_MAX} times")
 
     def count_letters(self, count: int) -> None:
@@ -181,15 +182,15 @@ class _Files:
         """
         found: dict[str, str] = {}
         for path in paths:
-            name = shown(path, self._folder)
+            name = shown(path, self._directory)
             text = read_text(self._read_file, path, name)
             found |= read_env(text, name, {**found, **outside}, self._problems)
         return {**found, **outside}
 
 
-def shown(path: Path, folder: Path) -> str:
-    """Return the path of a file for messages. It is relative if the file is in `folder`."""
-    return str(path.relative_to(folder) if path.is_relative_to(folder) else path)
+def shown(path: Path, directory: Path) -> str:
+    """Return the path of a file for messages. It is relative if the file is in `directory`."""
+    return str(path.relative_to(directory) if path.is_relative_to(directory) else path)
 
 
 def read_env(
@@ -232,27 +233,27 @@ class _Loader:
                     found = self._filled(text, ("name",)) or found
         return found
 
-    def whole(self, file: Path, folder: Path) -> list[Tree]:
+    def whole(self, file: Path, directory: Path) -> list[Tree]:
         """Return the documents of `file`, with everything that they extend and include.
 
-        Paths are relative to `folder`.
+        Paths are relative to `directory`.
         """
         if file in self._above:
             raise Invalid(f"{file}: includes itself, perhaps through other files")
-        return [self._whole(dict(tree), file, folder) for tree in self._normal(file, folder)]
+        return [self._whole(dict(tree), file, directory) for tree in self._normal(file, directory)]
 
-    def _whole(self, tree: Tree, file: Path, folder: Path) -> Tree:
+    def _whole(self, tree: Tree, file: Path, directory: Path) -> Tree:
         tree = merging.extended(
             tree,
             lambda other: merging.joined(self._normal(other, other.parent)),
-            folder / "-" if file == STDIN else file,
+            directory / "-" if file == STDIN else file,
             self._problems,
         )
         wishes = Section({"include": tree.pop("include", None)}, (), self._problems)
         included = [
             self._included(
                 Section({"path": wish} if isinstance(wish, str) else wish, keys, self._problems),
-                folder,
+                directory,
                 (*self._above, file),
             )
             for wish, keys in wishes.items("include")
@@ -265,14 +266,14 @@ class _Loader:
             result = merging.merged(result, part)
         return result
 
-    def _normal(self, file: Path, folder: Path) -> list[Tree]:
-        if (file, folder) not in self._known:
-            seen_from = Folder(folder, self.environment.get("HOME", ""))
-            self._known[file, folder] = [
+    def _normal(self, file: Path, directory: Path) -> list[Tree]:
+        if (file, directory) not in self._known:
+            seen_from = Directory(directory, self.environment.get("HOME", ""))
+            self._known[file, directory] = [
                 merging.normal(document.texts(tree, self._filled), seen_from)
                 for tree in self._files.documents(file)
             ]
-        return self._known[file, folder]
+        return self._known[file, directory]
 
     def _filled(self, text: str, keys: Keys) -> str:
         missing: list[str] = []
@@ -290,20 +291,20 @@ class _Loader:
             self._problems.note((), why)
         return filled
 
-    def _included(self, wish: Section, folder: Path, above: tuple[Path, ...]) -> Tree:
+    def _included(self, wish: Section, directory: Path, above: tuple[Path, ...]) -> Tree:
         """Return the files in `wish`, an item of `include`, merged into one tree.
 
         These files can also use variables from their own env files.
         """
-        files = [_absolute(folder, text) for text in wish.texts("path")]
-        project_folder, named = wish.text("project_directory"), wish.texts("env_file")
+        files = [_absolute(directory, text) for text in wish.texts("path")]
+        project_directory, named = wish.text("project_directory"), wish.texts("env_file")
         wish.report_unknown_keys()
         if not files:
             wish.bad("path", "is missing")
             return {}
         self._files.count_include(files[0])
-        there = _absolute(folder, project_folder) if project_folder else files[0].parent
-        env = [_absolute(folder, name) for name in named]
+        there = _absolute(directory, project_directory) if project_directory else files[0].parent
+        env = [_absolute(directory, name) for name in named]
         if not env and self._files.exists(there / ".env"):
             env = [there / ".env"]
         own = self._files.variables(env, self.environment)

@@ -193,7 +193,7 @@ class _Stack:
             is_raw = file.choice("format", ("raw",))
             file.report_unknown_keys()
             try:
-                name = shown(path, self._project.folder)
+                name = shown(path, self._project.directory)
                 text = read_text(self._project.read_file, path, name)
                 if is_raw:
                     found |= env_files.parse_raw(text, present)

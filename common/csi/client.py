@@ -1,7 +1,7 @@
 """Finds and calls the storage plugins of this machine.
 
-Each plugin serves CSI over gRPC at its socket `NAME.sock`. All sockets are in one folder. The gRPC
-library is loaded when the first plugin is called, because most machines have no plugin.
+Each plugin serves CSI over gRPC at its socket `NAME.sock`. All sockets are in one directory. The
+gRPC library is loaded when the first plugin is called, because most machines have no plugin.
 """
 
 import asyncio
@@ -95,14 +95,14 @@ class Plugin:
 class CSIPlugins:
     """The storage plugins of this machine."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._time_limits: dict[tuple[str, ...], float] = {}
 
     def names(self) -> list[str]:
-        """Return the names of all plugins. This reads a folder, so call it in a thread."""
+        """Return the names of all plugins. This reads a directory, so call it in a thread."""
         try:
-            found = [entry.name for entry in self._folder.iterdir() if entry.suffix == _SOCKET]
+            found = [entry.name for entry in self._directory.iterdir() if entry.suffix == _SOCKET]
         except OSError:
             return []
         return sorted(name.removesuffix(_SOCKET) for name in found)
@@ -110,7 +110,7 @@ class CSIPlugins:
     @contextlib.asynccontextmanager
     async def connected(self, name: str) -> AsyncIterator[Plugin]:
         """Yield an object that calls the plugin `name`. Raises NotFound if it has no socket."""
-        path = self._folder / f"{name}{_SOCKET}"
+        path = self._directory / f"{name}{_SOCKET}"
         if not _NAME.fullmatch(name) or not path.exists():
             raise NotFound(f"storage plugin {name[:80]!r} is not here: there is no socket {path}")
         client = await asyncio.to_thread(importlib.import_module, "grpclib.client")

@@ -19,7 +19,7 @@ _SMALL = 50_000_000  # messages do not mention kinds of files that use fewer byt
 
 
 class _Kind(NamedTuple):
-    """A kind of files that Shoal stores in one folder below the state folder."""
+    """A kind of files that Shoal stores in one directory below the state directory."""
 
     name: str
     command: str = ""  # command that removes or lists unused files of this kind
@@ -63,9 +63,9 @@ class Room(NamedTuple):
         return self.free_files < min(self.files // LOW_FILES_SHARE, LOW_FILES)
 
 
-def read_room(folder: Path) -> Room:
-    """Return the size and free space of the file system with `folder`. Raises OSError."""
-    found = os.statvfs(folder)
+def read_room(directory: Path) -> Room:
+    """Return the size and free space of the file system with `directory`. Raises OSError."""
+    found = os.statvfs(directory)
     unit = found.f_frsize
     return Room(found.f_blocks * unit, found.f_bavail * unit, found.f_files, found.f_favail)
 
@@ -77,11 +77,11 @@ def sizes(state_dir: Path, place: Path) -> dict[str, int]:
     it reads the size of every file.
     """
     disk = place.stat().st_dev
-    folders = {name: (state_dir / name).resolve() for name in _KINDS}
+    directories = {name: (state_dir / name).resolve() for name in _KINDS}
     return {
-        name: disk_usage(folder, holes=False)
-        for name, folder in folders.items()
-        if folder.is_dir() and folder.stat().st_dev == disk
+        name: disk_usage(directory, holes=False)
+        for name, directory in directories.items()
+        if directory.is_dir() and directory.stat().st_dev == disk
     }
 
 
@@ -99,19 +99,19 @@ def remedy(sizes: Mapping[str, int]) -> str:
     return next((_KINDS[name].command for name in _by_size(sizes) if _KINDS[name].command), "")
 
 
-def warning(folder: Path, room: Room, sizes: Mapping[str, int]) -> str:
+def warning(directory: Path, room: Room, sizes: Mapping[str, int]) -> str:
     """Return a warning: what is nearly used up, which files are the largest, and what to do."""
     left = f"{_text(room.free)} are free"
     if room.lacks_files:
         left = f"only {room.free_files} more files fit"
-    text = f"the disk of {folder} is nearly full: {left}"
+    text = f"the disk of {directory} is nearly full: {left}"
     if taken := largest(sizes):
         text += f"; Shoal has there: {taken}"
     for name in _by_size(sizes):
         if command := _KINDS[name].command:
             return f"{text}; `{command}` on this node {_KINDS[name].does}"
     others = "" if taken else "other programs fill it: "
-    return f"{text}; {others}look with `du -xhd1 $(stat -c %m {folder}) | sort -h`"
+    return f"{text}; {others}look with `du -xhd1 $(stat -c %m {directory}) | sort -h`"
 
 
 def _text(size: int) -> str:

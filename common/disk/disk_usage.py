@@ -1,4 +1,4 @@
-"""Measures the disk space that a folder uses. Call it in a thread: it blocks."""
+"""Measures the disk space that a directory uses. Call it in a thread: it blocks."""
 
 import contextlib
 import os
@@ -6,18 +6,20 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-OPEN_MAX = 1000  # maximum number of open folders; folders that would need more are not measured
+OPEN_MAX = (
+    1000  # maximum number of open directories; directories that would need more are not measured
+)
 
 
-def disk_usage(folder: Path, *, holes: bool = True) -> int:
-    """Return the total size in bytes of all files below `folder`, or 0 if there is no such folder.
+def disk_usage(directory: Path, *, holes: bool = True) -> int:
+    """Return the total size in bytes of all files below `directory`, or 0 if it is missing.
 
     A file with several hard links counts once. If `holes` is false, the unallocated parts of sparse
     files do not count.
     """
     total, seen = 0, set[tuple[int, int]]()
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-        for info in _files(folder):
+        for info in _files(directory):
             if stat.S_ISREG(info.st_mode) and (info.st_dev, info.st_ino) not in seen:
                 seen.add((info.st_dev, info.st_ino))
                 total += info.st_size if holes else min(info.st_size, info.st_blocks * 512)
@@ -25,19 +27,20 @@ def disk_usage(folder: Path, *, holes: bool = True) -> int:
 
 
 def _files(top: Path) -> Iterator[os.stat_result]:
-    """Yield the status of everything below `top` except folders.
+    """Yield the status of everything below `top` except directories.
 
-    This does not recurse, because containers can nest more folders than Python's recursion allows.
+    This does not recurse, because containers can nest more directories than Python's recursion
+    allows.
     """
     flags = os.O_RDONLY | os.O_DIRECTORY
-    # Open folders, each with the names of the folders in it that are not read yet.
+    # Open directories, each with the names of the directories in it that are not read yet.
     unread = [(os.open(top, flags), ["."])]
     try:
         while unread:
             outer, names = unread[-1]
             try:
                 here = os.open(names.pop(), flags | os.O_NOFOLLOW, dir_fd=outer)
-            except OSError:  # for example, the folder was deleted meanwhile
+            except OSError:  # for example, the directory was deleted meanwhile
                 here = -1
             if not names:
                 os.close(unread.pop()[0])
@@ -54,5 +57,5 @@ def _files(top: Path) -> Iterator[os.stat_result]:
             if not below:
                 os.close(unread.pop()[0])
     finally:
-        for folder, _ in unread:
-            os.close(folder)
+        for directory, _ in unread:
+            os.close(directory)

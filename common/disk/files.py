@@ -33,12 +33,12 @@ def replace(
     finally:
         os.close(handle)
     if sync:
-        sync_folder(path.parent)
+        sync_directory(path.parent)
 
 
-def sync_folder(folder: Path) -> None:
-    """Sync a folder, so that a power failure does not undo changes of the file names in it."""
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def sync_directory(directory: Path) -> None:
+    """Sync a directory, so that a power failure does not undo changes of the file names in it."""
+    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(handle)
     finally:

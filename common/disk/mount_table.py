@@ -14,7 +14,7 @@ class MountEntry(NamedTuple):
     """One mount, in this process's mount namespace."""
 
     point: str  # path of the mount; it need not be UTF-8, so encode it with os.fsencode
-    root: str  # the folder of the file system that is mounted: "/" except for bind mounts
+    root: str  # the directory of the file system that is mounted: "/" except for bind mounts
     kind: str  # type of the file system
     propagation: frozenset[str]  # such as "shared" and "master"; empty: private
 

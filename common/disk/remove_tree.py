@@ -1,4 +1,4 @@
-"""Deletes folders that containers have filled."""
+"""Deletes directories that containers have filled."""
 
 import contextlib
 import errno
@@ -7,27 +7,27 @@ import subprocess
 from pathlib import Path
 
 
-def remove_tree(folder: Path) -> None:
-    """Delete a folder with its contents, and ignore errors. This function blocks.
+def remove_tree(directory: Path) -> None:
+    """Delete a directory with its contents, and ignore errors. This function blocks.
 
-    `shutil.rmtree` fails if about 1000 folders are nested. Containers can create more.
+    `shutil.rmtree` fails if about 1000 directories are nested. Containers can create more.
     """
     try:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     except RecursionError:
         with contextlib.suppress(OSError):
-            subprocess.run(["rm", "-rf", "--", folder], check=False, stderr=subprocess.DEVNULL)
+            subprocess.run(["rm", "-rf", "--", directory], check=False, stderr=subprocess.DEVNULL)
 
 
-def put_away(folder: Path, gone: Path) -> Path:
-    """Rename a folder before it is deleted, so that a crash leaves no part of it under its name.
+def put_away(directory: Path, gone: Path) -> Path:
+    """Rename a directory before it is deleted, so that a crash leaves no part of it under its name.
 
-    Return its path afterwards. On a full disk, a new name may not fit. Then the folder stays where
-    it is, because deleting it is the way to get space. Raises OSError.
+    Return its path afterwards. On a full disk, a new name may not fit. Then the directory stays
+    where it is, because deleting it is the way to get space. Raises OSError.
     """
     try:
-        return folder.rename(gone)
+        return directory.rename(gone)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-        return folder
+        return directory

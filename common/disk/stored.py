@@ -61,8 +61,8 @@ def create(path: Path, data: bytes, *, sync: bool = True) -> None:
     """Write a new file and its copy. After a crash, `read` finds the whole content or no file.
 
     With `sync`, this is also true after a power failure. It is enough to sync the copy, so this
-    function is faster than `replace`. The folder is not synced, because ext4, xfs and btrfs write
-    the name of a new file together with its content.
+    function is faster than `replace`. The directory is not synced, because ext4, xfs and btrfs
+    write the name of a new file together with its content.
     """
     copy = _copy_of(path)
     try:
@@ -127,17 +127,17 @@ def put_aside(path: Path, why: object, remedy: str) -> Path:
     return aside
 
 
-def damaged_files(folder: Path, patterns: Iterable[str]) -> list[Path]:
-    """Return the damaged files in `folder` that `put_aside` has renamed.
+def damaged_files(directory: Path, patterns: Iterable[str]) -> list[Path]:
+    """Return the damaged files in `directory` that `put_aside` has renamed.
 
     `patterns` are glob patterns for the paths that the files had before.
     """
     # Unlike `Path.glob`, `glob.glob` skips a directory that is removed during the search.
     return sorted(
         {
-            folder / name
+            directory / name
             for pattern in patterns
-            for name in glob.glob(f"{pattern}{DAMAGED}*", root_dir=folder, include_hidden=True)
+            for name in glob.glob(f"{pattern}{DAMAGED}*", root_dir=directory, include_hidden=True)
         }
     )
 

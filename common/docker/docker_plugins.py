@@ -1,14 +1,14 @@
 """Finds and calls Docker plugins that run as separate programs.
 
-A plugin is an HTTP server. The plugin NAME has one of these files in a folder for plugins, or there
-in the subfolder NAME (https://docs.docker.com/engine/extend/plugin_api/):
+A plugin is an HTTP server. The plugin NAME has one of these files in a directory for plugins, or
+there in the subdirectory NAME (https://docs.docker.com/engine/extend/plugin_api/):
 
     NAME.sock   the plugin's socket
     NAME.spec   the plugin's address
     NAME.json   the plugin's address, and the paths of TLS files
 
-If a plugin has such files in several folders, the first folder counts. There, .sock is used before
-.spec, and .spec before .json.
+If a plugin has such files in several directories, the first directory counts. There, .sock is used
+before .spec, and .spec before .json.
 
 This module checks only the types in a plugin's answer. Callers have to check the values.
 """
@@ -103,11 +103,11 @@ class _Failure(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class DockerPlugins:
-    """Finds and calls the plugins that files in `folders` describe."""
+    """Finds and calls the plugins that files in `directories` describe."""
 
-    def __init__(self, folders: Sequence[Path], proxies: Proxies = _NO_PROXIES) -> None:
-        """Look for plugins in `folders`. Use `proxies` to reach plugins on other machines."""
-        self._folders = folders
+    def __init__(self, directories: Sequence[Path], proxies: Proxies = _NO_PROXIES) -> None:
+        """Look for plugins in `directories`. Use `proxies` to reach plugins on other machines."""
+        self._directories = directories
         self._proxies = proxies
         self._known: dict[Place, tuple[str, ...]] = {}  # plugin -> kinds that it implements
         # Plugin -> time of its last request without an answer, on the event loop's clock
@@ -119,7 +119,7 @@ class DockerPlugins:
         A plugin that has said what it implements is not asked again, unless its file has changed.
         With `awake`, leave out plugins whose last request had no answer and is less than 30 s old.
         """
-        places = await asyncio.to_thread(find, self._folders)
+        places = await asyncio.to_thread(find, self._directories)
         present = set(places.values())
         self._known = {place: kinds for place, kinds in self._known.items() if place in present}
         now = asyncio.get_running_loop().time()
@@ -172,13 +172,13 @@ class DockerPlugins:
             await asyncio.sleep(wait_s)
 
     async def _find(self, name: str) -> Place:
-        places = await asyncio.to_thread(find, self._folders)
+        places = await asyncio.to_thread(find, self._directories)
         place = places.get(name.removesuffix(":latest"))
         if place is None:
-            folders = ", ".join(map(str, self._folders))
+            directories = ", ".join(map(str, self._directories))
             raise _NotReached(
-                f"plugin {name!r} not found: no {name}.sock, .spec or .json in {folders}; start "
-                "it, or give another name"
+                f"plugin {name!r} not found: no {name}.sock, .spec or .json in {directories}; "
+                "start it, or give another name"
             )
         return place
 
@@ -228,26 +228,26 @@ class DockerPlugins:
             ) from error
 
 
-def find(folders: Sequence[Path]) -> dict[str, Place]:
+def find(directories: Sequence[Path]) -> dict[str, Place]:
     """Return the addresses of all plugins by their names. Call it in a thread: it reads files."""
     found: dict[str, Place] = {}
-    for folder in folders:
-        for name, path in sorted(_files(folder), key=lambda each: _KINDS.index(each[1].suffix)):
+    for directory in directories:
+        for name, path in sorted(_files(directory), key=lambda each: _KINDS.index(each[1].suffix)):
             if name not in found:
                 with contextlib.suppress(OSError):  # the file was deleted meanwhile
                     found[name] = _place(path)
     return found
 
 
-def _files(folder: Path) -> Iterator[tuple[str, Path]]:
+def _files(directory: Path) -> Iterator[tuple[str, Path]]:
     """Yield each plugin's name, and the path of its .sock, .spec or .json file."""
     try:
         # Names must be printable, because they are sent to managers as text.
-        entries = sorted(filter(str.isprintable, os.listdir(folder)))
-    except OSError:  # most machines do not have this folder
+        entries = sorted(filter(str.isprintable, os.listdir(directory)))
+    except OSError:  # most machines do not have this directory
         return
     for entry in entries:
-        path = folder / entry
+        path = directory / entry
         if path.suffix in _KINDS:
             yield path.stem, path
         elif os.path.isdir(path):

@@ -1,8 +1,9 @@
 """Decides which files a `.dockerignore` excludes from a build. Does no I/O.
 
-Docker's rules: `*`, `?` and `[a-z]` do not match a `/`, and `**` stands for any number of folders.
-A line that begins with `!` includes files that an earlier line excluded. If several lines match a
-path, the last one counts. A pattern that matches a folder also matches all files in this folder.
+Docker's rules: `*`, `?` and `[a-z]` do not match a `/`, and `**` stands for any number of
+directories. A line that begins with `!` includes files that an earlier line excluded. If several
+lines match a path, the last one counts. A pattern that matches a directory also matches all files
+in this directory.
 """
 
 import posixpath
@@ -47,7 +48,7 @@ class DockerIgnore:
         above = ["/".join(parts[:count]) for count in range(len(parts), 0, -1)]
         out = False
         for is_exception, expression in self._patterns:
-            if is_exception == out and any(expression.match(folder) for folder in above):
+            if is_exception == out and any(expression.match(directory) for directory in above):
                 out = not is_exception
         return out
 
@@ -74,7 +75,7 @@ def glob(pattern: str) -> re.Pattern[str]:
 
 
 def deep_glob(pattern: str) -> re.Pattern[str]:
-    """Return the regular expression for a pattern in which `**` is any number of folders.
+    """Return the regular expression for a pattern in which `**` is any number of directories.
 
     Raises ValueError.
     """

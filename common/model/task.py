@@ -77,7 +77,7 @@ class DNSConfig(Model, frozen=True, kw_only=True):
     options: tuple[str, ...] = ()
 
 
-SECRETS = "/run/secrets"  # folder for secrets whose target is a relative path
+SECRETS = "/run/secrets"  # directory for secrets whose target is a relative path
 CONFIGS = "/"
 
 
@@ -89,9 +89,9 @@ class FileTarget(Model, frozen=True, kw_only=True):
     gid: str = msgspec.field(default_factory=lambda: "0", name="GID")
     mode: int = msgspec.field(default_factory=lambda: 0o444)
 
-    def path(self, folder: str) -> str:
-        """Return the full path. A relative path is below `folder`."""
-        return posixpath.normpath(posixpath.join(folder, self.name))
+    def path(self, directory: str) -> str:
+        """Return the full path. A relative path is below `directory`."""
+        return posixpath.normpath(posixpath.join(directory, self.name))
 
 
 class SecretReference(Model, frozen=True, kw_only=True):

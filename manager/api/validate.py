@@ -286,7 +286,7 @@ def files(spec: ContainerSpec) -> None:
         if config.runtime is not None:
             raise NotSupported(f"config {config.config_name}: Runtime is not supported")
         wanted.append(("config", config.config_name, config.file, CONFIGS))
-    for what, name_, file, folder in wanted:
+    for what, name_, file, directory in wanted:
         if file is None or not file.name.strip("/"):
             raise Invalid(f"{what} {name_}: its file has no name; give a target")
         if ".." in file.name.split("/") or "\0" in file.name:
@@ -295,7 +295,7 @@ def files(spec: ContainerSpec) -> None:
             raise Invalid(f"{what} {name_}: uid and gid of its file have to be numbers")
         if not 0 <= file.mode <= 0o7777:
             raise Invalid(f"{what} {name_}: mode {file.mode:o} is not valid; use 0 to 7777")
-        target = file.path(folder)
+        target = file.path(directory)
         if target in taken:
             raise Invalid(f"{what} {name_}: another one has target {target} already")
         taken.add(target)

@@ -33,14 +33,14 @@ LOOK_S = 600.0
 
 
 class AutomaticBackups:
-    """The backups that one manager keeps in `folder`.
+    """The backups that one manager keeps in `directory`.
 
     `checked_at` is the time of the newest backup that could be read back.
     """
 
-    def __init__(self, manager: Manager, folder: Path, clock: Clock) -> None:
+    def __init__(self, manager: Manager, directory: Path, clock: Clock) -> None:
         self._manager = manager
-        self._folder = folder
+        self._directory = directory
         self._clock = clock
         self._failed_at: dt.datetime | None = None
         self._key = ""  # key with which the newest backup is encrypted
@@ -86,7 +86,7 @@ class AutomaticBackups:
         try:
             names = await asyncio.to_thread(self._names, self._clock.now())
             if names:
-                await _in_steps(_read(self._folder / names[-1], key))
+                await _in_steps(_read(self._directory / names[-1], key))
                 self.checked_at, self._key = time_of(names[-1]), key
         except (ShoalError, OSError) as error:
             log.warning("cannot read the newest backup of this manager: %s", error)
@@ -96,7 +96,7 @@ class AutomaticBackups:
             await self._create(now)
         except (ShoalError, OSError) as error:
             self._failed_at = now
-            log.error("cannot write a backup to %s: %s", self._folder, error)
+            log.error("cannot write a backup to %s: %s", self._directory, error)
         else:
             self._failed_at, self.checked_at = None, now
 
@@ -111,7 +111,7 @@ class AutomaticBackups:
         term, key = manager.raft.status.term, current_key(manager.store.view())
         pieces = live_backup(manager.store, manager.node_id, term, now, is_current=is_current)
         # A crash leaves at most one temporary file, which the next backup replaces.
-        temporary = self._folder / _TEMPORARY
+        temporary = self._directory / _TEMPORARY
         try:
             await _in_steps(_write(temporary, pieces))
             await _in_steps(_read(temporary, key))
@@ -122,14 +122,14 @@ class AutomaticBackups:
 
     def _keep(self, temporary: Path, now: dt.datetime) -> None:
         """Give a new backup its final name, and delete the oldest backups."""
-        temporary.rename(self._folder / name_of(now))
+        temporary.rename(self._directory / name_of(now))
         for name in self._names(now)[:-KEPT]:
-            (self._folder / name).unlink(missing_ok=True)
-        files.sync_folder(self._folder)
+            (self._directory / name).unlink(missing_ok=True)
+        files.sync_directory(self._directory)
 
     def _names(self, now: dt.datetime) -> list[str]:
         """Return the names of the backups, the oldest first."""
-        return oldest_first(os.listdir(self._folder) if self._folder.exists() else (), now)
+        return oldest_first(os.listdir(self._directory) if self._directory.exists() else (), now)
 
 
 def _write(path: Path, pieces: Iterator[bytes]) -> Iterator[None]:

@@ -89,9 +89,9 @@ def _finished(steps: Generator[None, None, T]) -> T:
 
 
 async def make_log(
-    backup: Backup, manager: Node, member: Member, index: int, folder: Path, keyring: Keyring
+    backup: Backup, manager: Node, member: Member, index: int, directory: Path, keyring: Keyring
 ) -> None:
-    """Create a Raft log in the empty `folder` that starts with the state of `backup`.
+    """Create a Raft log in the empty `directory` that starts with the state of `backup`.
 
     `member` is the only Raft member, and `manager` is its node. `index` is the log index of the
     restored state. Raises StorageFailed.
@@ -100,7 +100,7 @@ async def make_log(
     lost = (node.manager_status for node in backup.view.find(Node))
     removed = tuple(status.raft_id for status in lost if status is not None and status.raft_id)
     term = backup.summary.term + 1
-    disk = FileDisk(folder, member.id, keyring=keyring)
+    disk = FileDisk(directory, member.id, keyring=keyring)
     try:
         await disk.load()
         await disk.write(HardState(term, "", 0), ())

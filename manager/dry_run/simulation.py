@@ -22,7 +22,7 @@ from common.model.task import Task, TaskState
 from manager.allocator.allocator import Allocator
 from manager.control.loop import Loop
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
-from manager.orchestrator.home_keeper import HomeKeeper
+from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.orchestrator.reconcile_state import is_active
 from manager.scheduler.scheduler import Scheduler
@@ -56,7 +56,7 @@ class Simulation:
         self._loops: tuple[Loop, ...] = (
             Orchestrator(ids),
             ConstraintEnforcer(),
-            HomeKeeper(),
+            HomeReconciler(),
             allocator := Allocator(),
             scheduler := Scheduler(),
         )

@@ -27,8 +27,8 @@ class FilePipeline:
     The log's thread calls `prepare`, `take` and `recycle`. Another thread fills the files.
     """
 
-    def __init__(self, folder: Path, size: int) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, size: int) -> None:
+        self._directory = directory
         self._size = size
         self._thread = ThreadPoolExecutor(1, "raft-spare")
         self._closed = threading.Event()
@@ -72,7 +72,7 @@ class FilePipeline:
             else:
                 path.unlink()
         if gone:
-            files.sync_folder(self._folder)
+            files.sync_directory(self._directory)
         for path in kept:
             self._fill(path)
 
@@ -82,7 +82,7 @@ class FilePipeline:
 
     def _next_path(self) -> Path:
         self._number += 1
-        return self._folder / f"spare-{self._number}.tmp"
+        return self._directory / f"spare-{self._number}.tmp"
 
     def _fill(self, path: Path) -> None:
         self._count += 1

@@ -118,7 +118,7 @@ class SnapshotWriter:
         os.fsync(self._handle)
         self._close()
         self._path.rename(path)
-        files.sync_folder(path.parent)
+        files.sync_directory(path.parent)
         self._keyring.renamed(self._path.name, path.name)
         return msgspec.structs.replace(self._meta, size=self.size, crc=self.crc)
 

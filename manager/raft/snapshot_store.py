@@ -21,13 +21,13 @@ _KEPT = 2  # number of snapshots to keep; a follower may still be receiving the 
 
 
 class SnapshotStore:
-    """The folder with the snapshots of one member.
+    """The directory with the snapshots of one member.
 
     File names contain index and term. The name of an incomplete file ends with .tmp.
     """
 
-    def __init__(self, folder: Path, keyring: Keyring) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, keyring: Keyring) -> None:
+        self._directory = directory
         self._keyring = keyring
         self._receiving: SnapshotWriter | None = None
 
@@ -75,11 +75,11 @@ class SnapshotStore:
                 self._keyring.found(path.name, reader.key_id)
 
     def put_aside(self, path: Path, error: LogCorrupted) -> None:
-        """Move a damaged snapshot out of this folder.
+        """Move a damaged snapshot out of this directory.
 
         Otherwise, releases before 0.2.0 would read it.
         """
-        moved = self._folder.with_name(f"{self._folder.name}-{path.name}")
+        moved = self._directory.with_name(f"{self._directory.name}-{path.name}")
         path.rename(moved)
         stored.put_aside(moved, error.what, "Nothing is lost: the log still has the same data.")
 
@@ -155,7 +155,7 @@ class SnapshotStore:
         """
         if offset == 0:
             self.discard_received()
-            temporary = self._folder / "snapshot-received.tmp"
+            temporary = self._directory / "snapshot-received.tmp"
             self._receiving = SnapshotWriter(temporary, meta, self._keyring)
         assert self._receiving
         assert self._receiving.size == offset, "the core takes chunks in order"
@@ -178,10 +178,10 @@ class SnapshotStore:
         return SnapshotReader(self._path(meta), self._keyring)
 
     def _path(self, meta: SnapshotMeta) -> Path:
-        return self._folder / f"snapshot-{meta.index:016x}-{meta.term:016x}"
+        return self._directory / f"snapshot-{meta.index:016x}-{meta.term:016x}"
 
     def _paths(self) -> list[Path]:
-        found = self._folder.glob("snapshot-*")
+        found = self._directory.glob("snapshot-*")
         return sorted(path for path in found if path.suffix != ".tmp")
 
 

@@ -1,12 +1,12 @@
-"""Stores the Raft log and snapshots of one member as files in a folder.
+"""Stores the Raft log and snapshots of one member as files in a directory.
 
     log-0000000000000001.wal  log-0000000000000002.wal …     the log; see wal.py
     snapshot-<index>-<term>                                  snapshots; see snapshot_file.py
     keyring                                                  data keys, if they are stored here
     *.tmp                                  spare or incomplete files; removed at start
-    lock                                                     locked while a daemon uses the folder
+    lock                                                     locked while a daemon uses the files
 
-New files are written under another name, synced and renamed, and then the folder is synced. So a
+New files are written under another name, synced and renamed, and then the directory is synced. So a
 file with its final name was created completely. Only the owner can read the files.
 """
 
@@ -134,26 +134,29 @@ class Storage(Protocol):
 
 
 class FileDisk:
-    """Stores the Raft log and snapshots in a folder on disk."""
+    """Stores the Raft log and snapshots in a directory on disk."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         member_id: str,
         *,
         keyring: Keyring | None = None,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> None:
-        """Store the files in `folder`.
+        """Store the files in `directory`.
 
         Without `keyring`, the data keys are stored there, too, and need no unlock key.
         """
-        self._folder = folder
-        self.keyring = keyring or Keyring(folder / "keyring")
+        self._directory = directory
+        self.keyring = keyring or Keyring(directory / "keyring")
         self._segments = Segments(
-            folder=folder, member_id=member_id, segment_bytes=segment_bytes, keyring=self.keyring
+            directory=directory,
+            member_id=member_id,
+            segment_bytes=segment_bytes,
+            keyring=self.keyring,
         )
-        self._snapshots = SnapshotStore(folder, self.keyring)
+        self._snapshots = SnapshotStore(directory, self.keyring)
         self._lock = -1
         self._closing = False
         # There are three threads, because writing a snapshot takes seconds. In this time, the log
@@ -257,15 +260,15 @@ class FileDisk:
             # There is no second attempt, because after a failed sync it is unknown which data is on
             # the disk.
             raise StorageFailed(
-                f"the Raft log in {self._folder} cannot be used: {error.strerror or error}; this "
-                f"manager stops. Nothing was removed. {_remedy(error)}, then restart shoald"
+                f"the Raft log in {self._directory} cannot be used: {error.strerror or error}; "
+                f"this manager stops. Nothing was removed. {_remedy(error)}, then restart shoald"
             ) from error
 
     def _load(self) -> PersistedState:
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._take_lock()
         for pattern in ("*.tmp", ".*.new"):  # spare and incomplete files of the last run
-            for leftover in self._folder.glob(pattern):
+            for leftover in self._directory.glob(pattern):
                 leftover.unlink()
         self.keyring.load()
         snapshot, damaged = self._snapshots.newest()
@@ -308,7 +311,7 @@ class FileDisk:
         with contextlib.suppress(LogCorrupted):
             self._segments.load(replay, snapshot.index if snapshot else 0)
         try:
-            return self._with_entries(self._folder, replay, snapshot)
+            return self._with_entries(self._directory, replay, snapshot)
         except LogCorrupted:  # the log does not continue where the snapshot ends
             if snapshot is None:
                 raise
@@ -363,12 +366,12 @@ class FileDisk:
     def _take_lock(self) -> None:
         if self._lock >= 0:
             return
-        self._lock = os.open(self._folder / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+        self._lock = os.open(self._directory / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             raise Conflict(
-                f"{self._folder} is in use by another daemon; stop that first"
+                f"{self._directory} is in use by another daemon; stop that first"
             ) from error
 
     def _close(self) -> None:

@@ -60,13 +60,13 @@ class Segments:
     """All segments of one member, oldest first. Records are written to the last segment."""
 
     def __init__(
-        self, *, folder: Path, member_id: str, segment_bytes: int, keyring: Keyring
+        self, *, directory: Path, member_id: str, segment_bytes: int, keyring: Keyring
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._member_id = member_id
         self._segment_bytes = segment_bytes
         self._keyring = keyring
-        self._spares = FilePipeline(folder, segment_bytes)
+        self._spares = FilePipeline(directory, segment_bytes)
         self._segments: list[_Segment] = []
         self._handle = -1
         self._size = 0
@@ -79,7 +79,7 @@ class Segments:
     def load(self, replay: Replay, covered: int = 0) -> Path:
         """Pass the records to `replay`, and open the last segment for writing.
 
-        Return the path of this segment, or the path of the folder if there are no segments.
+        Return the path of this segment, or the path of the directory if there are no segments.
 
         `covered` is the index of the last entry in the newest snapshot. Nothing is changed on disk,
         so call `clean` before the first `append`. Raises LogCorrupted, NewerFormat, KeyMissing,
@@ -91,7 +91,7 @@ class Segments:
         chain = 0
         tail = Scan([], [], 0, 0, Tail.CLEAN)
         sealer: Sealer | None = None
-        paths = sorted(self._folder.glob("log-*.wal"))
+        paths = sorted(self._directory.glob("log-*.wal"))
         self._reappeared.clear()
         for path in paths:
             is_last = path is paths[-1]
@@ -109,7 +109,7 @@ class Segments:
             self._segments.append(segment)
             chain, self._size = tail.chain, header.size
         if not paths:
-            return self._folder
+            return self._directory
         self._hard_state = replay.hard_state
         self._writer = Writer(tail.end, tail.chain, sealer)
         self._handle = os.open(paths[-1], os.O_RDWR | os.O_CLOEXEC)
@@ -209,7 +209,7 @@ class Segments:
 
     def _next_segment(self, size: int) -> None:
         number = self._segments[-1].number + 1 if self._segments else 1
-        path = self._folder / _name(number)
+        path = self._directory / _name(number)
         key = self._keyring.for_new_file(path.name)
         chain = self._writer.chain
         header = Header(VERSION, self._member_id, number, size, chain, key.id, new_salt())
@@ -236,7 +236,7 @@ class Segments:
             durable_files.write_at(handle, first, 0)
             os.fdatasync(handle)
             spare.rename(path)
-            files.sync_folder(self._folder)
+            files.sync_directory(self._directory)
         except BaseException:
             os.close(handle)
             raise
@@ -323,15 +323,15 @@ def _name(number: int) -> str:
     return f"log-{number:016d}.wal"
 
 
-def owner_of(folder: Path) -> str:
-    """Return the id of the member whose log is in `folder`.
+def owner_of(directory: Path) -> str:
+    """Return the id of the member whose log is in `directory`.
 
     Call it in a thread: it blocks. Raises LogCorrupted.
     """
-    for path in sorted(folder.glob("log-*.wal")):
+    for path in sorted(directory.glob("log-*.wal")):
         with path.open("rb") as file:
             records = scan(file.read(_HEADER_BYTES)).records
         if records:
             with contextlib.suppress(ValueError, msgspec.MsgspecError):
                 return read_header(records[0]).member_id
-    raise LogCorrupted(folder, 0, "no file contains the id of the member")
+    raise LogCorrupted(directory, 0, "no file contains the id of the member")

@@ -19,7 +19,7 @@ from manager.specs import local_volumes
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.local_volumes import Scope
 
-VOLUMES = "/volumes"  # folder in which each volume is mounted, under its name
+VOLUMES = "/volumes"  # directory in which each volume is mounted, under its name
 # Labels of the template are not copied to the job if they begin with one of these texts.
 _NOT_TAKEN = (labels.SCHEDULE, labels.BACKUP, labels.STACK, labels.VOLUMES)
 _ANY_NODE = Node(

@@ -1,4 +1,4 @@
-"""Sends the files of a built image to the client, for `--output` with a tar or a folder."""
+"""Sends the files of a built image to the client, for `--output` with a tar or a directory."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -30,12 +30,12 @@ class Outputs(NamedTuple):
     others: Mapping[int, str]
 
     async def send(self, session: Session, root: int) -> None:
-        """Send the files below the open folder `root` to all outputs in `others`.
+        """Send the files below the open directory `root` to all outputs in `others`.
 
         Raises Invalid, Unavailable.
         """
         for number, kind in self.others.items():
-            send = _send_tar if kind == "tar" else _send_folder
+            send = _send_tar if kind == "tar" else _send_directory
             await send(session, number, root)
 
 
@@ -65,7 +65,7 @@ async def _send_tar(session: Session, number: int, root: int) -> None:
             pass
 
 
-async def _send_folder(session: Session, number: int, root: int) -> None:
+async def _send_directory(session: Session, number: int, root: int) -> None:
     """Send the client a list of all files, and then the contents of the files that it requests.
 
     The receiving side of this protocol is `filesync.packed`.
@@ -85,7 +85,7 @@ async def _send_folder(session: Session, number: int, root: int) -> None:
 
 
 def _file_list(root: int) -> list[dict[str, Any]]:
-    """Return descriptions of all files except sockets. Folders come before their contents.
+    """Return descriptions of all files except sockets. Directories come before their contents.
 
     Call it in a thread: it blocks.
     """

@@ -1,6 +1,6 @@
 """Reads the client's files through BuildKit's protocol for file transfers (fsutil).
 
-The client first lists all its files. Folders come before their contents. A file's number is its
+The client first lists all its files. Directories come before their contents. A file's number is its
 position in this list. Then this module requests the files' contents by number. Small files are
 requested together.
 """
@@ -25,10 +25,10 @@ _AT_ONCE = 1 << 20  # highest total size of small files that are requested toget
 _FILES_AT_ONCE = 200  # highest number of files that are requested together
 
 # Bits of Go's os.FileMode, in addition to the permissions.
-_FOLDER, _LINK, _DEVICE, _PIPE, _SOCKET = 1 << 31, 1 << 27, 1 << 26, 1 << 25, 1 << 24
+_DIRECTORY, _LINK, _DEVICE, _PIPE, _SOCKET = 1 << 31, 1 << 27, 1 << 26, 1 << 25, 1 << 24
 _CHARACTERS = 1 << 21
 _BITS = ((1 << 23, stat.S_ISUID), (1 << 22, stat.S_ISGID), (1 << 20, stat.S_ISVTX))
-_SPECIAL = {_FOLDER: tarfile.DIRTYPE, _LINK: tarfile.SYMTYPE, _PIPE: tarfile.FIFOTYPE}
+_SPECIAL = {_DIRECTORY: tarfile.DIRTYPE, _LINK: tarfile.SYMTYPE, _PIPE: tarfile.FIFOTYPE}
 
 
 class _File(msgspec.Struct, frozen=True):
@@ -39,14 +39,15 @@ class _File(msgspec.Struct, frozen=True):
 
 
 async def packed(
-    session: Session, folder: str, ignored: Sequence[str] = (), only: Collection[str] = ()
+    session: Session, directory: str, ignored: Sequence[str] = (), only: Collection[str] = ()
 ) -> AsyncIterator[bytes]:
-    """Yield a tar of the client's `folder`. Raises Invalid, Unavailable.
+    """Yield a tar of the client's `directory`. Raises Invalid, Unavailable.
 
     Files that match the patterns in `ignored` are left out. With `only`, the tar contains only
-    these files and folders, the folders above them, and the targets of symbolic links among them.
+    these files and directories, the directories above them, and the targets of symbolic links among
+    them.
     """
-    wanted = [("dir-name", folder)]
+    wanted = [("dir-name", directory)]
     wanted += _listed("exclude-patterns", ignored) + _listed("followpaths", only)
     async with session.talk(FILES, wanted) as stream:
         files = [file async for file in _read_list(stream)]
@@ -67,13 +68,13 @@ async def uploaded(session: Session, path: str) -> AsyncIterator[bytes]:
             yield piece["data"]
 
 
-async def texts(session: Session, folder: str, names: Collection[str]) -> dict[str, bytes]:
-    """Return the contents of the files `names` in the client's `folder`.
+async def texts(session: Session, directory: str, names: Collection[str]) -> dict[str, bytes]:
+    """Return the contents of the files `names` in the client's `directory`.
 
     Missing files are left out.
     """
     archive = io.BytesIO()
-    async for piece in packed(session, folder, only=names):
+    async for piece in packed(session, directory, only=names):
         archive.write(piece)
     archive.seek(0)
     found = {}

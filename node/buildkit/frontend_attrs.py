@@ -20,7 +20,7 @@ from worker.engine.config.container_settings import HOST_GATEWAY
 
 _ARGUMENT, _LABEL, _CONTEXT, _ATTESTATION = "build-arg:", "label:", "context:", "attest:"
 # Prefixes of the values that an additional build context can have.
-_IMAGE, _FOLDER = "docker-image://", "local:"
+_IMAGE, _DIRECTORY = "docker-image://", "local:"
 # Clients ask for the address of `host-gateway`, and send it back in the build request. The real
 # address differs between networks. So clients get this address, which is never in use (RFC 7600),
 # and the builder replaces it.
@@ -28,7 +28,7 @@ GATEWAY = "192.0.0.8"
 # Attributes that `_check` accepts with any value. `asked` uses `filename` and `cache-imports`. The
 # others are ignored, because they do not change the image.
 _TOLD = {"filename", "cache-imports", "cmdline", "frontend.caps"}
-# Prefix of an attribute with the id of the session that offers a folder.
+# Prefix of an attribute with the id of the session that offers a directory.
 _SHARED = "local-sessionid:"
 _TOLD_OF = ("sharedkey:", _SHARED, "vcs:")
 _KNOWN = {
@@ -52,7 +52,7 @@ def place(attrs: Mapping[str, str], session: str) -> Place:
         own=session,
         shared=_named(attrs, _SHARED),
         uploaded="" if _is_remote(attrs) else attrs.get("context", ""),
-        named=_contexts(attrs, _FOLDER),
+        named=_contexts(attrs, _DIRECTORY),
     )
 
 
@@ -79,7 +79,7 @@ def asked(attrs: Mapping[str, str]) -> Request:
         notes=_notes(attrs),
         host=_host(attrs),
         remote=attrs["context"] if _is_remote(attrs) else "",
-        folders={
+        directories={
             name.lower(): address
             for name, address in _named(attrs, _CONTEXT).items()
             if is_remote(address)
@@ -112,7 +112,7 @@ def _check(attrs: Mapping[str, str]) -> None:
                 continue
             raise NotSupported(f"context {value[:200]!r} is not supported: send a directory")
         if name.startswith(_CONTEXT):
-            if value.startswith((_IMAGE, _FOLDER)) or is_remote(value):
+            if value.startswith((_IMAGE, _DIRECTORY)) or is_remote(value):
                 continue
             raise NotSupported(
                 f"--build-context {name.removeprefix(_CONTEXT)}={value[:200]} is not supported: "

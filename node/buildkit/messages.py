@@ -162,8 +162,8 @@ _PACKET: Table = {
     "data": Field(4, DATA),
 }
 FILES = Method("/moby.filesync.v1.FileSync/DiffCopy", _PACKET, _PACKET, many=True)
-# `SEND_FILES` and `SEND_TAR` have the same path. The client knows whether it has asked for a folder
-# or a tar.
+# `SEND_FILES` and `SEND_TAR` have the same path. The client knows whether it has asked for a
+# directory or a tar.
 _SEND = "/moby.filesync.v1.FileSend/DiffCopy"
 SEND_FILES = Method(_SEND, _PACKET, _PACKET, many=True)
 SEND_TAR = Method(_SEND, BYTES, BYTES, many=True)

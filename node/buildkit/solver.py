@@ -79,7 +79,7 @@ class Solver:
                 wanted,
                 text=text,
                 ask=ask,
-                folders={**wanted.folders, **await sources.others(place, self._sessions)},
+                directories={**wanted.directories, **await sources.others(place, self._sessions)},
                 client=client,
                 keep=outputs.image is not None,
                 take=partial(outputs.send, client) if outputs.others else None,

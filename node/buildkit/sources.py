@@ -15,15 +15,15 @@ from worker.dockerfile.parser import decoded
 
 # Clients use an address with this prefix for a tar that their user passed to the build command.
 UPLOADED = "http://buildkit-session/"
-_CONTEXT, _DOCKERFILE = "context", "dockerfile"  # the clients' names for these folders
+_CONTEXT, _DOCKERFILE = "context", "dockerfile"  # the clients' names for these directories
 
 
 class Place(msgspec.Struct, frozen=True, kw_only=True):
     """Describes where the client offers a build's files.
 
-    `own` is the id of the build's session. `shared` maps a folder to the id of a session that
+    `own` is the id of the build's session. `shared` maps a directory to the id of a session that
     several builds use. `uploaded` is the address of a tar with all files. `named` maps names in the
-    Dockerfile to additional folders.
+    Dockerfile to additional directories.
     """
 
     own: str
@@ -31,12 +31,12 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
     uploaded: str = ""
     named: Mapping[str, str] = {}
 
-    async def session(self, sessions: Sessions, folder: str) -> Session:
-        """Return the client's session that offers the files of this folder.
+    async def session(self, sessions: Sessions, directory: str) -> Session:
+        """Return the client's session that offers the files of this directory.
 
         Raises Unavailable if the client does not open the session in time.
         """
-        return await sessions.get(self.shared.get(folder) or self.own)
+        return await sessions.get(self.shared.get(directory) or self.own)
 
 
 async def uploaded(place: Place, sessions: Sessions) -> AsyncIterator[bytes]:
@@ -59,21 +59,21 @@ async def gather(
 
 
 async def others(place: Place, sessions: Sessions) -> dict[str, Ask]:
-    """Return functions that get the files of the additional folders, by name.
+    """Return functions that get the files of the additional directories, by name.
 
     Raises Invalid, Unavailable.
     """
     return {
-        name.lower(): await _asking(await place.session(sessions, folder), folder)
-        for name, folder in place.named.items()
+        name.lower(): await _asking(await place.session(sessions, directory), directory)
+        for name, directory in place.named.items()
     }
 
 
-async def _asking(session: Session, folder: str, left_out: list[str] | None = None) -> Ask:
-    ignored = await _listing(session, folder) if left_out is None else left_out
+async def _asking(session: Session, directory: str, left_out: list[str] | None = None) -> Ask:
+    ignored = await _listing(session, directory) if left_out is None else left_out
 
     def ask(paths: Collection[str]) -> AsyncIterator[bytes]:
-        return filesync.packed(session, folder, ignored, () if "." in paths else paths)
+        return filesync.packed(session, directory, ignored, () if "." in paths else paths)
 
     return ask
 
@@ -91,10 +91,10 @@ async def _definition(session: Session, file: str) -> tuple[str, list[str] | Non
     return text, _patterns(listing, found[listing]) if listing in found else None
 
 
-async def _listing(session: Session, folder: str) -> list[str]:
-    """Return the patterns of the folder's .dockerignore file."""
+async def _listing(session: Session, directory: str) -> list[str]:
+    """Return the patterns of the directory's .dockerignore file."""
     (name,) = set(names(""))
-    found = await filesync.texts(session, folder, [name])
+    found = await filesync.texts(session, directory, [name])
     return _patterns(name, found.get(name, b""))
 
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from common.disk import stored
 
-# Folders with Shoal's small files, below the state folder. Folders with users' data are not
-# searched.
+# Directories with Shoal's small files, below the state directory. Directories with users' data are
+# not searched.
 _PLACES = (
     "agent/*",
     "builds/*",

@@ -9,15 +9,15 @@ from common.disk import disk_room
 from common.disk.disk_room import Room
 
 CHECK_S = 60.0  # time between two checks of the free space
-COUNT_S = 3600.0  # time between two measurements of all folders, while a disk is nearly full
+COUNT_S = 3600.0  # time between two measurements of all directories, while a disk is nearly full
 
 log = logging.getLogger(__name__)
 
 
 class DiskWatch:
-    """Checks the free space on the disks that hold `state_dir` and its folders.
+    """Checks the free space on the disks that hold `state_dir` and its directories.
 
-    A folder below `state_dir` may be on a disk of its own.
+    A directory below `state_dir` may be on a disk of its own.
     """
 
     def __init__(self, state_dir: Path) -> None:
@@ -42,15 +42,15 @@ class DiskWatch:
         nearly full, this also happens every `COUNT_S` seconds.
         """
         rooms = await asyncio.to_thread(_rooms, self._state_dir)
-        low = frozenset(folder for folder, room in rooms.items() if room.is_low)
+        low = frozenset(directory for directory, room in rooms.items() if room.is_low)
         now = asyncio.get_running_loop().time()
         # Change the warnings rarely, because each change is sent to the managers.
         if low == self._low and (not low or now - self._counted < COUNT_S):
             return
         warnings = []
-        for folder in sorted(low):
-            sizes = await asyncio.to_thread(disk_room.sizes, self._state_dir, folder)
-            warnings.append(disk_room.warning(folder, rooms[folder], sizes))
+        for directory in sorted(low):
+            sizes = await asyncio.to_thread(disk_room.sizes, self._state_dir, directory)
+            warnings.append(disk_room.warning(directory, rooms[directory], sizes))
         self.warnings = tuple(warnings)
         self._low, self._counted = low, now
         for line in self.warnings:
@@ -58,12 +58,12 @@ class DiskWatch:
 
 
 def _rooms(state_dir: Path) -> dict[Path, Room]:
-    """Return the free space of the disks that hold `state_dir` and the folders in it.
+    """Return the free space of the disks that hold `state_dir` and the directories in it.
 
-    The key is a folder on the disk. Raises OSError. Call it in a thread: it blocks.
+    The key is a directory on the disk. Raises OSError. Call it in a thread: it blocks.
     """
     found = {os.stat(state_dir).st_dev: state_dir}
     for entry in sorted(os.scandir(state_dir), key=lambda entry: entry.name):
         if entry.is_dir(follow_symlinks=True):
             found.setdefault(os.stat(entry.path).st_dev, Path(entry.path))
-    return {folder: disk_room.read_room(folder) for folder in found.values()}
+    return {directory: disk_room.read_room(directory) for directory in found.values()}

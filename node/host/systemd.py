@@ -10,7 +10,9 @@ import socket
 import subprocess
 from pathlib import Path
 
-_RUNS = Path("/run/systemd/system")  # this folder exists if systemd runs this machine: sd_booted(3)
+_RUNS = Path(
+    "/run/systemd/system"
+)  # this directory exists if systemd runs this machine: sd_booted(3)
 _ASK_S = 5.0
 _SHUTDOWN_S = 1800.0  # at shutdown, systemd waits no longer than this for services
 

@@ -67,7 +67,7 @@ async def _create(
     await run_in_thread_shielded(files.keyring.set_guard, guard_of(key))
     await run_in_thread_shielded(partial(files.save_credentials, credentials, sealed=True))
     raft_member = RaftMember(state.raft_id, state.node_id, state.address)
-    await make_log(files.raft_folder, raft_member, files.keyring)
+    await make_log(files.raft_directory, raft_member, files.keyring)
     member = ClusterMembership(swarm.deps, state, credentials, new=True)
     await member.listen(bound)
     swarm.run(member)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.disk import stored
-from common.disk.files import sync_folder
+from common.disk.files import sync_directory
 from common.errors import Invalid
 from common.protocol.dispatcher import Manager
 from manager.force_new_cluster import make_survivor
@@ -90,7 +90,7 @@ async def continue_alone(files: IdentityFiles, state: NodeIdentity, clock: Clock
     ShoalError. After StorageFailed, the log may have changed. After any other error, it is
     unchanged.
     """
-    disk = FileDisk(files.raft_folder, state.raft_id, keyring=files.keyring)
+    disk = FileDisk(files.raft_directory, state.raft_id, keyring=files.keyring)
     await make_survivor(disk, Member(state.raft_id, state.node_id, state.address), clock)
 
 
@@ -100,12 +100,12 @@ async def continue_with_rest(files: IdentityFiles, state: NodeIdentity, clock: C
     Return the index of the last entry before the damage. The damaged log is kept under another
     name. If this raises a ShoalError, the damaged log is unchanged.
     """
-    folder = files.raft_folder
-    new = folder.with_name("raft.new")
-    # The folder exists if an earlier call has failed.
+    directory = files.raft_directory
+    new = directory.with_name("raft.new")
+    # The directory exists if an earlier call has failed.
     await asyncio.to_thread(shutil.rmtree, new, ignore_errors=True)
     damaged, fresh = (
-        FileDisk(each, state.raft_id, keyring=files.keyring) for each in (folder, new)
+        FileDisk(each, state.raft_id, keyring=files.keyring) for each in (directory, new)
     )
     try:
         own = Member(state.raft_id, state.node_id, state.address)
@@ -116,9 +116,9 @@ async def continue_with_rest(files: IdentityFiles, state: NodeIdentity, clock: C
 
     def exchange() -> None:
         remedy = f"This manager continues with what could be read, up to entry {last}."
-        stored.put_aside(folder, "see the error before", remedy)
-        new.rename(folder)
-        sync_folder(folder.parent)
+        stored.put_aside(directory, "see the error before", remedy)
+        new.rename(directory)
+        sync_directory(directory.parent)
 
     await asyncio.to_thread(exchange)
     return last

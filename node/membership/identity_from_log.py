@@ -26,8 +26,8 @@ async def rebuild_identity(files: IdentityFiles, clock: Clock, trouble: Invalid)
     """
     store = Store(clock)
     try:
-        raft_id = await asyncio.to_thread(owner_of, files.raft_folder)
-        disk = FileDisk(files.raft_folder, raft_id, keyring=files.keyring)
+        raft_id = await asyncio.to_thread(owner_of, files.raft_directory)
+        disk = FileDisk(files.raft_directory, raft_id, keyring=files.keyring)
         try:
             configuration = await load_state(disk, store)
         finally:

@@ -68,7 +68,7 @@ async def _check_leave(swarm: Swarm, other_managers: int) -> None:
         raise Unavailable(_warning(other_managers))
     if await asyncio.to_thread(files.has_log):
         raise Unavailable(
-            f"This node is a manager that does not run, and {files.raft_folder} may hold the "
+            f"This node is a manager that does not run, and {files.raft_directory} may hold the "
             "last copy of the cluster's state. Copy that directory, or see that other managers "
             "run; then use `--force` to remove it and leave."
         )

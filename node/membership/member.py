@@ -22,7 +22,7 @@ from aiohttp import ClientResponse, web
 from common.asyncio_tasks import cancel_and_wait, run_as_task
 from common.backoff import Backoff
 from common.clock import Clock
-from common.config import BACKUPS_FOLDER, DaemonConfig
+from common.config import BACKUPS_DIRECTORY, DaemonConfig
 from common.crypto.tls import MANAGER, WORKER, Credentials
 from common.errors import Forbidden, ShoalError, Unavailable
 from common.ids import Ids
@@ -55,7 +55,7 @@ from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 from node.membership.credentials.security_config import SecurityConfig
 from node.membership.serving import volume_route
 from node.membership.serving.cluster_listener import Listener
-from node.membership.serving.image_keeper import ImageKeeper
+from node.membership.serving.image_holder import ImageHolder
 from node.membership.serving.layer_route import LayerRoute, Read, ask, serving
 from node.membership.serving.notice_route import NoticeRoute
 from node.membership.serving.usage_route import Traffic, UsageRoute, no_traffic
@@ -138,7 +138,7 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     make_api: Callable[[], web.Application]
     make_parts: MakeComponents
     read_layer: Read
-    make_image_keeper: Callable[[rpc.Client, str], ImageKeeper] | None = None
+    make_image_holder: Callable[[rpc.Client, str], ImageHolder] | None = None
     read_volume: volume_route.ReadVolume = volume_route.refuse
     usage: UsageHistory | None = None
     traffic: Traffic = no_traffic
@@ -204,8 +204,8 @@ class ClusterMembership:
             use=self._use_addresses,
         )
         self._layers = LayerRoute(deps.read_layer)
-        make_keeper = deps.make_image_keeper
-        self.images = make_keeper(self.trust.client, state.node_id) if make_keeper else None
+        make_shim = deps.make_image_holder
+        self.images = make_shim(self.trust.client, state.node_id) if make_shim else None
         self._volumes = VolumeRoute(deps.read_volume, state.cluster_id)
         self._notices = NoticeRoute(self._take_notice, state.cluster_id)
         series = deps.usage.series if deps.usage is not None else None
@@ -434,8 +434,8 @@ class ClusterMembership:
         notices = ManagerNotices(
             manager.store, self.trust.client, lambda id: manager.dispatcher.listener_of(id)
         )
-        folder = deps.config.state_dir / BACKUPS_FOLDER
-        self.copies = AutomaticBackups(manager, folder, deps.clock)
+        directory = deps.config.state_dir / BACKUPS_DIRECTORY
+        self.copies = AutomaticBackups(manager, directory, deps.clock)
         async with asyncio.TaskGroup() as group:
             around = [
                 group.create_task(self._watch_own_membership(manager), name="place"),
@@ -458,7 +458,7 @@ class ClusterMembership:
             node_id=self.state.node_id,
             raft_id=self.state.raft_id,
             address=self.state.address,
-            folder=deps.files.raft_folder,
+            directory=deps.files.raft_directory,
             keyring=deps.files.keyring,
             config=deps.config,
             client=self.trust.client,

@@ -189,5 +189,5 @@ async def write_files(
         certificate_digest=fingerprint(credentials.certificate.decode()),
     )
     member = Member(state.raft_id, state.node_id, state.address)
-    await make_log(backup, node, member, index, files.raft_folder, files.keyring)
+    await make_log(backup, node, member, index, files.raft_directory, files.keyring)
     await run_in_thread_shielded(files.save_state, state)

@@ -153,8 +153,8 @@ class Swarm(LocalNodeState):
         if error.filename is None and error.errno not in DISK_ERRORS:
             return Unavailable(f"a system call failed: {describe(error)}; {then}")
         return Unavailable(
-            f"cannot write {error.filename or self.deps.files.folder}: {error.strerror or error}. "
-            f"Free some space on the disk, or repair it, then {then}"
+            f"cannot write {error.filename or self.deps.files.directory}: "
+            f"{error.strerror or error}. Free some space on the disk, or repair it, then {then}"
         )
 
     async def _load(self, guard: KeyGuard | None = None) -> tuple[NodeIdentity, Credentials] | None:
@@ -179,7 +179,7 @@ class Swarm(LocalNodeState):
         if state.raft_id and not await asyncio.to_thread(self.deps.files.has_log):
             if all(one.node_id == state.node_id for one in state.managers):
                 raise Invalid(
-                    f"the Raft log in {self.deps.files.raft_folder} is missing, and this node "
+                    f"the Raft log in {self.deps.files.raft_directory} is missing, and this node "
                     "knows no other manager that has it. Put that directory back, from a backup or "
                     "from where it was moved to, and restart shoald"
                 )

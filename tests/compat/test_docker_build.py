@@ -68,15 +68,15 @@ def docker(cluster: Cluster, program: str, tmp_path_factory: pytest.TempPathFact
 
 @pytest.fixture
 def context(tmp_path: Path) -> Path:
-    folder = tmp_path / "context"
+    directory = tmp_path / "context"
     for name in ("dir/a.txt", "dir/b.txt", "dir/c.log", "file"):
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(f"{name}\n")
-    (folder / ".dockerignore").write_text("**/*.log\n")
-    with tarfile.open(folder / "packed.tar.gz", "w:gz") as tar:
-        tar.add(folder / "file", "deep/file")
-    (folder / "Dockerfile").write_text(MOST)
-    return folder
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(f"{name}\n")
+    (directory / ".dockerignore").write_text("**/*.log\n")
+    with tarfile.open(directory / "packed.tar.gz", "w:gz") as tar:
+        tar.add(directory / "file", "deep/file")
+    (directory / "Dockerfile").write_text(MOST)
+    return directory
 
 
 def test_docker_build_supports_most_dockerfile_instructions(docker: Docker, context: Path) -> None:

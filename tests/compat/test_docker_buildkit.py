@@ -54,7 +54,7 @@ class Builder:
     def run(self, *arguments: str, data: bytes | None = None) -> subprocess.CompletedProcess[str]:
         return self.docker.run(*self.words, "--progress", "plain", *arguments, data=data)
 
-    def start(self, folder: str) -> "subprocess.Popen[str]":
+    def start(self, directory: str) -> "subprocess.Popen[str]":
         """Start a build without waiting for it.
 
         buildx is started directly, because docker passes signals on to it only at a terminal.
@@ -62,7 +62,7 @@ class Builder:
         docker = copy.copy(self.docker)
         if len(self.words) > 1:
             docker.program = str(BUILDX)
-        return docker.start("build", "--progress", "plain", folder)
+        return docker.start("build", "--progress", "plain", directory)
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +84,7 @@ def build(docker: Docker, request: pytest.FixtureRequest) -> Builder:
 
 
 def test_the_daemon_reads_git_repositories_for_a_build(build: Builder, tmp_path: Path) -> None:
-    """A repository is the build context, another folder, or the source of ADD."""
+    """A repository is the build context, another directory, or the source of ADD."""
     (part := tmp_path / "code/part").mkdir(parents=True)
     (part / "Dockerfile").write_text(
         "FROM scratch\nCOPY file /\nADD git://127.0.0.1/code#main:part /added/\n"
@@ -115,17 +115,17 @@ def test_the_daemon_reads_git_repositories_for_a_build(build: Builder, tmp_path:
 
 @pytest.fixture
 def context(tmp_path: Path) -> Path:
-    folder = tmp_path / "context"
-    (folder / "dir").mkdir(parents=True)
-    (folder / "dir/a.txt").write_text("a\n")
-    (folder / "dir/größe").write_bytes(bytes(3_000_000))
-    (folder / "dir/link").symlink_to("a.txt")
-    (folder / "dir" / NO_TEXT).touch()
-    (folder / "no.log").write_text("no\n")
-    (folder / ".dockerignore").write_text("*.log\n.dockerignore\n")
+    directory = tmp_path / "context"
+    (directory / "dir").mkdir(parents=True)
+    (directory / "dir/a.txt").write_text("a\n")
+    (directory / "dir/größe").write_bytes(bytes(3_000_000))
+    (directory / "dir/link").symlink_to("a.txt")
+    (directory / "dir" / NO_TEXT).touch()
+    (directory / "no.log").write_text("no\n")
+    (directory / ".dockerignore").write_text("*.log\n.dockerignore\n")
     (tmp_path / "key").write_text("hidden")
     (tmp_path / "Elsewhere").write_text(DOCKERFILE)
-    return folder
+    return directory
 
 
 def test_files_secrets_and_arguments_come_from_the_client(
@@ -133,7 +133,7 @@ def test_files_secrets_and_arguments_come_from_the_client(
 ) -> None:
     """The Dockerfile is outside the build context.
 
-    The result is an image, a folder or a tar archive.
+    The result is an image, a directory or a tar archive.
     """
     wanted = ["-f", str(tmp_path / "Elsewhere"), "--secret", f"id=key,src={tmp_path / 'key'}"]
     wanted += ["--build-arg", f"WHO={build.words}", str(context)]
@@ -225,7 +225,9 @@ def _until(done: object) -> None:
 
 
 @pytest.mark.skipif(not BUILDX.exists(), reason="docker-buildx is not installed")
-def test_buildx_bake_builds_several_images_from_one_folder(docker: Docker, tmp_path: Path) -> None:
+def test_buildx_bake_builds_several_images_from_one_directory(
+    docker: Docker, tmp_path: Path
+) -> None:
     """Docker's client opens one session for the build context of all images."""
     (tmp_path / "Dockerfile").write_text("FROM box:1\nARG N\nCOPY file /\nRUN echo $N >>/file")
     (tmp_path / "file").write_text("one\n")
@@ -256,7 +258,7 @@ def test_buildx_bake_can_run_many_builds_at_once(docker: Docker, tmp_path: Path)
 
 
 @pytest.mark.skipif(not BUILDX.exists(), reason="docker-buildx is not installed")
-def test_build_contexts_can_be_named_images_and_folders(
+def test_build_contexts_can_be_named_images_and_directories(
     docker: Docker, context: Path, tmp_path: Path
 ) -> None:
     """Compose files call these additional_contexts."""

@@ -63,9 +63,9 @@ def docker_on(
             "--advertise-addr", docker.machine.ip, f"{first.machine.ip}:2377",
         )  # fmt: skip
         assert joined == f"This node joined a swarm as a {role}."
-    folder = tmp_path_factory.mktemp("images")
+    directory = tmp_path_factory.mktemp("images")
     for version in (1, 2):
-        archive = images.web_archive(folder, version).read_bytes()
+        archive = images.web_archive(directory, version).read_bytes()
         for docker in machines:
             assert f"Loaded image: web:{version}" in docker("load", data=archive)
     booted.wait_ready(3)

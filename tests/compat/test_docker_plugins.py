@@ -22,22 +22,22 @@ from tests.support.docker_cli import Docker
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 
-FOLDER = Path(tempfile.gettempdir()) / f"shoal-plugins-{os.getpid()}"
-SETTINGS = {"plugin_dirs": [str(FOLDER / "run")]}  # settings of the machine's daemon
+DIRECTORY = Path(tempfile.gettempdir()) / f"shoal-plugins-{os.getpid()}"
+SETTINGS = {"plugin_dirs": [str(DIRECTORY / "run")]}  # settings of the machine's daemon
 
 
 class Plugin:
     """The plugin `disks`, which runs in its own process."""
 
     def __init__(self) -> None:
-        (FOLDER / "run").mkdir(parents=True, exist_ok=True)
+        (DIRECTORY / "run").mkdir(parents=True, exist_ok=True)
         program = [sys.executable, "-m", "tests.support.fake_plugin"]
-        self.process = subprocess.Popen([*program, FOLDER / "run/disks.sock", FOLDER])
+        self.process = subprocess.Popen([*program, DIRECTORY / "run/disks.sock", DIRECTORY])
 
     def mounts(self, name: str) -> int:
         """Return the number of containers for which the plugin has mounted the volume."""
         with contextlib.suppress(FileNotFoundError):
-            return len(os.listdir(FOLDER / "mounts" / name))
+            return len(os.listdir(DIRECTORY / "mounts" / name))
         return 0
 
 
@@ -47,7 +47,7 @@ def plugin() -> Iterator[Plugin]:
     yield plugin
     plugin.process.kill()
     plugin.process.wait()
-    subprocess.run(["rm", "-r", FOLDER], check=True)
+    subprocess.run(["rm", "-r", DIRECTORY], check=True)
 
 
 @pytest.fixture(scope="module")
@@ -68,14 +68,14 @@ def test_a_volume_plugin_creates_mounts_and_removes_a_volume(
     )
     assert docker("volume", "create", "-d", "disks", "-o", "size=1", "db") == "db"
     docker("run", "--rm", "-v", "db:/db", "--entrypoint", "cp", "web:1", "/etc/group", "/db/f")
-    assert (FOLDER / "data/db/f").read_text().startswith("root:")
+    assert (DIRECTORY / "data/db/f").read_text().startswith("root:")
     assert plugin.mounts("db") == 0
     assert "disks     db" in docker("volume", "ls", "-f", "driver=disks")
     (shown,) = json.loads(docker("volume", "inspect", "db"))
     assert (shown["Scope"], shown["Status"]) == ("global", {"mounts": 0})
-    assert (shown["Mountpoint"], shown["Options"]) == (str(FOLDER / "data/db"), {"size": "1"})
+    assert (shown["Mountpoint"], shown["Options"]) == (str(DIRECTORY / "data/db"), {"size": "1"})
     docker("volume", "rm", "db")
-    assert not (FOLDER / "data/db").exists()
+    assert not (DIRECTORY / "data/db").exists()
 
 
 def test_a_plugins_volume_stays_mounted_while_its_container_runs(
@@ -93,7 +93,7 @@ def test_a_plugins_volume_stays_mounted_while_its_container_runs(
     machine.start_daemon()
     wait_until(lambda: plugin.mounts("tmp") == 0, "what nobody needs is unmounted", 20)
     docker("exec", kept, "touch", "/logs/f")
-    assert (FOLDER / "data/logs/f").exists()
+    assert (DIRECTORY / "data/logs/f").exists()
     assert plugin.mounts("logs") == 1
     plugin.process.send_signal(signal.SIGSTOP)
     docker("run", "--rm", "--entrypoint", "true", "web:1")

@@ -57,10 +57,10 @@ def client(
     machine: Machine, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[docker.DockerClient]:
     client = docker.DockerClient(base_url=machine.host, version="auto", timeout=30)
-    folder = tmp_path_factory.mktemp("images")
+    directory = tmp_path_factory.mktemp("images")
     for archive in (
-        images.busybox(folder / "box.tar", name="box:1"),
-        images.web_archive(folder, 1),
+        images.busybox(directory / "box.tar", name="box:1"),
+        images.web_archive(directory, 1),
     ):
         (loaded,) = client.images.load(archive.read_bytes())
         assert loaded.tags

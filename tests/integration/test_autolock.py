@@ -95,7 +95,7 @@ async def test_autolock_leaves_no_unencrypted_private_key_on_disk(tmp_path: Path
         assert trust is not None
         secret = trust.trust._credentials.key.splitlines()[1]
         await machine.swarm.close()
-        for path in sorted(machine.folder.rglob("*")):
+        for path in sorted(machine.directory.rglob("*")):
             if path.is_file():
                 assert secret not in path.read_bytes(), path
         assert b"BEGIN SEALED PRIVATE KEY" in node_pem(machine)

@@ -60,7 +60,7 @@ def test_a_backup_restores_a_cluster_that_lost_all_managers(
     cluster.up(4, managers=3)
     *managers, worker = cluster.machines
     first = managers[0]
-    archive = images.web_archive(cluster.folder, 1)
+    archive = images.web_archive(cluster.directory, 1)
     cluster.load(archive)
     network = first.api.post("/networks/create", {"Name": "app", "Driver": "overlay"})["Id"]
     data = base64.b64encode(b"1234").decode()

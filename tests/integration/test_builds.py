@@ -13,7 +13,7 @@ from lab.cluster import Cluster
 from tests.support.docker_cli import Docker
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
-Folder = Callable[..., str]
+Directory = Callable[..., str]
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +27,7 @@ def shoal(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Docker:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Folder:
+def directory(tmp_path: Path) -> Directory:
     """Create a build context with a Dockerfile and other files."""
 
     def make(dockerfile: str, **files: str) -> str:
@@ -45,12 +45,14 @@ def leftovers(shoal: Docker) -> list[str]:
     return shoal("container", "ls", "-a", "-q").split() + [path.name for path in running.iterdir()]
 
 
-def test_a_build_uses_cached_steps_until_a_file_changes(shoal: Docker, folder: Folder) -> None:
+def test_a_build_uses_cached_steps_until_a_file_changes(
+    shoal: Docker, directory: Directory
+) -> None:
     text = "FROM box:1\nRUN echo ran\nCOPY data /data\nRUN cat /data >/copy"
-    assert "\nran\n" in shoal("build", "-t", "made:1", folder(text, data="one"))
-    again = shoal("build", "-q", "-t", "made:2", folder(text, data="one"))
+    assert "\nran\n" in shoal("build", "-t", "made:1", directory(text, data="one"))
+    again = shoal("build", "-q", "-t", "made:2", directory(text, data="one"))
     assert again in shoal("image", "inspect", "made:1")
-    changed = shoal("build", "-t", "made:3", folder(text, data="two"))
+    changed = shoal("build", "-t", "made:3", directory(text, data="two"))
     assert changed.count("cached") == 1
     assert shoal("container", "run", "--rm", "made:3", "cat", "/copy") == "two"
     assert "Build cache" in shoal("system", "df")
@@ -58,12 +60,12 @@ def test_a_build_uses_cached_steps_until_a_file_changes(shoal: Docker, folder: F
     assert len(shoal("events", "--since=1m", "--until=0s", *made).splitlines()) == 2
 
 
-def test_copy_stays_cached_when_a_build_arg_changes(shoal: Docker, folder: Folder) -> None:
+def test_copy_stays_cached_when_a_build_arg_changes(shoal: Docker, directory: Directory) -> None:
     text = (
         "FROM box:1\nARG DAY\nLABEL day=$DAY\nCOPY data /data\nENV DAY=$DAY\nRUN cat /data >/copy"
     )
-    shoal("build", "--build-arg", "DAY=1", folder(text, data="one"))
-    again = shoal("build", "--build-arg", "DAY=2", "-t", "day:2", folder(text, data="one"))
+    shoal("build", "--build-arg", "DAY=1", directory(text, data="one"))
+    again = shoal("build", "--build-arg", "DAY=2", "-t", "day:2", directory(text, data="one"))
     assert re.findall(r"(COPY|RUN)[^\n]*\n      cached", again) == ["COPY"]
     shown = shoal("image", "inspect", "day:2")
     assert '"day": "2"' in shown
@@ -71,16 +73,18 @@ def test_copy_stays_cached_when_a_build_arg_changes(shoal: Docker, folder: Folde
 
 
 def test_a_failed_build_returns_the_exit_code_of_its_run_command(
-    shoal: Docker, folder: Folder
+    shoal: Docker, directory: Directory
 ) -> None:
-    done = shoal.run("build", folder("FROM box:1\nRUN echo why >&2; exit 7"))
+    done = shoal.run("build", directory("FROM box:1\nRUN echo why >&2; exit 7"))
     assert (done.returncode, "why" in done.stdout) == (7, True)
     assert "returned a non-zero code: 7" in done.stderr
-    assert "line 2: unknown instruction: NO" in shoal.refused("build", folder("FROM box:1\nNO"))
+    assert "line 2: unknown instruction: NO" in shoal.refused("build", directory("FROM box:1\nNO"))
     assert leftovers(shoal) == []
 
 
-def test_a_failed_build_stage_stops_the_parallel_stages(shoal: Docker, folder: Folder) -> None:
+def test_a_failed_build_stage_stops_the_parallel_stages(
+    shoal: Docker, directory: Directory
+) -> None:
     text = """FROM box:1 AS slow
 RUN sleep 1000
 FROM box:1 AS wrong
@@ -88,22 +92,24 @@ RUN echo why; exit 4
 FROM box:1
 COPY --from=slow / /slow
 COPY --from=wrong / /wrong"""
-    done = shoal.run("build", folder(text))
+    done = shoal.run("build", directory(text))
     assert (done.returncode, "\nwhy\n" in done.stdout) == (4, True)
     assert leftovers(shoal) == []
 
 
-def test_an_interrupted_build_leaves_no_files_or_containers(shoal: Docker, folder: Folder) -> None:
+def test_an_interrupted_build_leaves_no_files_or_containers(
+    shoal: Docker, directory: Directory
+) -> None:
     """If only the client was interrupted, the build cache keeps the finished steps."""
     text = "FROM box:1\nRUN echo first\nRUN echo begun; exec sleep 1000"
-    build = shoal.start("build", folder(text))
+    build = shoal.start("build", directory(text))
     assert build.stdout is not None
     while "begun" not in build.stdout.readline():
         assert build.poll() is None
     build.kill()
     build.communicate()
     wait_until(lambda: leftovers(shoal) == [], "the step's container is gone", 30)
-    build = shoal.start("build", folder(text))
+    build = shoal.start("build", directory(text))
     assert build.stdout is not None
     said = ""
     while not re.search("^begun", said, re.MULTILINE):
@@ -115,7 +121,9 @@ def test_an_interrupted_build_leaves_no_files_or_containers(shoal: Docker, folde
     assert leftovers(shoal) == []
 
 
-def test_build_supports_the_dockerfile_syntax_of_buildkit(shoal: Docker, folder: Folder) -> None:
+def test_build_supports_the_dockerfile_syntax_of_buildkit(
+    shoal: Docker, directory: Directory
+) -> None:
     text = """ARG NAME=box:${TAG:-1}
 FROM $NAME AS base
 WORKDIR /app
@@ -128,7 +136,7 @@ ENV PATH=/opt/bin:$PATH
 RUN --mount=type=cache,target=.cache,from=box:1,source=/bin ls .cache | grep -x cat >cached
 RUN cat copy form cached data more
 """
-    made = folder(text, data="one\n", more="two\n")
+    made = directory(text, data="one\n", more="two\n")
     said = shoal("build", "--build-arg", "SOURCE_DATE_EPOCH=1700000000", "-t", "all:1", made)
     assert "one\nshell\ncat\none\ntwo\n" in said
     assert "stage name 'base' is also used in line 2" in said
@@ -136,10 +144,12 @@ RUN cat copy form cached data more
     assert "/opt/bin:/usr" in shoal("container", "run", "--rm", "all:1", "env")
 
 
-def test_build_warns_about_build_args_that_no_arg_declares(shoal: Docker, folder: Folder) -> None:
+def test_build_warns_about_build_args_that_no_arg_declares(
+    shoal: Docker, directory: Directory
+) -> None:
     """An ARG also counts in an ONBUILD of the base image, and in a stage that only this uses."""
     parent = "FROM box:1\nONBUILD ARG A\nONBUILD COPY --from=x /d /"
-    shoal("build", "-t", "parent:1", folder(parent))
+    shoal("build", "-t", "parent:1", directory(parent))
     text = """ARG B
 FROM box:1 AS x
 ARG C
@@ -149,19 +159,19 @@ ARG E
 FROM parent:1
 ARG D"""
     given = [f"--build-arg={name}=1" for name in "ABCDEF"]
-    assert "build-args [E F] were not consumed" in shoal("build", *given, folder(text))
+    assert "build-args [E F] were not consumed" in shoal("build", *given, directory(text))
 
 
-def test_a_build_error_names_the_dockerfile_line(shoal: Docker, folder: Folder) -> None:
-    wrong = shoal.refused("build", folder("FROM box:1\nRUN true\nCOPY no /x"))
+def test_a_build_error_names_the_dockerfile_line(shoal: Docker, directory: Directory) -> None:
+    wrong = shoal.refused("build", directory("FROM box:1\nRUN true\nCOPY no /x"))
     assert "no: file does not exist (Dockerfile line 3: COPY no /x)" in wrong
 
 
-def test_a_cache_exported_to_a_folder_has_the_steps_of_all_stages(
-    shoal: Docker, folder: Folder, tmp_path: Path
+def test_a_cache_exported_to_a_directory_has_the_steps_of_all_stages(
+    shoal: Docker, directory: Directory, tmp_path: Path
 ) -> None:
     text = "FROM box:1 AS one\nRUN date >/a\nFROM box:1\nRUN date >/b\nCOPY --from=one /a /a"
-    made, cache = folder(text), tmp_path / "cache"
+    made, cache = directory(text), tmp_path / "cache"
     shoal("build", "-t", "one:1", "--cache-to", f"type=local,dest={cache},mode=max", made)
     first = shoal("image", "ls", "-q", "one:1")
     shoal("image", "rm", "one:1")
@@ -174,18 +184,20 @@ def test_a_cache_exported_to_a_folder_has_the_steps_of_all_stages(
     assert "--cache-from 127.0.0.1:1/none is left out: " in left_out
 
 
-def test_a_step_gets_the_machines_network_only_if_allowed(shoal: Docker, folder: Folder) -> None:
+def test_a_step_gets_the_machines_network_only_if_allowed(
+    shoal: Docker, directory: Directory
+) -> None:
     own = shoal.machine.exec("readlink", "/proc/self/ns/net").strip()
     step = f"RUN --network=host test $(readlink /proc/self/ns/net) = '{own}'"
-    shoal("build", "-t", "trigger:1", folder(f"FROM box:1\nONBUILD {step}"))
+    shoal("build", "-t", "trigger:1", directory(f"FROM box:1\nONBUILD {step}"))
     for text in (f"FROM box:1\n{step}", "FROM trigger:1"):
-        shoal("build", "--allow", "network.host", folder(text))
-        refused = shoal.run("build", folder(text))  # although the step is in the cache
+        shoal("build", "--allow", "network.host", directory(text))
+        refused = shoal.run("build", directory(text))  # although the step is in the cache
         assert refused.returncode == 1
         assert "build with --allow network.host" in refused.stderr
 
 
-def test_a_variable_cannot_double_without_end(shoal: Docker, folder: Folder) -> None:
-    refused = shoal.run("build", folder("FROM box:1\nARG A=ab\n" + "ARG A=$A$A\n" * 40))
+def test_a_variable_cannot_double_without_end(shoal: Docker, directory: Directory) -> None:
+    refused = shoal.run("build", directory("FROM box:1\nARG A=ab\n" + "ARG A=$A$A\n" * 40))
     assert refused.returncode == 1
     assert "keep large values in files" in refused.stderr

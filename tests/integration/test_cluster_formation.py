@@ -122,7 +122,7 @@ async def test_a_worker_is_promoted_and_demoted_again(tmp_path: Path) -> None:
         member = worker.swarm.member
         assert member is not None
         await until("its certificate says so", lambda: member.trust.role == "worker")
-        await until("its log is gone", lambda: not (worker.folder / "swarm" / "raft").exists())
+        await until("its log is gone", lambda: not (worker.directory / "swarm" / "raft").exists())
         assert voters(manager) == 1
         node = manager.node(worker.swarm.node_id)
         assert node is not None
@@ -278,7 +278,7 @@ async def test_managers_can_leave_only_with_force(tmp_path: Path) -> None:
         with pytest.raises(Unavailable, match="erases all"):
             await leave_cluster(made[1].swarm, force=False)
         await leave_cluster(made[1].swarm, force=True)
-        assert not (made[1].folder / "swarm").exists()
+        assert not (made[1].directory / "swarm").exists()
         await made[1].init()  # the node can create a new cluster
 
 
@@ -299,12 +299,12 @@ async def test_a_node_that_is_killed_while_it_leaves_can_leave_again(tmp_path: P
         copy = tmp_path / "copy"
 
         async def forget() -> None:
-            await asyncio.to_thread(shutil.copytree, machine.folder, copy)
+            await asyncio.to_thread(shutil.copytree, machine.directory, copy)
 
         machine.swarm.forget = forget
         await leave_cluster(machine.swarm, force=True)
         # as if the daemon was killed while it removed the containers
-        shutil.copytree(copy, machine.folder, dirs_exist_ok=True)
+        shutil.copytree(copy, machine.directory, dirs_exist_ok=True)
         await machine.restart()
         assert machine.swarm.state == "active"
         await leave_cluster(machine.swarm, force=True)
@@ -457,7 +457,7 @@ async def test_a_manager_without_raft_log_joins_as_a_new_member(tmp_path: Path) 
         assert member is not None
         before = member.state.raft_id
         await made[2].crash()
-        shutil.rmtree(made[2].folder / "swarm" / "raft")
+        shutil.rmtree(made[2].directory / "swarm" / "raft")
         await made[2].restart()
         await until("it votes", lambda: made[2].swarm.is_manager and voters(made[2]) == 3)
         member = made[2].swarm.member
@@ -476,10 +476,10 @@ async def test_a_learner_that_was_removed_while_away_joins_again(tmp_path: Path)
         member, node = made[2].swarm.member, made[2].swarm.node_id
         assert member is not None
         await made[2].crash()
-        raft = made[2].folder / "swarm" / "raft"
+        raft = made[2].directory / "swarm" / "raft"
         shutil.rmtree(raft)
         # Give the member an empty Raft log, as before the leader's first message.
-        keyring = IdentityFiles(made[2].folder).keyring
+        keyring = IdentityFiles(made[2].directory).keyring
         disk = FileDisk(raft, member.state.raft_id, keyring=keyring)
         await disk.load()
         await disk.close()
@@ -501,7 +501,7 @@ async def test_a_node_with_a_full_disk_stays_in_the_cluster(
     async with machines(tmp_path, 3) as (first, worker, second):
         await first.init()
         await worker.join(cluster(first).root_ca.join_token_worker, first)
-        state = worker.folder / "swarm" / "state.json"
+        state = worker.directory / "swarm" / "state.json"
         with monkeypatch.context() as patch:
             refused = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
             patch.setattr(worker.swarm.deps.files, "save_state", refused)
@@ -648,7 +648,7 @@ async def test_a_join_with_an_invalid_token_is_refused(tmp_path: Path) -> None:
                 JoinRequest(remote_addrs=("127.0.0.9:1",), join_token=root.join_token_worker),
             )
         assert joiner.swarm.state == "inactive"
-        assert not (joiner.folder / "swarm").exists()
+        assert not (joiner.directory / "swarm").exists()
         assert len(manager.store.view().find(Node)) == 1
         await joiner.join(root.join_token_worker, manager)
         assert not joiner.swarm.is_manager
@@ -806,7 +806,7 @@ async def test_init_with_a_port_in_use_names_it_and_leaves_nothing(tmp_path: Pat
         with contextlib.closing(other), pytest.raises(Invalid, match=in_use):
             await machine.init()
         assert machine.swarm.state == "inactive"
-        assert not (machine.folder / "swarm").exists()
+        assert not (machine.directory / "swarm").exists()
         await machine.init()
         with pytest.raises(Unavailable, match="already part of a swarm"):
             await machine.init()
@@ -836,7 +836,7 @@ async def test_a_node_with_damaged_files_reports_them_and_can_leave(tmp_path: Pa
     async with machines(tmp_path, 1) as (machine,):
         await machine.init()
         await machine.swarm.close()
-        for path in [*(machine.folder / "swarm").glob("*.*"), *segments(machine)]:
+        for path in [*(machine.directory / "swarm").glob("*.*"), *segments(machine)]:
             path.write_bytes(b"nonsense")
         await machine.restart()
         assert machine.swarm.state == "error"
@@ -845,7 +845,7 @@ async def test_a_node_with_damaged_files_reports_them_and_can_leave(tmp_path: Pa
             await machine.init()
         with pytest.raises(Unavailable, match="may hold the last copy of the cluster's state"):
             await leave_cluster(machine.swarm, force=False)
-        assert list((machine.folder / "swarm" / "raft").glob("*.wal"))
+        assert list((machine.directory / "swarm" / "raft").glob("*.wal"))
         await leave_cluster(machine.swarm, force=True)
         assert (machine.swarm.state, machine.forgotten) == ("inactive", 1)
         await machine.init()
@@ -863,7 +863,7 @@ async def test_a_manager_replaces_its_damaged_certificate(
     async with machines(tmp_path, 1) as (machine,):
         id = await machine.init(autolock=unlock)
         key = cluster(machine).unlock_key
-        path = machine.folder / "swarm" / name
+        path = machine.directory / "swarm" / name
         content = path.read_bytes()[:-16]
         middle = len(content) // 3
         changed = content[:middle] + bytes([content[middle] ^ 1]) + content[middle + 1 :]
@@ -888,7 +888,7 @@ async def test_a_full_disk_does_not_keep_the_daemon_from_starting(
         await machine.init()
         await machine.swarm.close()
         for each in (name, f"{name}.copy"):
-            (machine.folder / "swarm" / each).write_bytes(b"nonsense")
+            (machine.directory / "swarm" / each).write_bytes(b"nonsense")
         with monkeypatch.context() as patch:
             full = OSError(errno.ENOSPC, "No space left on device")
             patch.setattr("common.disk.files.replace", Mock(side_effect=full))
@@ -911,7 +911,7 @@ async def test_init_reports_a_full_disk(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def segments(machine: Machine) -> list[Path]:
-    return sorted((machine.folder / "swarm" / "raft").glob("*.wal"))
+    return sorted((machine.directory / "swarm" / "raft").glob("*.wal"))
 
 
 @pytest.mark.parametrize("unlock", [False, True])
@@ -932,14 +932,14 @@ async def test_a_manager_restores_its_state_file_from_the_raft_log(
         member = machine.swarm.member
         assert member is not None
         state = member.state
-        folder = machine.folder / "swarm"
+        directory = machine.directory / "swarm"
         for damage in (b"nonsense", None):
             await machine.swarm.close()
             for name in ("state.json", "state.json.copy"):
                 if damage is None:
-                    (folder / name).unlink()
+                    (directory / name).unlink()
                 else:
-                    (folder / name).write_bytes(damage)
+                    (directory / name).write_bytes(damage)
             await machine.restart()
             if unlock:
                 assert machine.swarm.state == "locked"
@@ -948,7 +948,7 @@ async def test_a_manager_restores_its_state_file_from_the_raft_log(
             member = machine.swarm.member
             assert member is not None
             assert member.state == replace(state, listen_interface=None, advertise="", data_path="")
-        assert (folder / "state.json.damaged").read_bytes() == b"nonsense"
+        assert (directory / "state.json.damaged").read_bytes() == b"nonsense"
 
 
 async def test_the_only_manager_asks_the_user_for_its_lost_raft_log(tmp_path: Path) -> None:
@@ -956,12 +956,12 @@ async def test_the_only_manager_asks_the_user_for_its_lost_raft_log(tmp_path: Pa
     async with machines(tmp_path, 1) as (machine,):
         id = await machine.init()
         await machine.swarm.close()
-        raft = machine.folder / "swarm" / "raft"
-        raft.rename(machine.folder / "away")
+        raft = machine.directory / "swarm" / "raft"
+        raft.rename(machine.directory / "away")
         await machine.restart()
         assert machine.swarm.state == "error"
         assert f"the Raft log in {raft} is missing" in machine.swarm.error
-        (machine.folder / "away").rename(raft)
+        (machine.directory / "away").rename(raft)
         await machine.restart()
         await until("it leads again", lambda: machine.leads)
         assert machine.swarm.node_id == id
@@ -971,7 +971,7 @@ async def test_a_damaged_raft_log_stops_the_manager_with_an_error(tmp_path: Path
     async with machines(tmp_path, 1) as (machine,):
         await machine.init()
         await machine.swarm.close()
-        files = (machine.folder / "swarm" / "raft").rglob("*")
+        files = (machine.directory / "swarm" / "raft").rglob("*")
         segment = max(files, key=lambda path: path.stat().st_size if path.is_file() else 0)
         data = bytearray(segment.read_bytes())
         # the damage is not at the end of the log, where a crash could be the cause
@@ -1001,7 +1001,7 @@ async def test_a_forced_new_cluster_has_the_undamaged_part_of_the_log(tmp_path: 
         for name in names:
             await add_config(machine, name)
         await machine.swarm.close()
-        segment = machine.folder / "swarm" / "raft" / "log-0000000000000001.wal"
+        segment = machine.directory / "swarm" / "raft" / "log-0000000000000001.wal"
         damaged = bytearray(segment.read_bytes())
         damaged[len(damaged.rstrip(b"\0")) * 3 // 4] ^= 0xFF
         segment.write_bytes(damaged)
@@ -1016,7 +1016,7 @@ async def test_a_forced_new_cluster_has_the_undamaged_part_of_the_log(tmp_path: 
         found = configs(machine)
         assert found == names[: len(found)]
         assert 1 < len(found) < len(names)
-        aside = machine.folder / "swarm" / "raft.damaged"
+        aside = machine.directory / "swarm" / "raft.damaged"
         assert (aside / segment.name).read_bytes() == damaged
         await add_config(machine, "new")
         await machine.restart()

@@ -61,15 +61,15 @@ def service(name, role="manager", **more):
 @pytest.fixture(scope="module")
 def machine(cluster, tmp_path_factory):
     cluster.up(machines=2, managers=1)
-    folder = tmp_path_factory.mktemp("images")
-    cluster.load(images.web_archive(folder, 1), images.web_archive(folder, 2))
+    directory = tmp_path_factory.mktemp("images")
+    cluster.load(images.web_archive(directory, 1), images.web_archive(directory, 2))
     for each in cluster.machines:
         for tag in ("1", "2"):
             each.api.post(f"/images/web:{tag}/tag", repo=IMAGE, tag=tag)
     first = cluster.machines[0]
-    (folder / "compose.yaml").write_text(SHOP)
-    (folder / "password.txt").write_text("secret")
-    deploy = ["stack", "deploy", "-d", "--resolve-image", "never", "-f", folder / "compose.yaml"]
+    (directory / "compose.yaml").write_text(SHOP)
+    (directory / "password.txt").write_text("secret")
+    deploy = ["stack", "deploy", "-d", "--resolve-image", "never", "-f", directory / "compose.yaml"]
     subprocess.run(
         [sys.executable, "-m", "cli.main", "-H", first.host, *deploy, "shop"], check=True
     )

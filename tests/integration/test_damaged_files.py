@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 LARGE = re.compile(r"(containers/\w+/(upper|work|oci)|images/(blobs|layers)|volumes/[^/]+/_data)/")
 # These files are written again at each start of a container, and only its processes read them.
 FOR_PROCESSES = ("hostname", "hosts", "resolv.conf")
-# Files that the daemon's log need not name when they are damaged. The keeper reads the first two.
+# Files that the daemon's log need not name when they are damaged. The shim reads the first two.
 # SQLite repairs its own files. Files of seccomp (.bpf) are checked at a container's start. The
 # daemon writes mount-id again at each start. Without last-use.json, images only count as just used.
 UNNAMED = re.compile(r"config\.json|keeper\.json|journal\.db|\.bpf$|mount-id|last-use\.json")
@@ -43,7 +43,7 @@ class Node:
     def __init__(self, cluster):
         self.machine = cluster.machines[0]
         self.api = self.machine.api
-        cluster.load(images.web_archive(cluster.folder, 1))
+        cluster.load(images.web_archive(cluster.directory, 1))
         self.api.post("/volumes/create", {"Name": "data", "Labels": {"kept": "yes"}})
         for name, driver in (("app", "overlay"), ("own", "bridge")):
             self.api.post("/networks/create", {"Name": name, "Driver": driver, "Attachable": True})
@@ -94,7 +94,7 @@ class Node:
         return True
 
     def files(self):
-        """Return the paths in the state folder that the test damages."""
+        """Return the paths in the state directory that the test damages."""
         found = []
         for path in sorted(self.state_dir.rglob("*")):
             name = str(path.relative_to(self.state_dir))

@@ -90,10 +90,10 @@ async def test_a_changed_layer_is_not_pushed(images, pulled, registry):
 
 
 async def test_a_lost_image_index_is_restored_from_the_manifests(images, pulled):
-    record, folder = images.record(pulled.id), blob(images, pulled).parents[2]
+    record, directory = images.record(pulled.id), blob(images, pulled).parents[2]
     for name in ("index.json", "index.json.copy"):
-        (folder / name).unlink()
-    again = Images(DaemonConfig(state_dir=folder.parent))
+        (directory / name).unlink()
+    again = Images(DaemonConfig(state_dir=directory.parent))
     await again.open()
     try:
         # index.json also had the time of the pull, and that it was one. Without that, the image

@@ -29,12 +29,12 @@ def containers(machine):
 def test_a_task_continues_without_the_record_of_its_container(cluster):
     cluster.up(1)
     [machine] = cluster.machines
-    cluster.load(images.web_archive(cluster.folder, 1))
+    cluster.load(images.web_archive(cluster.directory, 1))
     task, before = run_service(machine, "web")
-    folder = machine.state_dir / "containers" / before["Id"]
+    directory = machine.state_dir / "containers" / before["Id"]
     machine.kill_daemon()
     for name in RECORDS:
-        (folder / name).write_bytes(b"")
+        (directory / name).write_bytes(b"")
     machine.start_daemon()
     # when this second task runs, the agent has received all tasks of the node
     run_service(machine, "other")

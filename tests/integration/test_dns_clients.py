@@ -70,13 +70,13 @@ IN_CORP, IN_VPN = {"127.99.0.1"}, {"127.99.0.2"}
 @dataclass
 class Site:
     machine: Machine
-    folder: Path
+    directory: Path
 
     @property
     def mounts(self) -> list[str]:
         """Return the mounts that give a container this computer's programs."""
         programs = [path for path in ("/usr", "/lib", "/lib64") if Path(path).exists()]
-        return [f"{self.folder}:/test:ro", *(f"{path}:{path}:ro" for path in programs)]
+        return [f"{self.directory}:/test:ro", *(f"{path}:{path}:ro" for path in programs)]
 
     def shoal(self, *words: str) -> str:
         command = [sys.executable, "-m", "cli.main", "-H", self.machine.host, *words]
@@ -106,24 +106,26 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    folder = tmp_path_factory.mktemp("dns")
-    (folder / "nginx.conf").write_text(NGINX)
-    (folder / "resolv.conf").write_text("nameserver 127.53.0.1\nsearch corp.test\noptions edns0\n")
-    compiler = ["musl-gcc", "-static", "-xc", "-", "-o", str(folder / "musl")]
+    directory = tmp_path_factory.mktemp("dns")
+    (directory / "nginx.conf").write_text(NGINX)
+    (directory / "resolv.conf").write_text(
+        "nameserver 127.53.0.1\nsearch corp.test\noptions edns0\n"
+    )
+    compiler = ["musl-gcc", "-static", "-xc", "-", "-o", str(directory / "musl")]
     subprocess.run(compiler, input=MUSL, text=True, check=True)
     cluster.prepare(1)
     (machine,) = cluster.machines
     machine.boot()
-    machine.exec("mount", "--bind", str(folder / "resolv.conf"), "/etc/resolv.conf")
+    machine.exec("mount", "--bind", str(directory / "resolv.conf"), "/etc/resolv.conf")
     with machine.popen([sys.executable, "-ISc", SERVERS], stdout=subprocess.PIPE) as servers:
         try:
             assert servers.stdout is not None
             assert servers.stdout.readline() == b"ready\n"
             cluster.up(1)
-            cluster.load(images.busybox(folder / "busybox.tar"))
+            cluster.load(images.busybox(directory / "busybox.tar"))
             network = {"Name": "shared", "Driver": "overlay", "Attachable": True}
             machine.api.post("/networks/create", network)
-            yield Site(machine, folder)
+            yield Site(machine, directory)
         finally:
             servers.kill()  # only nsenter; the script ends with the machine
 
@@ -134,7 +136,7 @@ def test_containers_find_their_own_stack_and_follow_the_machine(site: Site) -> N
     nginx = "/usr/sbin/nginx -e stderr -c /test/nginx.conf -g 'daemon off;'"
     web = db | {"command": nginx, "volumes": site.mounts}
     for stack, services in (("blog", {"db": db}), ("shop", {"db": db, "web": web})):
-        path = site.folder / "stack.json"
+        path = site.directory / "stack.json"
         networks = {"shared": {"external": True}}
         path.write_text(json.dumps({"services": services, "networks": networks}))
         site.shoal("stack", "deploy", "--detach", "--resolve-image=never", "-c", str(path), stack)
@@ -157,7 +159,7 @@ def test_containers_find_their_own_stack_and_follow_the_machine(site: Site) -> N
     site.start("edited")
     site.file("edited").write_text("search own.test\n")
     site.start("host", NetworkMode="host")
-    (site.folder / "resolv.conf").write_text("nameserver 127.53.0.2\nsearch vpn.test\n")
+    (site.directory / "resolv.conf").write_text("nameserver 127.53.0.2\nsearch vpn.test\n")
     for container in (task, "host"):
         file = site.file(container)
         wait_until(lambda file=file: "vpn" in file.read_text(), "the file follows", 60)  # type: ignore[misc]
@@ -166,6 +168,6 @@ def test_containers_find_their_own_stack_and_follow_the_machine(site: Site) -> N
     assert site.file("edited").read_text() == "search own.test\n"
 
     site.machine.stop_daemon()
-    (site.folder / "resolv.conf").write_text("nameserver 127.53.0.1\nsearch corp.test\n")
+    (site.directory / "resolv.conf").write_text("nameserver 127.53.0.1\nsearch corp.test\n")
     site.machine.start_daemon()
     wait_until(lambda: "corp" in file.read_text(), "the file follows after a restart", 60)

@@ -23,15 +23,15 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 class Builder:
     """Calls `shoal build` in this process, which is faster than a new process for each build."""
 
-    def __init__(self, machine: Machine, folder: Path) -> None:
+    def __init__(self, machine: Machine, directory: Path) -> None:
         self.machine = machine
-        self._folder = folder
-        self._context = folder / "context"
+        self._directory = directory
+        self._context = directory / "context"
         self._context.mkdir()
         cases.write_context(self._context)
 
     def __call__(self, name: str, image: str, *more: str) -> dict[str, Any]:
-        file = str(cases.write_dockerfile(name, self._folder))
+        file = str(cases.write_dockerfile(name, self._directory))
         words, client = ["-t", image, "-f", file, *more], Client(self.machine.host)
         runner = CliRunner(env={"TOKEN": cases.SECRET})
         done = runner.invoke(
@@ -45,15 +45,15 @@ class Builder:
 def build(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Builder]:
     """Return a builder, with the base images of the Dockerfiles, and servers for ADD."""
     cluster.boot(1)
-    machine, folder = cluster.machines[0], tmp_path_factory.mktemp("builds")
-    machine.api.load(images.busybox(folder / "box.tar", name="box:1"))
-    build = Builder(machine, folder)
+    machine, directory = cluster.machines[0], tmp_path_factory.mktemp("builds")
+    machine.api.load(images.busybox(directory / "box.tar", name="box:1"))
+    build = Builder(machine, directory)
     for stage, image in cases.BASES.items():
         build("bases", image, "--target", stage)
-    cases.write_servers(folder)
+    cases.write_servers(directory)
     servers = (
-        ["busybox", "httpd", "-f", "-p", "127.0.0.1:8000", "-h", f"{folder}/web"],
-        ["git", "daemon", "--export-all", "--listen=127.0.0.1", f"--base-path={folder}/git"],
+        ["busybox", "httpd", "-f", "-p", "127.0.0.1:8000", "-h", f"{directory}/web"],
+        ["git", "daemon", "--export-all", "--listen=127.0.0.1", f"--base-path={directory}/git"],
     )
     running = [subprocess.Popen(machine.enter(argv), start_new_session=True) for argv in servers]
     yield build

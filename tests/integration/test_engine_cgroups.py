@@ -179,9 +179,9 @@ async def test_limits_of_a_running_container_can_be_changed(node: EngineNode, ve
 
 
 def create_cgroup_with_one_cpu(path: str) -> None:
-    folder = Path(ROOTS["v1"], "cpuset", path)
-    folder.mkdir()
-    (folder / "cpuset.cpus").write_text("0")
+    directory = Path(ROOTS["v1"], "cpuset", path)
+    directory.mkdir()
+    (directory / "cpuset.cpus").write_text("0")
 
 
 async def test_no_limit_changes_if_the_kernel_refuses_one(node: EngineNode, version: str) -> None:
@@ -218,8 +218,8 @@ async def test_disk_limits_are_set_at_the_start_of_a_container(
 def content(node: EngineNode, version: str, ref: str, names: dict[str, str]) -> str:
     """Return the content of the cgroup file that limits a container's disk use."""
     path = node.engine._bundles.cgroup(node.engine.find(ref))
-    folder = {"v1": "blkio", "v2": ""}[version]
-    return Path(ROOTS[version], folder, path, names[version]).read_text()
+    directory = {"v1": "blkio", "v2": ""}[version]
+    return Path(ROOTS[version], directory, path, names[version]).read_text()
 
 
 async def test_disk_limits_of_a_running_container_can_be_changed(
@@ -263,12 +263,12 @@ def weights(version: str) -> str:
     The root cgroup never has this file.
     """
     names = {"v1": ("blkio.bfq.weight", "blkio.weight"), "v2": ("io.bfq.weight", "io.weight")}
-    folder = Path(ROOTS[version], {"v1": "blkio", "v2": ""}[version], f"probe-{os.getpid()}")
-    folder.mkdir()
+    directory = Path(ROOTS[version], {"v1": "blkio", "v2": ""}[version], f"probe-{os.getpid()}")
+    directory.mkdir()
     try:
-        return next((name for name in names[version] if (folder / name).exists()), "")
+        return next((name for name in names[version] if (directory / name).exists()), "")
     finally:
-        folder.rmdir()
+        directory.rmdir()
 
 
 async def test_the_disk_weight_is_set_at_the_start_and_can_be_changed(

@@ -166,23 +166,27 @@ def alive(pid: int) -> bool:
 
 
 def tree(controller: str) -> Path:
-    """Return the folder of the machine's cgroups. In version 2, all controllers share one."""
+    """Return the directory of the machine's cgroups. In version 2, all controllers share one."""
     found = Path(cgroups.ROOT, controller)
     return found if found.exists() else Path(cgroups.ROOT)
 
 
 def left_in_cgroups(group: str, controller: str = "memory") -> list[str]:
-    folder = tree(controller) / group
-    return [entry.name for entry in folder.iterdir() if entry.is_dir()] if folder.exists() else []
+    directory = tree(controller) / group
+    return (
+        [entry.name for entry in directory.iterdir() if entry.is_dir()]
+        if directory.exists()
+        else []
+    )
 
 
 def frozen(group: str) -> set[str]:
     found = set()
     for name in left_in_cgroups(group, "freezer"):
-        folder = tree("freezer") / group / name
-        state = folder / "freezer.state"
+        directory = tree("freezer") / group / name
+        state = directory / "freezer.state"
         if not state.exists():
-            state = folder / "cgroup.freeze"
+            state = directory / "cgroup.freeze"
         if state.read_text().strip() not in ("THAWED", "0"):
             found.add(name)
     return found

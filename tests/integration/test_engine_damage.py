@@ -24,9 +24,9 @@ SCRIPT = "trap 'exit 5' TERM; echo 42 >/answer; echo begun; while :; do sleep 0.
 async def node(tmp_path):
     """Start a node. Its containers have special ids, because the tests search for cgroups by id."""
     node = EngineNode(tmp_path, seed=time.time_ns())
-    folders = node.images.lower_dirs
+    directories = node.images.lower_dirs
     # Like the real function, this one raises NotFound for an image that does not exist.
-    node.images.lower_dirs = lambda image_id: folders(node.images.get(image_id).id)
+    node.images.lower_dirs = lambda image_id: directories(node.images.get(image_id).id)
     await node.engine.open()
     yield node
     for container in node.engine.list(all=True):
@@ -46,16 +46,16 @@ async def content(engine, ref, path):
         return tar.extractfile(tar.next()).read()
 
 
-async def end_keeper(pid):
+async def end_shim(pid):
     pidfd = sc.pidfd_open(pid)
     signal.pidfd_send_signal(pidfd, signal.SIGKILL)
     await ready(pidfd)
     os.close(pidfd)
 
 
-def damage(folder, how, *names):
+def damage(directory, how, *names):
     for name in names:
-        path = folder / name
+        path = directory / name
         data = path.read_bytes()
         if how == "missing":
             path.unlink()
@@ -72,9 +72,9 @@ async def test_a_container_without_a_record_runs_on(node, how):
     host = HostConfig(binds=("kept:/data",), auto_remove=True)
     ref = await started(node.engine, host_config=host)
     pid, name = node.engine.find(ref).pid, node.engine.find(ref).name
-    folder = node.config.state_dir / "containers" / ref
+    directory = node.config.state_dir / "containers" / ref
     await abandon(node.engine)
-    damage(folder, how, "container.json", "container.json.copy")
+    damage(directory, how, "container.json", "container.json.copy")
     engine = await node.restart(orderly=False)
     container = engine.find(ref)
     assert (container.state, container.pid) == ("running", pid)
@@ -98,16 +98,16 @@ async def test_a_container_without_a_record_runs_on(node, how):
     assert await content(engine, ref, "/answer") == b"42\n"
     assert await content(engine, ref, "/srv/seed") == b"from the image"
     await engine.remove(ref, by_user=True)
-    assert not folder.exists()
+    assert not directory.exists()
 
 
 async def test_a_container_without_records_counts_as_user_of_all_images(node):
     """The same holds for all volumes, because nobody knows which ones the container needs."""
     ref = await started(node.engine)
     await node.engine.stop(ref)
-    folder = node.config.state_dir / "containers" / ref
+    directory = node.config.state_dir / "containers" / ref
     await abandon(node.engine)
-    damage(folder, "missing", "container.json", "container.json.copy", "config.json")
+    damage(directory, "missing", "container.json", "container.json.copy", "config.json")
     engine = await node.restart(orderly=False)
     assert (engine.find(ref).state, engine.find(ref).name) == ("dead", ref[:12])
     assert engine.references.image_users("sha256:other") == engine.volumes.users("other") == [ref]
@@ -119,9 +119,9 @@ async def test_a_task_that_ends_leaves_its_damaged_container_to_the_user(node):
     body = ContainerCreate(image="busybox", cmd=("sh", "-c", SCRIPT))
     ref = await node.engine.create(body, owner=task, attachments=())
     await node.engine.start(ref)
-    folder = node.config.state_dir / "containers" / ref
+    directory = node.config.state_dir / "containers" / ref
     await abandon(node.engine)
-    damage(folder, "flipped", "container.json", "container.json.copy")
+    damage(directory, "flipped", "container.json", "container.json.copy")
     engine = await node.restart(orderly=False)
     assert engine.find(ref).task == task
     for _ in range(2):
@@ -134,23 +134,23 @@ async def test_a_task_that_ends_leaves_its_damaged_container_to_the_user(node):
 @pytest.mark.parametrize(
     "names", [("keeper.json",), ("config.json",), ("config.json", "keeper.json")]
 )
-async def test_a_new_keeper_finds_running_containers_with_damaged_files(node, how, names):
+async def test_a_new_shim_finds_running_containers_with_damaged_files(node, how, names):
     await check_takeover(node, await started(node.engine), how, names)
 
 
 @pytest.mark.skipif(not shutil.which("crun"), reason="crun is not installed")
 @pytest.mark.parametrize("name", ["keeper.json", "config.json"])
-async def test_a_new_keeper_finds_running_containers_of_other_runtimes(node, name):
+async def test_a_new_shim_finds_running_containers_of_other_runtimes(node, name):
     ref = await started(node.engine, host_config=HostConfig(runtime="crun"))
     await check_takeover(node, ref, "flipped", [name])
 
 
 async def check_takeover(node, ref, how, names):
     pid = node.engine.find(ref).pid
-    folder = node.config.state_dir / "containers" / ref
+    directory = node.config.state_dir / "containers" / ref
     await abandon(node.engine)
-    await end_keeper(node.engine.keeper_pid)
-    damage(folder, how, *names)
+    await end_shim(node.engine.shim_pid)
+    damage(directory, how, *names)
     engine = await node.restart(orderly=False)
     container = engine.find(ref)
     assert (container.state, container.pid) == ("running", pid)
@@ -161,18 +161,18 @@ async def check_takeover(node, ref, how, names):
     assert container.state == "running"
 
 
-async def test_a_container_whose_folder_is_gone_runs_on(node):
+async def test_a_container_whose_directory_is_gone_runs_on(node):
     ref = await started(node.engine)
     pid = node.engine.find(ref).pid
-    folder = node.config.state_dir / "containers" / ref
+    directory = node.config.state_dir / "containers" / ref
     await abandon(node.engine)
-    folder.rename(node.config.state_dir / "elsewhere")
+    directory.rename(node.config.state_dir / "elsewhere")
     engine = await node.restart(orderly=False)
     container = engine.find(ref)
     assert (container.state, container.pid) == ("running", pid)
-    assert str(folder) in container.error
+    assert str(directory) in container.error
     await abandon(engine)
-    # the folder returns, as if its disk were mounted only now
-    (node.config.state_dir / "elsewhere").rename(folder)
+    # the directory returns, as if its disk were mounted only now
+    (node.config.state_dir / "elsewhere").rename(directory)
     container = (await node.restart(orderly=False)).find(ref)
     assert (container.state, container.pid, container.error) == ("running", pid, "")

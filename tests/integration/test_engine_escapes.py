@@ -77,7 +77,7 @@ async def test_a_known_escape_fails(node: EngineNode, attempt: str) -> None:
     assert text == "held\n"
 
 
-async def test_a_starting_exec_shows_nothing_of_the_keeper(node: EngineNode) -> None:
+async def test_a_starting_exec_shows_nothing_of_the_shim(node: EngineNode) -> None:
     """A process in the container reads all that /proc shows of each new process."""
     spy = (
         "while :; do for p in /proc/[0-9]*; do readlink $p/exe; readlink $p/cwd; "
@@ -143,12 +143,12 @@ async def test_an_exec_cannot_escape_through_its_working_directory(node: EngineN
         assert node.engine.execs.inspect(exec_id)["ExitCode"] == 0
 
 
-async def test_signals_do_not_reach_the_keeper(node: EngineNode) -> None:
-    keeper = node.engine.keeper_pid
+async def test_signals_do_not_reach_the_shim(node: EngineNode) -> None:
+    shim = node.engine.shim_pid
     await inside(node, "kill -9 -1; kill -9 0", HostConfig(cap_add=("KILL",)))
-    await inside(node, f"kill -9 {keeper}; kill -9 $PPID; kill -TERM -1")
-    assert node.engine.keeper_pid == keeper
-    assert os.path.exists(f"/proc/{keeper}")  # noqa: ASYNC240
+    await inside(node, f"kill -9 {shim}; kill -9 $PPID; kill -TERM -1")
+    assert node.engine.shim_pid == shim
+    assert os.path.exists(f"/proc/{shim}")  # noqa: ASYNC240
 
 
 async def test_a_link_in_a_volume_does_not_lead_a_mount_outside(
@@ -186,15 +186,15 @@ async def test_a_link_does_not_lead_a_mount_to_what_a_container_needs(
 @pytest.fixture
 def shared(tmp_path: Path) -> Iterator[Path]:
     """Create a shared mount on the machine."""
-    folder = tmp_path / "shared"
-    folder.mkdir()
+    directory = tmp_path / "shared"
+    directory.mkdir()
     tree = mounts.filesystem("tmpfs", (), 0)
-    sc.move_mount(tree, sc.AT_FDCWD, str(folder))
+    sc.move_mount(tree, sc.AT_FDCWD, str(directory))
     sc.mount_propagation(tree, sc.MS_SHARED)
     os.close(tree)
-    (folder / "sub").mkdir()
-    yield folder
-    for path in (folder / "sub", folder):
+    (directory / "sub").mkdir()
+    yield directory
+    for path in (directory / "sub", directory):
         if os.path.ismount(path):
             sc.unmount(str(path), sc.MNT_DETACH)
 
@@ -202,7 +202,7 @@ def shared(tmp_path: Path) -> Iterator[Path]:
 def mount_here(path: Path, propagation: int = 0) -> None:
     """Create a mount.
 
-    `propagation`: MS_PRIVATE, or that of the folder above, which systemd makes shared.
+    `propagation`: MS_PRIVATE, or that of the directory above, which systemd makes shared.
     """
     tree = mounts.filesystem("tmpfs", (), 0)
     sc.move_mount(tree, sc.AT_FDCWD, str(path))

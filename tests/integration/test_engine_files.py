@@ -58,7 +58,7 @@ async def container(engine: Engine, script: str, run: bool = True, **fields: obj
 def archive(*members: tuple[str, bytes | str | None], **owner: int) -> bytes:
     """Return a tar archive.
 
-    For each name, bytes are a file, a text is a link, and None is a folder.
+    For each name, bytes are a file, a text is a link, and None is a directory.
     """
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
@@ -125,7 +125,7 @@ async def test_files_copied_into_a_container_can_be_copied_out(engine: Engine, r
         await engine.start(ref)
 
 
-async def test_a_container_that_never_ran_has_its_volumes_and_working_folder(
+async def test_a_container_that_never_ran_has_its_volumes_and_working_directory(
     engine: Engine,
 ) -> None:
     host = HostConfig(binds=("things:/srv:rw", "other:/new/place"))
@@ -213,10 +213,10 @@ async def test_links_in_a_container_do_not_lead_a_copy_outside(
     assert os.listdir(tmp_path).count("planted") == 0
 
 
-async def test_a_container_that_swaps_folders_cannot_lead_a_copy_outside(
+async def test_a_container_that_swaps_directories_cannot_lead_a_copy_outside(
     engine: Engine, tmp_path: Path
 ) -> None:
-    """While the daemon copies, the container replaces a folder by a link to the machine's files."""
+    """While the daemon copies, the container replaces a directory by a link to the host."""
     host_side = tmp_path / "target"
     host_side.mkdir()
     (host_side / "secret").write_text("of the machine")
@@ -262,7 +262,9 @@ async def test_copy_options_keep_file_types_and_set_the_owner(engine: Engine) ->
 
 
 @pytest.mark.parametrize("runs", [True, False], ids=["running", "at rest"])
-async def test_files_cannot_be_copied_into_read_only_folders(engine: Engine, runs: bool) -> None:
+async def test_files_cannot_be_copied_into_read_only_directories(
+    engine: Engine, runs: bool
+) -> None:
     host = HostConfig(readonly_rootfs=True, binds=("w:/w", "r:/r:ro"))
     ref = await container(engine, "true", run=runs, host_config=host)
     with pytest.raises(Invalid, match="read-only"):
@@ -314,7 +316,7 @@ async def test_diff_ignores_files_that_disappear_while_it_reads(
 ) -> None:
     ref = await container(engine, "touch /a /b", run=False)
     look = os.listdir
-    monkeypatch.setattr(os, "listdir", lambda folder: [*look(folder), "gone since"])
+    monkeypatch.setattr(os, "listdir", lambda directory: [*look(directory), "gone since"])
     assert [one.path for one in await engine.files.changes(ref)] == ["/a", "/b"]
 
 
@@ -370,7 +372,7 @@ async def test_an_untouched_container_has_no_changes(engine: Engine) -> None:
     assert [path for path in paths if not path.startswith("/made")] == []
 
 
-async def test_a_folder_created_again_hides_the_files_of_the_image(engine: Engine) -> None:
+async def test_a_directory_created_again_hides_the_files_of_the_image(engine: Engine) -> None:
     ref = await container(engine, "rm -rf /srv; mkdir /srv; echo x >/srv/y")
     found = {one.path: one for one in await engine.files.changes(ref)}
     assert found["/srv"].opaque
@@ -380,15 +382,15 @@ async def test_a_folder_created_again_hides_the_files_of_the_image(engine: Engin
 async def test_a_committed_layer_restores_the_changed_files(engine: Engine, tmp_path: Path) -> None:
     script = f"{CHANGES}; rm -rf /srv; mkdir /srv; echo y >/srv/y"
     ref = await container(engine, script, run=False)
-    layer, folder = tmp_path / "layer.tar", tmp_path / "layer"
+    layer, directory = tmp_path / "layer.tar", tmp_path / "layer"
     layer.write_bytes(await whole(engine.files.layer(ref)))
-    folder.mkdir()
-    await asyncio.to_thread(unpack, layer, folder, 1 << 30)
+    directory.mkdir()
+    await asyncio.to_thread(unpack, layer, directory, 1 << 30)
     exported = members(await whole(engine.files.export(ref)))
-    assert (folder / "new").read_text() == "new\n"
-    assert os.stat(folder / "second").st_ino == os.stat(folder / "new").st_ino
-    assert stat.S_ISCHR(os.stat(folder / "etc/group").st_mode)
-    assert os.getxattr(folder / "srv", "trusted.overlay.opaque") == b"y"
+    assert (directory / "new").read_text() == "new\n"
+    assert os.stat(directory / "second").st_ino == os.stat(directory / "new").st_ino
+    assert stat.S_ISCHR(os.stat(directory / "etc/group").st_mode)
+    assert os.getxattr(directory / "srv", "trusted.overlay.opaque") == b"y"
     assert {"new", "second", "srv/y", "bin/sh", "etc/passwd"} <= set(exported)
     assert not {"etc/group", "srv/seed"} & set(exported)
     assert exported["second"].linkname == "new"
@@ -396,17 +398,19 @@ async def test_a_committed_layer_restores_the_changed_files(engine: Engine, tmp_
     taken = await engine.files.take_layer(ref, tmp_path / "again.tar", tmp_path / "taken")
     assert taken == len("new\n") + len("y\n")
     assert (tmp_path / "again.tar").read_bytes() == layer.read_bytes()
-    assert tree(tmp_path / "taken") == tree(folder)
+    assert tree(tmp_path / "taken") == tree(directory)
     assert stat.S_ISCHR(os.stat(tmp_path / "taken/etc/group").st_mode)
 
 
-def tree(folder: Path) -> list[tuple[str, int]]:
+def tree(directory: Path) -> list[tuple[str, int]]:
     """Return the names and modes of files, without the marks for removed files.
 
-    Whether an emptied folder contains such marks does not matter.
+    Whether an emptied directory contains such marks does not matter.
     """
-    modes = ((path, path.lstat().st_mode) for path in sorted(folder.rglob("*")))
-    return [(str(path.relative_to(folder)), mode) for path, mode in modes if not stat.S_ISCHR(mode)]
+    modes = ((path, path.lstat().st_mode) for path in sorted(directory.rglob("*")))
+    return [
+        (str(path.relative_to(directory)), mode) for path, mode in modes if not stat.S_ISCHR(mode)
+    ]
 
 
 async def test_containers_made_at_once_share_a_new_volume(engine: Engine) -> None:

@@ -1,4 +1,4 @@
-"""Starts containers while the keeper process cannot write their records, as on a full disk."""
+"""Starts containers while the shim process cannot write their records, as on a full disk."""
 
 import os
 import shutil
@@ -22,25 +22,25 @@ async def test_a_start_without_a_record_fails_and_harms_no_other_container(
         host = HostConfig(runtime=runtime, network_mode="host")
         body = ContainerCreate(image="busybox", cmd=("sleep", "100"), host_config=host)
         ref = await node.engine.create(body)
-        keeper = node.engine.keeper_pid
+        shim = node.engine.shim_pid
         blocker = node.config.state_dir / "containers" / ref / ".keeper.json"
-        blocker.mkdir()  # the keeper process cannot write the record to this path
+        blocker.mkdir()  # the shim process cannot write the record to this path
         with pytest.raises(ShoalError, match="cannot write its record"):
             await node.engine.start(ref)
         blocker.rmdir()
         await node.engine.start(ref)
         assert node.engine.find(ref).state == "running"
-        assert node.engine.keeper_pid == keeper
+        assert node.engine.shim_pid == shim
 
 
 @pytest.mark.parametrize("runtime", OTHERS)
 async def test_a_start_fails_if_only_the_record_of_the_running_container_cannot_be_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, runtime: str
 ) -> None:
-    """The keeper stores a first record before it executes the runtime."""
+    """The shim stores a first record before it executes the runtime."""
     wrapper = tmp_path / "bin" / runtime
     wrapper.parent.mkdir()
-    # From its start on, the keeper process cannot replace the record.
+    # From its start on, the shim process cannot replace the record.
     wrapper.write_text(f"""#!/bin/sh
 for id; do :; done
 case "$*" in *" run "*) mkdir {tmp_path}/state/containers/$id/.keeper.json;; esac

@@ -43,7 +43,7 @@ async def test_a_container_has_dockers_default_capabilities(node: EngineNode) ->
 
 @pytest.fixture
 def raised_oom_score() -> Iterator[None]:
-    """If memory is short, let the kernel kill this process and its keeper first."""
+    """If memory is short, let the kernel kill this process and its shim first."""
     own = Path("/proc/self/oom_score_adj")
     before = own.read_text()
     own.write_text("300")
@@ -152,7 +152,7 @@ async def test_root_cannot_escape_through_its_working_directory(node: EngineNode
             await node.engine.start(ref)
 
 
-async def test_the_keepers_binary_cannot_be_written(node: EngineNode) -> None:
+async def test_the_shims_binary_cannot_be_written(node: EngineNode) -> None:
     """CVE-2019-5736: the container runs /proc/self/exe, which is the runtime's own program."""
     script = "import os\nfor p in os.listdir('/proc'):\n  pass\n"
     ref = await node.engine.create(
@@ -164,7 +164,7 @@ async def test_the_keepers_binary_cannot_be_written(node: EngineNode) -> None:
         await node.engine.wait(ref)
     except Invalid:
         pass
-    exe = f"/proc/{node.engine.keeper_pid}/exe"
+    exe = f"/proc/{node.engine.shim_pid}/exe"
     # the program's mount is read-only, so it is safe even when no process executes it
     assert os.statvfs(exe).f_flag & os.ST_RDONLY
     with pytest.raises(OSError, match=r"Read-only|Text file busy") as caught:
@@ -213,7 +213,7 @@ async def test_basic_devices_work_and_privileged_gives_all_rights(node: EngineNo
 
 
 @pytest.mark.parametrize("privileged", [False, True])
-async def test_a_container_can_mount_the_dev_folder_of_the_machine(
+async def test_a_container_can_mount_the_dev_directory_of_the_machine(
     node: EngineNode, privileged: bool
 ) -> None:
     """With `-v /dev:/dev`, a container also sees new devices.
@@ -333,7 +333,7 @@ async def test_binds_and_volumes_are_mounted_in_a_container(
     assert [v["Name"] for v in node.engine.volumes.list()] == ["named"]
 
 
-async def test_the_sys_folder_of_the_machine_can_be_mounted(node: EngineNode) -> None:
+async def test_the_sys_directory_of_the_machine_can_be_mounted(node: EngineNode) -> None:
     """Monitoring programs need this: cAdvisor's documentation uses `--volume=/sys:/sys:ro`."""
     script = "ls /sys/class/net; touch /sys/x 2>/dev/null || echo ro; ls /sys/firmware | wc -l"
     text = await inside(node, script, HostConfig(binds=("/sys:/sys:ro",), network_mode="none"))
@@ -413,8 +413,8 @@ async def test_an_image_can_have_a_hundred_layers(node: EngineNode, tmp_path: Pa
 
 
 @pytest.mark.built_in
-async def test_the_init_shows_nothing_of_the_keeper(node: EngineNode) -> None:
-    """A container's init process does not reveal the keeper's program or memory.
+async def test_the_init_shows_nothing_of_the_shim(node: EngineNode) -> None:
+    """A container's init process does not reveal the shim's program or memory.
 
     On x86-64, the init process is a separate small program.
     """
@@ -446,12 +446,14 @@ async def test_python_modules_of_an_image_are_never_imported(
 ) -> None:
     """The new process still runs Python when the image becomes its root file system."""
     root = busybox_root(tmp_path / "evil")
-    folders = [path for path in sys.path if path.startswith("/")] + [os.path.dirname(os.__file__)]
+    directories = [path for path in sys.path if path.startswith("/")] + [
+        os.path.dirname(os.__file__)
+    ]
     bait = ("warnings", "traceback", "linecache", "tokenize", "locale", "encodings/idna", "pwd",
             "grp", "subprocess", "selectors", "threading", "json/decoder", "ast")  # fmt: skip
-    for folder in folders:
+    for directory in directories:
         for name in bait:
-            path = root / folder.lstrip("/") / f"{name}.py"
+            path = root / directory.lstrip("/") / f"{name}.py"
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text("open('/OWNED', 'w')\nimport os\nos._exit(99)\n")
     node.images.add("evil", (root,), ImageConfig(env=("PATH=/bin",)))

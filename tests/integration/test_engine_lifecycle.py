@@ -203,8 +203,8 @@ async def test_a_paused_container_writes_no_output(engine: Engine) -> None:
     container_id = await engine.create(sh("while :; do echo x; sleep 0.01; done"))
     await engine.start(container_id)
     await engine.pause(container_id)
-    for _ in range(2):  # after two answers, the keeper has read all output from before the pause
-        await engine._keeper.request("hello")
+    for _ in range(2):  # after two answers, the shim has read all output from before the pause
+        await engine._shim.request("hello")
     before = len(await output(engine, container_id))
     with pytest.raises(Conflict):
         await engine.start(container_id)
@@ -271,10 +271,10 @@ async def test_removed_containers_leave_no_files_or_sandboxes(node: EngineNode) 
     assert node.networks.sandboxes() == {}
 
 
-async def test_containers_may_open_fewer_files_than_the_keeper_holds(tmp_path: Path) -> None:
-    """A container's limit of open files can be lower than the number that the keeper has open.
+async def test_containers_may_open_fewer_files_than_the_shim_holds(tmp_path: Path) -> None:
+    """A container's limit of open files can be lower than the number that the shim has open.
 
-    The keeper has many files open for the input and output of its containers.
+    The shim has many files open for the input and output of its containers.
     """
     node = EngineNode(tmp_path)
     node.config = msgspec.structs.replace(node.config, container_open_files=16)
@@ -321,12 +321,12 @@ async def test_a_starting_container_can_be_removed_by_force(engine: Engine) -> N
         engine.find(container_id)
 
 
-async def test_a_start_that_the_keeper_answers_too_late_is_undone(
+async def test_a_start_that_the_shim_answers_too_late_is_undone(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, nobody could start, stop or remove the container any more."""
     container_id = await engine.create(sh("sleep 100"))
-    ask = engine._keeper.request
+    ask = engine._shim.request
 
     async def late(op: str, *arguments: Any, **fields: Any) -> dict[str, Any]:
         answer = await ask(op, *arguments, **fields)
@@ -335,7 +335,7 @@ async def test_a_start_that_the_keeper_answers_too_late_is_undone(
         return answer
 
     with monkeypatch.context() as patch:
-        patch.setattr(engine._keeper, "request", late)
+        patch.setattr(engine._shim, "request", late)
         with pytest.raises(Unavailable):
             await engine.start(container_id)
         async with asyncio.timeout(10):

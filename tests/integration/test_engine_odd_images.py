@@ -9,7 +9,7 @@ import pytest
 from common.model.container import ContainerCreate, HostConfig
 from common.model.mounts import Mount
 from tests.integration.test_engine_secrets import printed
-from tests.kernel.images.test_unpack_layers import LIMIT, folder, member, tar
+from tests.kernel.images.test_unpack_layers import LIMIT, directory, member, tar
 from tests.support.fake_node import engine_node
 from worker.images.store.image import details
 from worker.images.tar.unpack import unpack
@@ -31,18 +31,20 @@ def unpacked(base: Path, *archives: bytes) -> list[Path]:
     return found
 
 
-async def test_folders_without_an_entry_keep_the_owner_and_mode_from_below(tmp_path: Path) -> None:
+async def test_directories_without_an_entry_keep_the_owner_and_mode_from_below(
+    tmp_path: Path,
+) -> None:
     owned = ("home/app", "again", "gone", "hidden/a", "late")
     layers = unpacked(
         tmp_path / "layers",
-        tar(folder("home", 0o711), *(folder(name, 0o750, uid=7, gid=8) for name in owned)),
+        tar(directory("home", 0o711), *(directory(name, 0o750, uid=7, gid=8) for name in owned)),
         b"",
         tar(member("home/app/x"), member("again/x"), member(".wh.gone")),
         tar(
             *map(member, ("tmp/x", "home/app/y", "new/z", "gone/x", "late/x")),
             *map(member, ("hidden/.wh..wh..opq", "hidden/a/x")),
-            folder("again", 0o700),
-            folder("late", 0o701),
+            directory("again", 0o700),
+            directory("late", 0o701),
         ),
     )
     wanted = {

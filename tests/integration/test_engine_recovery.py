@@ -1,4 +1,4 @@
-"""Kills the daemon, the keeper, or both, and checks that containers continue."""
+"""Kills the daemon, the shim, or both, and checks that containers continue."""
 
 import asyncio
 import contextlib
@@ -30,9 +30,9 @@ MS = 1_000_000
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[EngineNode]:
-    """Start a node whose run folder is in memory, like /run.
+    """Start a node whose run directory is in memory, like /run.
 
-    A killed keeper leaves its files there.
+    A killed shim leaves its files there.
     """
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         (tmp_path / "run").symlink_to(memory)
@@ -114,30 +114,30 @@ async def test_the_exit_code_is_known_if_no_daemon_ran_at_the_end(node: EngineNo
     assert list(node.networks.sandboxes()) == [stays]
 
 
-async def test_a_new_keeper_takes_over_without_losing_logs_or_exit_codes(node: EngineNode) -> None:
+async def test_a_new_shim_takes_over_without_losing_logs_or_exit_codes(node: EngineNode) -> None:
     engine = node.engine
     ref = await started(
         engine, "i=0; while [ $i -lt 60 ]; do i=$((i+1)); echo $i; sleep 0.02; done; exit 4"
     )
-    first = engine.keeper_pid
+    first = engine.shim_pid
     async for _ in engine.streams.logs(ref, LogQuery(follow=True)):
         break
     os.kill(first, signal.SIGKILL)
     async with asyncio.timeout(20):
         code = await engine.wait(ref)
-    assert engine.keeper_pid != first
+    assert engine.shim_pid != first
     assert await printed(engine, ref) == [b"%d\n" % n for n in range(1, 61)]
     assert is_expected_exit_code(code, 4)
 
 
-async def test_an_exec_ends_although_its_keeper_has_died(node: EngineNode) -> None:
+async def test_an_exec_ends_although_its_shim_has_died(node: EngineNode) -> None:
     engine = node.engine
     ref = await started(engine, "sleep 100")
     config = ExecConfig(cmd=("sh", "-c", "read x; exit 3"), attach_stdin=True, attach_stdout=True)
     exec_id = engine.execs.create(engine.find(ref), config)
     pipes = await engine.execs.start(exec_id)
     assert pipes is not None
-    await kill_process(engine.keeper_pid)
+    await kill_process(engine.shim_pid)
     await pipes.write(b"go on\n")
     async with asyncio.timeout(20):
         await engine.execs.wait(exec_id)
@@ -146,19 +146,19 @@ async def test_an_exec_ends_although_its_keeper_has_died(node: EngineNode) -> No
     assert is_expected_exit_code(shown["ExitCode"], 3)
     await pipes.close()
     async with asyncio.timeout(20):
-        while not engine._keeper.connected:  # noqa: ASYNC110 - there is no event for it
+        while not engine._shim.connected:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.01)
 
 
-async def test_a_keeper_that_starts_too_late_serves_the_next_daemon(tmp_path: Path) -> None:
-    """On a machine that boots slowly, a keeper may start too late."""
+async def test_a_shim_that_starts_too_late_serves_the_next_daemon(tmp_path: Path) -> None:
+    """On a machine that boots slowly, a shim may start too late."""
     log, code = tmp_path / "keeper.log", shim_version.installed()
     nobody, ready = os.pipe()
     os.close(nobody)
     (tmp_path / "containers").mkdir()
     places = (str(tmp_path), str(tmp_path / "containers"), str(ready), "/sys/fs/cgroup")
     with log.open("wb") as output:
-        command = [sys.executable, "-I", "-S", str(shim_client._KEEPER), *places, "1024", code]
+        command = [sys.executable, "-I", "-S", str(shim_client._SHIM), *places, "1024", code]
         process = await asyncio.create_subprocess_exec(*command, pass_fds=(ready,), stderr=output)
     assert await process.wait() == 0
     os.close(ready)
@@ -166,7 +166,7 @@ async def test_a_keeper_that_starts_too_late_serves_the_next_daemon(tmp_path: Pa
         while not (tmp_path / ipc.SOCKET).exists():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     events: list[object] = []
-    client = shim_client.KeeperClient(
+    client = shim_client.ShimClient(
         tmp_path, tmp_path / "containers", Path("/sys/fs/cgroup"), events.append, lambda: None
     )
     await client.open()
@@ -174,15 +174,15 @@ async def test_a_keeper_that_starts_too_late_serves_the_next_daemon(tmp_path: Pa
         assert client.connected
         assert log.read_text() == ""
     finally:
-        await wait_ended(client.keeper_pid, kill=True)
+        await wait_ended(client.shim_pid, kill=True)
 
 
-async def lose_keeper(engine: Engine) -> None:
-    """Kill the keeper, and wait until another one answers."""
-    keeper = engine.keeper_pid
-    await kill_process(keeper)
+async def lose_shim(engine: Engine) -> None:
+    """Kill the shim, and wait until another one answers."""
+    shim = engine.shim_pid
+    await kill_process(shim)
     async with asyncio.timeout(60):
-        while engine.keeper_pid == keeper or not engine._keeper.connected:  # noqa: ASYNC110
+        while engine.shim_pid == shim or not engine._shim.connected:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
@@ -196,20 +196,20 @@ def need_prepared_processes(engine: Engine) -> None:
 
 
 async def prepared_process(engine: Engine) -> int:
-    """Return the pid of the process that the keeper has prepared for the next container."""
+    """Return the pid of the process that the shim has prepared for the next container."""
     return (await helpers(engine))[0]
 
 
 async def helpers(engine: Engine) -> list[int]:
-    """Return the keeper's children that belong to no container.
+    """Return the shim's children that belong to no container.
 
     These are the process prepared for the next container, and the process whose memory it shares.
     Wait until those of the previous start have ended.
     """
-    keeper, running = engine.keeper_pid, {c.pid for c in engine.list(all=True)}
+    shim, running = engine.shim_pid, {c.pid for c in engine.list(all=True)}
     async with asyncio.timeout(10):
         while True:
-            children = {int(pid) for pid in of_process(keeper, f"task/{keeper}/children").split()}
+            children = {int(pid) for pid in of_process(shim, f"task/{shim}/children").split()}
             with contextlib.suppress(OSError):  # one of the processes has just ended
                 found = sorted(children - running, key=in_own_pids, reverse=True)
                 if [in_own_pids(pid) for pid in found] == [True, False]:
@@ -222,7 +222,7 @@ def in_own_pids(pid: int) -> bool:
 
 
 @pytest.mark.built_in
-async def test_the_keeper_prepares_a_process_for_the_next_container(node: EngineNode) -> None:
+async def test_the_shim_prepares_a_process_for_the_next_container(node: EngineNode) -> None:
     """The prepared process cannot use the machine's mounts and files."""
     engine = node.engine
     need_prepared_processes(engine)
@@ -245,14 +245,14 @@ async def test_the_keeper_prepares_a_process_for_the_next_container(node: Engine
         await started(engine, "sleep 100")
         ready_one = await prepared_process(engine)
     left = await helpers(engine)
-    await lose_keeper(engine)
+    await lose_shim(engine)
     for pid in left:
         await wait_ended(pid)
 
 
 @pytest.mark.built_in
 async def test_a_container_starts_with_a_small_table_of_open_files(node: EngineNode) -> None:
-    """The keeper has a large one in this test."""
+    """The shim has a large one in this test."""
     engine = node.engine
     need_prepared_processes(engine)
     first = await started(engine, "sleep 100")
@@ -266,10 +266,10 @@ async def test_a_container_starts_with_a_small_table_of_open_files(node: EngineN
         await viewer.close()
 
 
-async def test_repeatedly_killed_keepers_lose_no_log_lines_or_exit_codes(
+async def test_repeatedly_killed_shims_lose_no_log_lines_or_exit_codes(
     node: EngineNode, tmp_path: Path
 ) -> None:
-    """Twenty containers write output while one keeper after the other is killed.
+    """Twenty containers write output while one shim after the other is killed.
 
     Each line is in the logs exactly once and in order, each exit code is known, and no process
     remains.
@@ -290,7 +290,7 @@ async def test_repeatedly_killed_keepers_lose_no_log_lines_or_exit_codes(
         refs.append(ref)
     quick = await started(engine, "exit 9")
     for _ in range(3):
-        await lose_keeper(engine)
+        await lose_shim(engine)
     (tmp_path / "go" / "on").touch()
     async with asyncio.timeout(60):
         codes = [await engine.wait(ref) for ref in refs]
@@ -307,7 +307,7 @@ async def test_an_unknown_exit_code_is_reported_as_255(node: EngineNode) -> None
     ref = await started(engine, "sleep 100")
     pid = engine.find(ref).pid
     await abandon(engine)
-    os.kill(engine.keeper_pid, signal.SIGKILL)
+    os.kill(engine.shim_pid, signal.SIGKILL)
     await kill_process(pid)
     engine = await node.restart(orderly=False)
     container = engine.find(ref)
@@ -322,7 +322,7 @@ async def test_restart_policies_apply_when_the_daemon_starts(node: EngineNode) -
     await node.engine.stop(stopped, timeout_s=0)
     pid = node.engine.find(ref).pid
     await abandon(node.engine)
-    os.kill(node.engine.keeper_pid, signal.SIGKILL)
+    os.kill(node.engine.shim_pid, signal.SIGKILL)
     await kill_process(pid)
     engine = await node.restart(orderly=False)
     async with asyncio.timeout(10):
@@ -384,7 +384,9 @@ async def test_a_shutdown_sends_stop_signals_to_the_containers(node: EngineNode)
     assert (engine.find(once).state, engine.find(once).exit_code) == ("exited", 3)
 
 
-async def test_folders_of_unfinished_creations_and_removals_are_deleted(node: EngineNode) -> None:
+async def test_directories_of_unfinished_creations_and_removals_are_deleted(
+    node: EngineNode,
+) -> None:
     await abandon(node.engine)
     containers = node.config.state_dir / "containers"
     (containers / "abc" / "upper").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Upgrades the daemon, and checks that the keeper gets the new code in the same process."""
+"""Upgrades the daemon, and checks that the shim gets the new code in the same process."""
 
 import asyncio
 import shutil
@@ -17,7 +17,7 @@ from worker.engine.exec import ExecConfig
 from worker.runtime import shim_client, shim_version
 
 pytestmark = pytest.mark.root
-NEW = shim_client._KEEPER
+NEW = shim_client._SHIM
 RUNTIMES = [
     "shoal",
     pytest.param(
@@ -28,13 +28,13 @@ RUNTIMES = [
 
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[EngineNode]:
-    """Start a node whose keeper runs the code of an earlier release. Its files are then deleted."""
+    """Start a node whose shim runs the code of an earlier release. Its files are then deleted."""
     code = tmp_path / "code"
     old_release.copy(code)
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         (tmp_path / "run").symlink_to(memory)
         with monkeypatch.context() as patch:
-            patch.setattr(shim_client, "_KEEPER", code / NEW.relative_to(release.PRESENT))
+            patch.setattr(shim_client, "_SHIM", code / NEW.relative_to(release.PRESENT))
             patch.setattr(shim_version, "installed", lambda: "0.1.5+earlier")
             context = engine_node(tmp_path)
             node = await context.__aenter__()
@@ -46,24 +46,24 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 def code_of(node: EngineNode) -> str:
-    """Return the path of the program that the keeper's process has executed last."""
-    return Path(f"/proc/{node.engine.keeper_pid}/cmdline").read_text().split("\0")[3]
+    """Return the path of the program that the shim's process has executed last."""
+    return Path(f"/proc/{node.engine.shim_pid}/cmdline").read_text().split("\0")[3]
 
 
 async def restart(node: EngineNode) -> str:
-    """Start another daemon with the same keeper.
+    """Start another daemon with the same shim.
 
-    Return the program that the keeper executed last.
+    Return the program that the shim executed last.
     """
-    keeper = node.engine.keeper_pid
+    shim = node.engine.shim_pid
     await node.restart(orderly=False)
-    assert node.engine.keeper_pid == keeper
+    assert node.engine.shim_pid == shim
     return code_of(node)
 
 
 async def upgrade(node: EngineNode) -> None:
-    """Start another daemon, and check that the keeper's process continues with new code."""
-    assert await restart(node) == str(shim_client._KEEPER)
+    """Start another daemon, and check that the shim's process continues with new code."""
+    assert await restart(node) == str(shim_client._SHIM)
 
 
 async def lines(node: EngineNode, ref: str) -> list[bytes]:
@@ -99,7 +99,7 @@ async def test_an_attached_client_stays_connected_during_upgrades(
     await node.engine.start(ref)
     await stream.write(b"one\n")
     await read(stream, b"got one")
-    for word in (b"two", b"three"):  # the keeper is renewed twice
+    for word in (b"two", b"three"):  # the shim is renewed twice
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(shim_version, "installed", lambda word=word: f"0.2.0+{word}")
             await upgrade(node)
@@ -136,13 +136,13 @@ async def test_no_output_is_lost_during_an_upgrade(
 
 
 def new_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when_executed: str) -> None:
-    """Install new code of the keeper, which runs special commands before it takes over."""
+    """Install new code of the shim, which runs special commands before it takes over."""
     program = tmp_path / "program.py"
     program.write_text(
         f"import os, runpy, select, sys\nif sys.argv[2] == 'take-over':\n    {when_executed}\n"
         f"__file__ = {str(NEW)!r}\nexec(compile(open(__file__).read(), __file__, 'exec'))\n"
     )
-    monkeypatch.setattr(shim_client, "_KEEPER", program)
+    monkeypatch.setattr(shim_client, "_SHIM", program)
 
 
 async def test_a_container_that_ends_during_an_upgrade_has_its_exit_code(
@@ -158,36 +158,36 @@ async def test_a_container_that_ends_during_an_upgrade_has_its_exit_code(
     assert await lines(node, ref) == [b"last\n"]
 
 
-async def test_a_keeper_that_is_killed_during_its_upgrade_is_replaced(
+async def test_a_shim_that_is_killed_during_its_upgrade_is_replaced(
     node: EngineNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ref = await begin(node, "read line; echo got $line; sleep 100", open_stdin=True)
-    pid, keeper = node.engine.find(ref).pid, node.engine.keeper_pid
+    pid, shim = node.engine.find(ref).pid, node.engine.shim_pid
     new_code(tmp_path, monkeypatch, "os.kill(os.getpid(), 9)")
     await node.restart(orderly=False)
-    assert node.engine.keeper_pid != keeper
+    assert node.engine.shim_pid != shim
     assert node.engine.find(ref).pid == pid
     assert await inside(node, "echo more") == "more\n"
 
 
-async def test_the_keeper_keeps_its_old_code_if_the_new_one_does_not_start(
+async def test_the_shim_keeps_its_old_code_if_the_new_one_does_not_start(
     node: EngineNode,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """When its last container has ended, a new keeper replaces it."""
+    """When its last container has ended, a new shim replaces it."""
     ref, before = await begin(node, "sleep 100"), code_of(node)
     broken = tmp_path / "broken.py"
     broken.write_text("import no_such_module")
     with monkeypatch.context() as patch:
-        patch.setattr(shim_client, "_KEEPER", broken)
+        patch.setattr(shim_client, "_SHIM", broken)
         assert await restart(node) == before
     assert "No module named 'no_such_module'" in caplog.text
-    old = node.engine.keeper_pid
+    old = node.engine.shim_pid
     for runtime in ("shoal", "crun") if shutil.which("crun") else ("shoal",):
         assert await inside(node, "echo on", HostConfig(runtime=runtime)) == "on\n"
-    assert node.engine.keeper_pid == old
+    assert node.engine.shim_pid == old
     await node.engine.kill(ref)
     assert node.engine.find(ref).exit_code == 137
     await replaced(node, old)
@@ -196,13 +196,13 @@ async def test_the_keeper_keeps_its_old_code_if_the_new_one_does_not_start(
 async def replaced(node: EngineNode, old: int) -> None:
     """Wait until another keeper has replaced this one."""
     async with asyncio.timeout(20):
-        while node.engine.keeper_pid == old:  # noqa: ASYNC110 - it has no event for this
+        while node.engine.shim_pid == old:  # noqa: ASYNC110 - it has no event for this
             await asyncio.sleep(0.01)
     assert code_of(node) == str(NEW)
     assert await inside(node, "echo more") == "more\n"
 
 
-async def test_an_older_daemon_does_not_replace_a_newer_keeper(
+async def test_an_older_daemon_does_not_replace_a_newer_shim(
     node: EngineNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ref, before = await begin(node, "sleep 100"), code_of(node)

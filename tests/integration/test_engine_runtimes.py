@@ -43,8 +43,8 @@ async def node(tmp_path: Path) -> AsyncIterator[EngineNode]:
 
 
 def _states(node: EngineNode, runtime: str) -> list[str]:
-    folder = node.config.run_dir / runtime
-    found = os.listdir(folder) if folder.exists() else []
+    directory = node.config.run_dir / runtime
+    found = os.listdir(directory) if directory.exists() else []
     # crun stores compiled seccomp profiles in .cache
     return [name for name in found if name != ".cache"]
 
@@ -101,11 +101,11 @@ def _plain(line: str) -> tuple[str, str, str]:
 @pytest.fixture
 def hidden(tmp_path: Path) -> Path:
     """Return the machine's namespaces by name, for comparison inside the container."""
-    folder = tmp_path / "host"
-    folder.mkdir()
+    directory = tmp_path / "host"
+    directory.mkdir()
     for name in ("pid", "ipc", "net", "uts", "cgroup", "mnt"):
-        (folder / name).write_text(os.readlink(f"/proc/self/ns/{name}"))
-    return folder
+        (directory / name).write_text(os.readlink(f"/proc/self/ns/{name}"))
+    return directory
 
 
 @pytest.mark.parametrize("other", OTHERS)
@@ -189,17 +189,17 @@ async def test_a_failed_start_with_another_runtime_reports_the_reason(
 
 
 @pytest.mark.parametrize("runtime", OTHERS)
-async def test_containers_of_other_runtimes_continue_without_the_keeper(
+async def test_containers_of_other_runtimes_continue_without_the_shim(
     node: EngineNode, runtime: str, tmp_path: Path
 ) -> None:
     engine = node.engine
     host = HostConfig(runtime=runtime, binds=(f"{tmp_path}:/told",))
     script = "i=0; until [ -e /told/end ]; do i=$((i+1)); echo $i; sleep 0.02; done; exit 4"
     ref = await begin(node, script, host)
-    first = engine.keeper_pid
+    first = engine.shim_pid
     os.kill(first, signal.SIGKILL)
     async with asyncio.timeout(20):
-        while engine.keeper_pid == first:  # noqa: ASYNC110 - it has no event for this
+        while engine.shim_pid == first:  # noqa: ASYNC110 - it has no event for this
             await asyncio.sleep(0.01)
         (tmp_path / "end").touch()
         assert is_expected_exit_code(await engine.wait(ref), 4)
@@ -209,7 +209,7 @@ async def test_containers_of_other_runtimes_continue_without_the_keeper(
 
 
 @pytest.mark.parametrize("runtime", OTHERS)
-async def test_a_container_can_be_removed_if_the_keeper_died_at_its_start(
+async def test_a_container_can_be_removed_if_the_shim_died_at_its_start(
     node: EngineNode, runtime: str
 ) -> None:
     engine = node.engine
@@ -220,13 +220,13 @@ async def test_a_container_can_be_removed_if_the_keeper_died_at_its_start(
         ref = await engine.create(body)
         starting = asyncio.get_running_loop().create_task(engine.start(ref))
         await asyncio.sleep(delay)
-        keeper = sc.pidfd_open(engine.keeper_pid)
-        signal.pidfd_send_signal(keeper, signal.SIGKILL)
-        await ready(keeper)
-        os.close(keeper)
+        shim = sc.pidfd_open(engine.shim_pid)
+        signal.pidfd_send_signal(shim, signal.SIGKILL)
+        await ready(shim)
+        os.close(shim)
         await asyncio.gather(starting, return_exceptions=True)
         async with asyncio.timeout(20):
-            while not engine._keeper.connected:  # noqa: ASYNC110 - it has no event for this
+            while not engine._shim.connected:  # noqa: ASYNC110 - it has no event for this
                 await asyncio.sleep(0.01)
         await engine.remove(ref, force=True)
 
@@ -262,7 +262,7 @@ async def test_the_init_process_works_with_crun(node: EngineNode) -> None:
 @pytest.mark.parametrize(
     "test",
     [
-        test_engine_isolation.test_the_sys_folder_of_the_machine_can_be_mounted,
+        test_engine_isolation.test_the_sys_directory_of_the_machine_can_be_mounted,
         test_engine_namespaces.test_containers_can_share_dev_shm,
         lambda node: test_engine_lifecycle.test_a_process_killed_for_its_memory_is_reported(
             node.engine

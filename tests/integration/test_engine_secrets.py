@@ -44,10 +44,10 @@ async def printed(node: EngineNode, ref: str) -> str:
     return "".join([line.data.decode() async for line in node.engine.streams.logs(ref)])
 
 
-def holders(folder: Path, data: bytes) -> set[str]:
-    """Return the names of the files below `folder` that contain `data`."""
+def holders(directory: Path, data: bytes) -> set[str]:
+    """Return the names of the files below `directory` that contain `data`."""
     found = set()
-    for path in folder.rglob("*"):
+    for path in directory.rglob("*"):
         # If a file disappears because it is being renamed, it is found under its new name.
         with contextlib.suppress(FileNotFoundError, IsADirectoryError):
             if path.is_file() and not path.is_symlink() and data in path.read_bytes():

@@ -194,7 +194,7 @@ async def test_input_that_comes_before_the_start_is_kept(engine: Engine, tty: bo
     stream = await engine.streams.attach(ref, stdin=True)
     await stream.write(b"early\nlater\n" + b"\x04" * tty)
     await stream.close_stdin()
-    await asyncio.sleep(0.05)  # if the keeper read the input at once, it would be visible now
+    await asyncio.sleep(0.05)  # if the shim read the input at once, it would be visible now
     await engine.start(ref)
     async with asyncio.timeout(10):
         found = await read_all(stream)
@@ -337,12 +337,12 @@ async def test_followed_logs_are_complete_while_the_files_are_rotated(
     numbers = [int(line.decode().strip().removeprefix("line-")) for line in lines]
     assert numbers == sorted(numbers)
     assert numbers[-1] == 30000
-    folder = engine._disk.folder(ref)
-    older = [folder / "container.log.1", folder / "container.log.2"]
+    directory = engine._disk.directory(ref)
+    older = [directory / "container.log.1", directory / "container.log.2"]
     if more:
         packed = b"\x1f\x8b"
         await until("compressed", lambda: all(p.read_bytes()[:2] == packed for p in older))
-    sizes = [path.stat().st_size for path in folder.glob("container.log*")]
+    sizes = [path.stat().st_size for path in directory.glob("container.log*")]
     assert len(sizes) == 3
     assert max(sizes) < 100_000
     kept = [
@@ -352,24 +352,24 @@ async def test_followed_logs_are_complete_while_the_files_are_rotated(
     assert len(kept) > 1000
 
 
-async def test_non_blocking_output_does_not_wait_for_the_keeper(
+async def test_non_blocking_output_does_not_wait_for_the_shim(
     engine: Engine,
 ) -> None:
-    """The keeper may be busy with the logs of other containers.
+    """The shim may be busy with the logs of other containers.
 
-    The container can write as much as its buffer holds. The test suspends the keeper.
+    The container can write as much as its buffer holds. The test suspends the shim.
     """
     log = LogConfig(type="json-file", config={"mode": "non-blocking"})
     script = "until [ -e /go ]; do sleep 0.01; done; head -c 900000 /dev/zero; touch /done; sleep 9"
     ref = await engine.create(body(script, host_config=HostConfig(log_config=log)))
     await engine.start(ref)
     root = Path(f"/proc/{engine.find(ref).pid}/root")
-    os.kill(engine.keeper_pid, signal.SIGSTOP)
+    os.kill(engine.shim_pid, signal.SIGSTOP)
     try:
         (root / "go").touch()
         await until("all is written", (root / "done").exists)
     finally:
-        os.kill(engine.keeper_pid, signal.SIGCONT)
+        os.kill(engine.shim_pid, signal.SIGCONT)
     await engine.stop(ref, timeout_s=0)
     written = [len(line.data) async for line in engine.streams.logs(ref, LogQuery())]
     assert sum(written) == 900_000

@@ -1,4 +1,4 @@
-"""Tests volumes with mount options, and mounts of single folders of a volume."""
+"""Tests volumes with mount options, and mounts of single directories of a volume."""
 
 import asyncio
 import os
@@ -46,7 +46,7 @@ async def ended(node: EngineNode, ref: str) -> int:
 
 
 async def test_an_image_can_be_mounted_read_only(node: EngineNode, tmp_path: Path) -> None:
-    """The files of an image, or one of its folders, are mounted read-only.
+    """The files of an image, or one of its directories, are mounted read-only.
 
     While a container has this mount, the image cannot be removed.
     """
@@ -118,27 +118,27 @@ async def test_a_volume_stays_mounted_until_its_last_container_ends(node: Engine
     assert not place.parent.exists()
 
 
-async def test_a_volume_can_be_a_folder_of_the_machine(node: EngineNode, tmp_path: Path) -> None:
-    """The folder stays when the volume is removed."""
-    folder = tmp_path / "srv data"
-    folder.mkdir()
-    opts = {"type": "none", "o": "bind", "device": str(folder)}
+async def test_a_volume_can_be_a_directory_of_the_machine(node: EngineNode, tmp_path: Path) -> None:
+    """The directory stays when the volume is removed."""
+    directory = tmp_path / "srv data"
+    directory.mkdir()
+    opts = {"type": "none", "o": "bind", "device": str(directory)}
     assert await inside(node, "echo x > /v/f; ls /v", mounts("srv", "/v", **opts)) == "f\n"
-    assert (folder / "f").read_text() == "x\n"
+    assert (directory / "f").read_text() == "x\n"
     (ref,) = [container.id for container in node.engine.list(all=True)]
     size = await node.engine.files.stat(ref, "/v/f")
     assert size.size == 2
     place = node.engine.volumes.path("srv")
     assert not mounting.is_mounted(place)
     # A crash can leave a volume mounted that no container uses.
-    wanted = mounting.Source(type="bind", device=str(folder))
+    wanted = mounting.Source(type="bind", device=str(directory))
     assert mounting.attach(wanted, str(place)) is None
     await node.restart(orderly=False)
     assert not mounting.is_mounted(place)
     assert mounting.attach(wanted, str(place)) is None
     await node.engine.remove(ref)
     await node.engine.volumes.remove("srv")
-    assert (folder / "f").read_text() == "x\n"
+    assert (directory / "f").read_text() == "x\n"
     assert not place.exists()
     ram = {"type": "ramfs", "device": "ram", "o": "mode=751"}  # a separate process mounts this type
     assert (
@@ -182,9 +182,9 @@ async def test_a_volume_stays_mounted_when_its_record_is_damaged(node: EngineNod
     volumes = node.engine.volumes
     await begin(node, "echo 1 >/v/f; exec sleep 100", mounts("mem", **IN_MEMORY))
     assert await inside(node, "until grep 1 /v/f 2>&-; do sleep 0.01; done", mounts("mem")) == "1\n"
-    folder = volumes.path("mem").parent
+    directory = volumes.path("mem").parent
     for name in ("volume.json", "volume.json.copy"):
-        (folder / name).write_bytes(b"{")
+        (directory / name).write_bytes(b"{")
     await node.restart(orderly=False)
     volumes = node.engine.volumes
     assert mounting.is_mounted(volumes.path("mem"))
@@ -203,7 +203,7 @@ async def test_a_volume_stays_mounted_when_its_record_is_damaged(node: EngineNod
 async def test_a_mounted_volume_is_shared_by_containers_of_any_runtime(
     node: EngineNode, tmp_path: Path, runtime: str
 ) -> None:
-    """Containers of all OCI runtimes can use a mounted volume, whose folder is a link."""
+    """Containers of all OCI runtimes can use a mounted volume, whose directory is a link."""
     if runtime != "shoal" and shutil.which(runtime) is None:
         pytest.skip(f"{runtime} is not installed")
     source = tmp_path / "srv"
@@ -243,7 +243,7 @@ async def test_a_volume_that_cannot_be_mounted_reports_the_reason(
     assert not mounting.is_mounted(node.engine.volumes.path("bad"))
 
 
-async def test_a_container_can_mount_one_folder_of_a_volume(node: EngineNode) -> None:
+async def test_a_container_can_mount_one_directory_of_a_volume(node: EngineNode) -> None:
     """Links that another container created in the volume do not lead out of it."""
     script = (
         "mkdir -p /v/a/b /v/etc; echo own > /v/etc/passwd; echo in > /v/a/b/f; "
@@ -261,5 +261,7 @@ async def test_a_container_can_mount_one_folder_of_a_volume(node: EngineNode) ->
     for wrong in ("/etc", "..", "a/../../b"):
         with pytest.raises(Invalid, match="relative path within"):
             await begin(node, "true", mounts("v", subpath=wrong))
-    ref = node.engine.list(all=True)[1].id  # the container that has the volume's folder a/b at /v
+    ref = node.engine.list(all=True)[
+        1
+    ].id  # the container that has the volume's directory a/b at /v
     assert (await node.engine.files.stat(ref, "/v/f")).size == 3

@@ -45,7 +45,7 @@ def test_six_steps_lead_from_a_compose_file_to_https(cluster, tmp_path):
     Authority().issue(tmp_path, "pebble", pebble.address)
     with pebble.running():
         laptop.shoal(*add[1:], "--package", "shoal.deb")
-        cluster.load(images.busybox(cluster.folder / "busybox.tar"))  # a lab has no registry
+        cluster.load(images.busybox(cluster.directory / "busybox.tar"))  # a lab has no registry
         pebble.point(HOST, *(machine.ip for machine in cluster.machines))
         authority = "--authority", pebble.url, "--authority-ca", pebble.ca_file
         shoal("certificate", "enable", "--accept-terms", *authority)

@@ -120,12 +120,12 @@ def test_the_command_lab_down_removes_machines_of_another_process(cluster: Clust
     assert [machine.init for machine in found.machines] == [
         machine.init for machine in cluster.machines
     ]
-    (found.folder / "lab.json").unlink()  # the lab can be removed even without this file
+    (found.directory / "lab.json").unlink()  # the lab can be removed even without this file
     argv = [sys.executable, "-m", "lab", "--prefix", PREFIX, "down"]
     done = subprocess.run(argv, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     assert leaks.snapshot(PREFIX).processes == frozenset()
-    assert not found.folder.exists()
+    assert not found.directory.exists()
 
 
 def test_a_machine_can_boot_again_after_its_init_process_was_killed(cluster: Cluster) -> None:

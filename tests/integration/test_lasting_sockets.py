@@ -51,7 +51,7 @@ def reload_daemon(systemd: UserSystemd, machine: Machine) -> None:
 def test_a_mounted_api_socket_works_after_restarts_of_the_daemon(
     machine: Machine, tmp_path: Path
 ) -> None:
-    own, mounted = machine.folder / "own.sock", machine.folder / "mounted.sock"
+    own, mounted = machine.directory / "own.sock", machine.directory / "mounted.sock"
     unit = f"[Socket]\nListenStream={own}\nSocketMode=0600\nService=shoald.service"
     systemd = UserSystemd(machine, tmp_path, {**UNITS, "own.socket": unit})
     os.link(machine.api.path, mounted)

@@ -145,14 +145,14 @@ backend web
 TRAEFIK = shutil.which("traefik", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
 
 
-def haproxy(host: Machine, folder: Path) -> list[str]:
+def haproxy(host: Machine, directory: Path) -> list[str]:
     """Start HAProxy, which finds the tasks by DNS."""
-    config = folder / "haproxy.cfg"
+    config = directory / "haproxy.cfg"
     config.write_text(HAPROXY)
     return ["haproxy", "-db", "-f", str(config)]
 
 
-def traefik(host: Machine, folder: Path) -> list[str]:
+def traefik(host: Machine, directory: Path) -> list[str]:
     """Start Traefik, which finds the tasks through a manager's API."""
     assert TRAEFIK is not None
     provider = {
@@ -164,9 +164,9 @@ def traefik(host: Machine, folder: Path) -> list[str]:
     }
     # Without a default certificate, Traefik generates an RSA key before it uses a new list of
     # tasks. That takes a random time, which has no limit.
-    Authority().issue(folder, "traefik")
-    certificate = {"certFile": str(folder / "cert.pem"), "keyFile": str(folder / "key.pem")}
-    tls = folder / "tls.yaml"
+    Authority().issue(directory, "traefik")
+    certificate = {"certFile": str(directory / "cert.pem"), "keyFile": str(directory / "key.pem")}
+    tls = directory / "tls.yaml"
     tls.write_text(
         json.dumps({"tls": {"stores": {"default": {"defaultCertificate": certificate}}}})
     )

@@ -27,19 +27,19 @@ MONITORING = ROOT / "docs/monitoring"
 class Prometheus:
     """Prometheus on a lab machine, with the files from the docs, but shorter intervals."""
 
-    def __init__(self, machine, folder: Path):
+    def __init__(self, machine, directory: Path):
         settings = (MONITORING / "prometheus.yml").read_text()
         settings = settings.replace("15s", "1s").replace(
             "unix:///run/shoal/shoal.sock", machine.host
         )
-        (folder / "prometheus.yml").write_text(settings.replace("15s", "1s"))
+        (directory / "prometheus.yml").write_text(settings.replace("15s", "1s"))
         rules = (MONITORING / "alerts.yml").read_text()
-        (folder / "alerts.yml").write_text(re.sub("for: .*", "for: 0s", rules))
+        (directory / "alerts.yml").write_text(re.sub("for: .*", "for: 0s", rules))
         self.machine = machine
         self.command = [
             "prometheus",
-            f"--config.file={folder}/prometheus.yml",
-            f"--storage.tsdb.path={folder}/data",
+            f"--config.file={directory}/prometheus.yml",
+            f"--storage.tsdb.path={directory}/data",
             "--web.listen-address=127.0.0.1:9090",
         ]
 

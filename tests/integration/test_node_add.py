@@ -76,7 +76,7 @@ def dropping(cluster: Cluster, rule: str) -> Iterator[None]:
 
 
 def changed(cluster: Cluster) -> list[str]:
-    return [one.name for one in cluster.machines if (one.folder / "apt.log").exists()]
+    return [one.name for one in cluster.machines if (one.directory / "apt.log").exists()]
 
 
 def roles(cluster: Cluster) -> dict[str, str]:
@@ -117,7 +117,7 @@ def test_a_private_network_is_taken_if_the_machines_meet_there(
 
 def test_one_unfit_machine_keeps_all_from_being_changed(cluster: Cluster, laptop: Laptop) -> None:
     other = cluster.machine("m4")
-    other.exec("ln", "-s", "installed", f"{other.folder}/bin/shoal")
+    other.exec("ln", "-s", "installed", f"{other.directory}/bin/shoal")
     other.start_daemon()
     cluster.init(other)
     said = laptop.shoal(*NEW, f"root@{M1}", f"root@{M4}", f"free@{M1}", code=1)
@@ -140,11 +140,11 @@ def test_after_ctrl_c_at_each_step_the_next_run_goes_on(cluster: Cluster, laptop
         return process
 
     first = cluster.machines[0]
-    (first.folder / "hold").touch()
-    process, log = start(), first.folder / "apt.log"
+    (first.directory / "hold").touch()
+    process, log = start(), first.directory / "apt.log"
     wait_until(lambda: log.exists() and "install" in log.read_text(), "apt installs", 120)
     assert "Run this command again" in interrupt(process)
-    (first.folder / "hold").unlink()
+    (first.directory / "hold").unlink()
     wait_until(lambda: first.api.get("/_ping"), "the installation ends without its client", 120)
     for step in ("creating the cluster", "joining", "sending full-size", "is the manager"):
         process, said = start(), ""
@@ -159,7 +159,7 @@ def test_after_ctrl_c_at_each_step_the_next_run_goes_on(cluster: Cluster, laptop
     assert f"at {M3} (behind NAT)" in said
     assert f"export SHOAL_HOST=ssh://root@{M1}" in said
     assert roles(cluster) == {"m1": "manager", "m2": "manager", "m3": "manager"}
-    assert (first.folder / "shoal.deb").read_bytes() == (laptop.home / "shoal.deb").read_bytes()
+    assert (first.directory / "shoal.deb").read_bytes() == (laptop.home / "shoal.deb").read_bytes()
     assert not re.search(f"SWMTKN|{PASSWORD}", (laptop.home / "ssh.log").read_text())
     assert os.listdir(laptop.home / "tmp") == [".keep"]
     assert "shoal" in cluster.machine("m3").exec("id", "-Gn", "free").split()

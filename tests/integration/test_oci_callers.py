@@ -118,7 +118,7 @@ def test_podman_adds_a_cdi_device_to_a_container(
 def test_a_hook_of_podman_can_mount_files_into_the_container(
     podman: list[str], tmp_path: Path
 ) -> None:
-    """GPU toolkits without CDI add their files in this way, below the container's root folder."""
+    """GPU toolkits without CDI add their files in this way, under the container's root."""
     (tmp_path / "library").mkdir()
     (tmp_path / "library/so").write_text("here")
     mount = "PATH=/bin:/usr/bin:/sbin; pid=$(sed 's/.*\"pid\": *//; s/[^0-9].*//'); "

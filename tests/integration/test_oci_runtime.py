@@ -32,7 +32,7 @@ SILENT: dict[str, Any] = {
 
 
 class Tool:
-    """Runs `shoal-runtime` with its own root folder and bundles."""
+    """Runs `shoal-runtime` with its own root directory and bundles."""
 
     def __init__(self, base: Path) -> None:
         self.base, self.root = base, base / "root"
@@ -40,9 +40,9 @@ class Tool:
         self.prefix: tuple[str, ...] = ()  # a program that runs shoal-runtime
 
     def bundle(self, name: str, script: str, **changes: Any) -> Path:
-        folder = self.base / name
-        folder.mkdir()
-        busybox_root(folder / "rootfs")
+        directory = self.base / name
+        directory.mkdir()
+        busybox_root(directory / "rootfs")
         config = bundle.template()
         config["process"]["args"] = ["sh", "-c", script]
         config["linux"]["cgroupsPath"] = f"/{PARENT}/{name}"
@@ -52,8 +52,8 @@ class Tool:
             for step in steps:
                 place = place[step]
             place[last] = value
-        (folder / "config.json").write_text(json.dumps(config))
-        return folder
+        (directory / "config.json").write_text(json.dumps(config))
+        return directory
 
     def __call__(self, *words: object, **options: Any) -> "subprocess.CompletedProcess[str]":
         command = [sys.executable, "-I", "-S", commands.__file__, "--root", self.root, *words]
@@ -77,8 +77,8 @@ def tool(tmp_path: Path) -> Iterator[Tool]:
 
 
 def test_run_returns_the_output_and_exit_code(tool: Tool) -> None:
-    folder = tool.bundle("one", "echo $$ $(hostname) $(id -u); cat /proc/self/status; exit 7")
-    done = tool("run", "-b", folder, "one")
+    directory = tool.bundle("one", "echo $$ $(hostname) $(id -u); cat /proc/self/status; exit 7")
+    done = tool("run", "-b", directory, "one")
     assert (done.returncode, done.stderr) == (7, "")
     assert done.stdout.splitlines()[0] == "1 shoal 0"
     fields = dict(line.split(":", 1) for line in done.stdout.splitlines()[1:])
@@ -102,17 +102,17 @@ def test_containers_run_on_machines_with_shared_mounts(tool: Tool) -> None:
 
 def test_a_container_can_be_created_started_paused_and_deleted(tool: Tool) -> None:
     output = tool.base / "output"
-    folder = tool.bundle("two", "echo begun; trap 'exit 3' TERM; while :; do sleep 0.05; done")
+    directory = tool.bundle("two", "echo begun; trap 'exit 3' TERM; while :; do sleep 0.05; done")
     with open(output, "w") as file:
         command = [sys.executable, "-I", "-S", commands.__file__, "--root", tool.root, "create"]
-        command += ["-b", folder, "--pid-file", tool.base / "pid", "two"]
+        command += ["-b", directory, "--pid-file", tool.base / "pid", "two"]
         subprocess.run(command, stdout=file, stderr=file, check=True, timeout=30)
     shown = tool.state("two")
     assert shown["status"] == "created"
     assert shown["pid"] == int((tool.base / "pid").read_text())
-    assert (shown["ociVersion"], shown["bundle"]) == ("1.1.0", str(folder))
+    assert (shown["ociVersion"], shown["bundle"]) == ("1.1.0", str(directory))
     assert output.read_text() == ""
-    assert "exists already" in tool("create", "-b", folder, "two").stderr
+    assert "exists already" in tool("create", "-b", directory, "two").stderr
     pidfd = os.pidfd_open(shown["pid"])
     assert tool("start", "two").returncode == 0
     assert "is running, not created" in tool("start", "two").stderr
@@ -158,8 +158,8 @@ def _ended(pidfd: int) -> None:
 
 def test_update_changes_the_limits_of_a_container(tool: Tool) -> None:
     limits = {"memory": {"limit": 64 << 20}, "pids": {"limit": 33}}
-    folder = tool.bundle("limited", "sleep 100", linux__resources=limits)
-    assert tool("create", "-b", folder, "limited", **SILENT).returncode == 0
+    directory = tool.bundle("limited", "sleep 100", linux__resources=limits)
+    assert tool("create", "-b", directory, "limited", **SILENT).returncode == 0
     group = cgroups.detect().usage(f"{PARENT}/limited")
     assert (group.memory_limit, group.pids_limit) == (64 << 20, 33)
     changed = json.dumps({"memory": {"limit": 32 << 20}})
@@ -171,7 +171,7 @@ def test_hooks_run_at_their_points_and_get_the_containers_state(tool: Tool) -> N
     """`createContainer` and `startContainer` run in the container's namespaces.
 
     The other hooks run in those of the machine. `startContainer` also has the container's root
-    folder.
+    directory.
     """
     log = tool.base / "log"
     host = f"(echo $KIND $(cat /proc/sys/kernel/hostname); cat; echo) >> {log}"
@@ -186,10 +186,10 @@ def test_hooks_run_at_their_points_and_get_the_containers_state(tool: Tool) -> N
     seen = f"PATH=/bin:/usr/bin; {host}; touch {tool.base}/hooked/rootfs/tmp/seen"
     hooks["poststart"] = hook("poststart", seen)
     script = "cat /tmp/state; until test -e /tmp/seen; do sleep 0.05; done"
-    folder = tool.bundle(
+    directory = tool.bundle(
         "hooked", script, hooks=hooks, root__readonly=False, annotations={"a": "b"}
     )
-    done = tool("run", "-b", folder, "hooked")
+    done = tool("run", "-b", directory, "hooked")
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["status"] == "created"
     lines = log.read_text().splitlines()
@@ -209,15 +209,15 @@ def test_hooks_run_at_their_points_and_get_the_containers_state(tool: Tool) -> N
 def test_a_failing_hook_ends_the_creation_and_leaves_no_container(tool: Tool, kind: str) -> None:
     script = "echo because >&2; exit 5"
     hooks = {kind: [{"path": "/bin/sh", "args": ["sh", "-c", script]}]}
-    folder = tool.bundle("failing", "true", hooks=hooks)
-    done = tool("create", "-b", folder, "failing")
+    directory = tool.bundle("failing", "true", hooks=hooks)
+    done = tool("create", "-b", directory, "failing")
     assert done.returncode != 0
     assert f"{kind} hook /bin/sh ended with 5: because" in done.stderr
     assert os.listdir(tool.root) == []
 
 
 def test_a_hook_can_mount_files_into_the_container(tool: Tool) -> None:
-    """GPU toolkits add their libraries in this way, below the container's root folder."""
+    """GPU toolkits add their libraries in this way, below the container's root directory."""
     lent = tool.base / "lent"
     lent.mkdir()
     (lent / "library").write_text("here")
@@ -232,15 +232,15 @@ def test_a_hook_can_mount_files_into_the_container(tool: Tool) -> None:
 def test_poststop_hooks_run_after_a_failed_creation(tool: Tool) -> None:
     log = tool.base / "log"
     hooks = {"poststop": [{"path": "/bin/sh", "args": ["sh", "-c", f"cat > {log}"]}]}
-    folder = tool.bundle("failing", "true", hooks=hooks, process__args=["nothing"])
-    assert tool("create", "-b", folder, "failing").returncode != 0
+    directory = tool.bundle("failing", "true", hooks=hooks, process__args=["nothing"])
+    assert tool("create", "-b", directory, "failing").returncode != 0
     assert json.loads(log.read_text())["status"] == "stopped"
 
 
 def test_an_id_is_free_again_after_a_creation_that_was_killed(tool: Tool) -> None:
-    folder = tool.bundle("stuck", "true")
+    directory = tool.bundle("stuck", "true")
     (tool.root / "stuck").mkdir(parents=True)
-    assert tool("run", "-b", folder, "stuck").returncode == 0
+    assert tool("run", "-b", directory, "stuck").returncode == 0
     (tool.root / "stuck").mkdir()
     assert "does not exist" in tool("delete", "stuck").stderr
     for _ in range(2):  # with --force, deleting a container that does not exist is no error
@@ -251,8 +251,8 @@ def test_an_id_is_free_again_after_a_creation_that_was_killed(tool: Tool) -> Non
 def test_an_id_is_free_again_after_a_deletion_that_was_killed(
     tool: Tool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = tool.bundle("cut", "true")
-    assert tool("create", "-b", folder, "cut", **SILENT).returncode == 0
+    directory = tool.bundle("cut", "true")
+    assert tool("create", "-b", directory, "cut", **SILENT).returncode == 0
 
     def killed(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
@@ -260,21 +260,21 @@ def test_an_id_is_free_again_after_a_deletion_that_was_killed(
     monkeypatch.setattr(shutil, "rmtree", killed)
     with pytest.raises(KeyboardInterrupt):
         Containers(str(tool.root), cgroups.detect()).delete("cut", force=True)
-    assert tool("run", "-b", folder, "cut").returncode == 0
+    assert tool("run", "-b", directory, "cut").returncode == 0
 
 
 def test_the_default_options_of_podman_and_conmon_work(tool: Tool) -> None:
     """Podman wants a tmpfs to start with the image's files. conmon wants no new keyring."""
-    folder = tool.bundle("podman", "ls /etc; umask; stat -c %a /etc")
-    config = json.loads((folder / "config.json").read_text())
+    directory = tool.bundle("podman", "ls /etc; umask; stat -c %a /etc")
+    config = json.loads((directory / "config.json").read_text())
     config["process"]["user"]["umask"] = 0o077
     options = ["nosuid", "nodev", "ro", "tmpcopyup"]
     config["mounts"].append({"destination": "/etc", "type": "tmpfs", "options": options})
-    (folder / "config.json").write_text(json.dumps(config))
-    (folder / "rootfs/etc").mkdir(exist_ok=True)
-    (folder / "rootfs/etc").chmod(0o750)
-    (folder / "rootfs/etc/only").write_text("x")
-    done = tool("run", "--no-new-keyring", "-b", folder, "podman")
+    (directory / "config.json").write_text(json.dumps(config))
+    (directory / "rootfs/etc").mkdir(exist_ok=True)
+    (directory / "rootfs/etc").chmod(0o750)
+    (directory / "rootfs/etc/only").write_text("x")
+    done = tool("run", "--no-new-keyring", "-b", directory, "podman")
     assert done.stderr == ""
     lines = done.stdout.splitlines()
     assert "only" in lines
@@ -305,10 +305,10 @@ def test_open_files_are_passed_on_to_a_container(tool: Tool, by: str) -> None:
 
 
 def test_run_prints_that_a_program_has_the_wrong_format(tool: Tool) -> None:
-    folder = tool.bundle("broken", "", process__args=["/program"])
-    (folder / "rootfs/program").write_bytes(b"\x7fELF")
-    (folder / "rootfs/program").chmod(0o755)
-    done = tool("run", "-b", folder, "broken")
+    directory = tool.bundle("broken", "", process__args=["/program"])
+    (directory / "rootfs/program").write_bytes(b"\x7fELF")
+    (directory / "rootfs/program").chmod(0o755)
+    done = tool("run", "-b", directory, "broken")
     assert (done.returncode, done.stdout) == (126, "")
     assert "exec /program: exec format error" in done.stderr
 
@@ -322,15 +322,15 @@ def test_create_reports_a_limit_that_the_kernel_refuses(tool: Tool) -> None:
 
 def test_events_shows_resource_use_and_checkpoint_is_refused(tool: Tool) -> None:
     limits = {"memory": {"limit": 64 << 20}}
-    folder = tool.bundle("used", "sleep 100", linux__resources=limits)
-    assert tool("run", "-d", "-b", folder, "used", **SILENT).returncode == 0
+    directory = tool.bundle("used", "sleep 100", linux__resources=limits)
+    assert tool("run", "-d", "-b", directory, "used", **SILENT).returncode == 0
     (line,) = tool("events", "--stats", "used").stdout.splitlines()
     event = json.loads(line)
     assert (event["type"], event["id"]) == ("stats", "used")
     assert event["data"]["memory"]["usage"]["limit"] == 64 << 20
     assert event["data"]["cpu"]["usage"]["total"] > 0
     (row,) = json.loads(tool("list", "--format", "json").stdout)
-    assert row["rootfs"] == f"{folder}/rootfs"
+    assert row["rootfs"] == f"{directory}/rootfs"
     assert dt.datetime.fromisoformat(row["created"]).timestamp() == row["created_ns"] // 10**9
     assert "give a positive duration" in tool("events", "--interval", "5x", "used").stderr
     refused = tool("--log", tool.base / "log", "checkpoint", "--image-path", "x", "used")
@@ -345,13 +345,13 @@ def test_a_hook_is_ended_after_its_timeout(tool: Tool) -> None:
 
 
 def test_a_terminal_goes_to_the_console_socket(tool: Tool) -> None:
-    folder = tool.bundle("tty", "test -t 0 && tty", process__terminal=True)
-    assert "--console-socket" in tool("create", "-b", folder, "tty").stderr
+    directory = tool.bundle("tty", "test -t 0 && tty", process__terminal=True)
+    assert "--console-socket" in tool("create", "-b", directory, "tty").stderr
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tool.base / "c.sock"))
         listener.listen()
         listener.settimeout(20)
-        done = tool("create", "-b", folder, "--console-socket", tool.base / "c.sock", "tty")
+        done = tool("create", "-b", directory, "--console-socket", tool.base / "c.sock", "tty")
         assert done.returncode == 0, done.stderr
         peer, _ = listener.accept()
         with peer:
@@ -369,8 +369,10 @@ def test_the_seccomp_profile_of_a_bundle_applies(tool: Tool) -> None:
         "defaultAction": "SCMP_ACT_ALLOW",
         "syscalls": [{"names": ["mkdir"], "action": "SCMP_ACT_ERRNO", "errnoRet": 95}],
     }
-    folder = tool.bundle("filtered", "mkdir /tmp/x", linux__seccomp=profile, root__readonly=False)
-    assert "not supported" in tool("run", "-b", folder, "filtered").stderr
+    directory = tool.bundle(
+        "filtered", "mkdir /tmp/x", linux__seccomp=profile, root__readonly=False
+    )
+    assert "not supported" in tool("run", "-b", directory, "filtered").stderr
 
 
 @pytest.mark.parametrize(
@@ -388,9 +390,9 @@ def test_the_seccomp_profile_of_a_bundle_applies(tool: Tool) -> None:
 def test_an_invalid_bundle_is_refused_with_the_reason(
     tool: Tool, changes: dict[str, Any], text: str
 ) -> None:
-    folder = tool.bundle("bad", "true", **changes)
+    directory = tool.bundle("bad", "true", **changes)
     log = tool.base / "log"
-    done = tool("--log", log, "--log-format", "json", "create", "-b", folder, "bad")
+    done = tool("--log", log, "--log-format", "json", "create", "-b", directory, "bad")
     assert done.returncode != 0
     assert text in done.stderr
     assert text in json.loads(log.read_text())["msg"]
@@ -399,15 +401,15 @@ def test_an_invalid_bundle_is_refused_with_the_reason(
 
 def test_an_unavailable_apparmor_profile_is_reported(tool: Tool) -> None:
     """The kernel has no AppArmor, or lacks the profile."""
-    folder = tool.bundle("profiled", "true", process__apparmorProfile="x")
-    assert "AppArmor profile 'x'" in tool("run", "-b", folder, "profiled").stderr
+    directory = tool.bundle("profiled", "true", process__apparmorProfile="x")
+    assert "AppArmor profile 'x'" in tool("run", "-b", directory, "profiled").stderr
 
 
 def test_run_passes_on_signals_to_the_container(tool: Tool) -> None:
-    folder = tool.bundle("fore", "trap 'exit 5' USR1; echo up; while :; do sleep 0.05; done")
+    directory = tool.bundle("fore", "trap 'exit 5' USR1; echo up; while :; do sleep 0.05; done")
     command = [sys.executable, "-I", "-S", commands.__file__, "--root", str(tool.root), "run"]
     with subprocess.Popen(
-        [*command, "-b", str(folder), "fore"], stdout=subprocess.PIPE, text=True
+        [*command, "-b", str(directory), "fore"], stdout=subprocess.PIPE, text=True
     ) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "up\n"
@@ -417,10 +419,10 @@ def test_run_passes_on_signals_to_the_container(tool: Tool) -> None:
 
 def test_a_container_cannot_change_the_program_that_starts_it(tool: Tool) -> None:
     """The installed tool runs an interpreter from a read-only mount."""
-    folder = tool.bundle("exe", "sleep 100")
+    directory = tool.bundle("exe", "sleep 100")
     script = Path(sys.executable).with_name("shoal-runtime")
     done = subprocess.run(
-        [script, "--root", tool.root, "create", "-b", folder, "exe"],
+        [script, "--root", tool.root, "create", "-b", directory, "exe"],
         **SILENT, check=False, timeout=30,
     )  # fmt: skip
     assert done.returncode == 0

@@ -12,8 +12,8 @@ pytestmark = pytest.mark.root
 
 @pytest.mark.parametrize("damaged", ["", '{"id": "on'])
 def test_a_container_with_a_damaged_state_file_can_be_stopped(tool, damaged):  # noqa: F811
-    folder = tool.bundle("one", "sleep 100")
-    assert tool("create", "-b", folder, "one", **SILENT).returncode == 0
+    directory = tool.bundle("one", "sleep 100")
+    assert tool("create", "-b", directory, "one", **SILENT).returncode == 0
     assert tool("start", "one").returncode == 0
     pid = tool.state("one")["pid"]
     (tool.root / "one/state.json").write_text(damaged)

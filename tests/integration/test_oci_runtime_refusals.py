@@ -20,8 +20,8 @@ def test_processes_in_the_cgroup_of_a_new_container_survive(tool):  # noqa: F811
 
 
 def test_exec_does_not_wait_for_a_paused_container(tool):  # noqa: F811
-    folder = tool.bundle("one", "sleep 100")
-    assert tool("create", "-b", folder, "one", **SILENT).returncode == 0
+    directory = tool.bundle("one", "sleep 100")
+    assert tool("create", "-b", directory, "one", **SILENT).returncode == 0
     assert tool("start", "one").returncode == 0
     assert tool("pause", "one").returncode == 0
     done = tool("exec", "one", "true", **SILENT | {"stderr": -1})

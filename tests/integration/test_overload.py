@@ -18,7 +18,7 @@ REPLICAS = 32  # many tasks, which start at once, each with a health check every
 def story(cluster: Cluster) -> Scenario:
     cluster.up(4, managers=1)
     story = Scenario(cluster, lambda _: None)
-    cluster.load(images.web_archive(cluster.folder / "images", 1))
+    cluster.load(images.web_archive(cluster.directory / "images", 1))
     story.shoal(
         cluster.machines[0], "service", "create", "--name", SERVICE, "--replicas", str(REPLICAS),
         "--detach", images.web_name(1),

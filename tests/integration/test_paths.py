@@ -149,7 +149,7 @@ def test_a_router_that_replaces_sources_is_admitted_by_a_setting(lab: Cluster) -
 def test_a_full_conntrack_table_is_noticed(lab: Cluster) -> None:
     # All namespaces share the real limit, so a file stands in for it on this machine.
     second, setting = lab.machines[1], "/proc/sys/net/netfilter/nf_conntrack_max"
-    limit = second.folder / "limit"
+    limit = second.directory / "limit"
     limit.write_text("1")  # the connection to the manager fills the table
     second.exec("mount", "--bind", str(limit), setting)
     found = problem(lab, "conntrack table")

@@ -135,5 +135,5 @@ def test_all_nodes_pull_a_private_image_with_the_login_of_the_service(
     assert pinned[0]["Placement"] == pinned[1]["Placement"]
 
 
-def _log(folder: Path) -> str:
-    return (folder / "access.log").read_text(errors="replace")
+def _log(directory: Path) -> str:
+    return (directory / "access.log").read_text(errors="replace")

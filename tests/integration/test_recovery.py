@@ -61,7 +61,7 @@ def test_without_quorum_reads_work_and_writes_fail_at_once(cluster: Cluster) -> 
     """The output of reads has a warning. When one manager comes back, writes work again."""
     cluster.up(3)
     first, *rest = cluster.machines
-    cluster.load(images.web_archive(cluster.folder, 1))
+    cluster.load(images.web_archive(cluster.directory, 1))
     first.api.post("/services/create", service("web", 1))
     first.api.post("/networks/create", {"Name": "app", "Driver": "overlay"})
     wait_until(lambda: len(running(first, "web")) == 1, "the task runs", 30)
@@ -90,7 +90,7 @@ def test_a_machine_with_another_address_is_found_again(cluster: Cluster, restart
     cluster.up(3)
     mover = cluster.machines[-1] if restarted else cluster.leader()
     first, second = (machine for machine in cluster.machines if machine is not mover)
-    cluster.load(images.web_archive(cluster.folder, 1))
+    cluster.load(images.web_archive(cluster.directory, 1))
     story = Scenario(cluster, lambda line: None)
     story.create(3)
     story.create_client()
@@ -224,7 +224,7 @@ def test_the_last_of_three_machines_can_force_a_new_cluster(cluster: Cluster) ->
     """
     cluster.up(3)
     survivor, lost, gone = cluster.machines
-    cluster.load(images.web_archive(cluster.folder, 1))
+    cluster.load(images.web_archive(cluster.directory, 1))
     survivor.api.post("/services/create", service("web", 3))
     wait_until(lambda: len(running(survivor, "web")) == 3, "three tasks run", 30)
     said = shoal(survivor, "swarm", "init", "--force-new-cluster", "--dry-run", check=False)

@@ -159,7 +159,7 @@ def test_the_old_task_is_stopped_only_for_a_task_that_can_start(cluster):
     cluster.up(1)
     [machine] = cluster.machines
     layers = [images.base_layer(), images.layer(FILES)]
-    cluster.load(images.archive(cluster.folder / "app.tar", "app:latest", layers, {}))
+    cluster.load(images.archive(cluster.directory / "app.tar", "app:latest", layers, {}))
     machine.api.post("/networks/create", {"Name": "net", "Driver": "overlay"})
     machine.api.post("/services/create", spec({}))
     wait_until(lambda: bool(running(machine)), "the service runs", 60)
@@ -169,7 +169,7 @@ def test_the_old_task_is_stopped_only_for_a_task_that_can_start(cluster):
         if reason not in error or running(machine) != old:
             wrong.append((reason, error, running(machine) == old))
     assert wrong == []
-    (live := cluster.folder / "live").mkdir()
+    (live := cluster.directory / "live").mkdir()
     inner = mount("bind", str(live), "/live")["Mounts"] + mount("tmpfs", "", "/live/t")["Mounts"]
     assert "not found" in update(machine, {"Mounts": inner, "Command": ["nothing"]})
     assert not list(live.iterdir())

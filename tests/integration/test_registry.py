@@ -122,9 +122,9 @@ async def test_a_failed_pull_reports_the_reason(registry: Registry, images: Imag
 
 
 async def test_a_private_registry_needs_the_right_password(tmp_path: Path, images: Images) -> None:
-    folder = tmp_path / "registry"
-    folder.mkdir()
-    with registries.running(folder, password=True) as registry:
+    directory = tmp_path / "registry"
+    directory.mkdir()
+    with registries.running(directory, password=True) as registry:
         registry.push(host_image(BASE), "private", "1")
         name = f"{registry.host}/private:1"
         for auth in (None, RegistryAuth(username=registries.USER, password="wrong")):

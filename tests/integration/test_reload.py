@@ -15,7 +15,7 @@ def _start(cluster: Cluster) -> tuple[Machine, Process, Path]:
     machine = cluster.machines[0]
     machine.start_daemon()
     assert machine.daemon is not None
-    return machine, machine.daemon, machine.folder / "shoald.toml"
+    return machine, machine.daemon, machine.directory / "shoald.toml"
 
 
 def _wait_for_log(machine: Machine, text: str) -> None:

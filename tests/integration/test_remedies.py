@@ -22,7 +22,7 @@ WAIT_S = 120
 @pytest.fixture(scope="module", name="lab")
 def _lab(cluster):
     cluster.up(3, managers=3)
-    cluster.load(images.busybox(cluster.folder / "busybox.tar"))
+    cluster.load(images.busybox(cluster.directory / "busybox.tar"))
     return cluster
 
 
@@ -82,7 +82,7 @@ def test_a_node_gets_the_configuration_of_a_network(lab):
 
 def test_a_manager_that_is_set_back_to_a_snapshot_catches_up(lab):
     first, _, third = lab.machines
-    state, snapshot = third.state_dir / "swarm", lab.folder / "snapshot"
+    state, snapshot = third.state_dir / "swarm", lab.directory / "snapshot"
     third.stop_daemon()
     shutil.copytree(state, snapshot)
     third.start_daemon()

@@ -55,7 +55,7 @@ async def test_a_cluster_can_be_restored_on_another_machine(tmp_path: Path) -> N
         with pytest.raises(Conflict, match=f"still run: {first.address}, {second.address}"):
             await restore_cluster(new.swarm, backup, asked(new))
         assert new.swarm.state == "inactive"
-        assert IdentityFiles(new.folder).load() is None
+        assert IdentityFiles(new.directory).load() is None
 
         lost = {first.swarm.node_id, second.swarm.node_id}
         before = first.store.version

@@ -236,7 +236,7 @@ async def expire(machine: Machine, leader: Machine) -> None:
     if identity.role == tls.WORKER:
         await leader.store.update(note)
     await machine.swarm.close()
-    files = IdentityFiles(machine.folder)
+    files = IdentityFiles(machine.directory)
     files.load()
     files.save_credentials(credentials, sealed=identity.role == tls.MANAGER)
 

@@ -52,32 +52,32 @@ services:
 class Project:
     """A directory with a compose file, and the stack `name` that is deployed from it."""
 
-    def __init__(self, lab: Cluster, folder: Path, name: str) -> None:
-        self.lab, self.folder, self.name, self.service = lab, folder, name, f"{name}_web"
+    def __init__(self, lab: Cluster, directory: Path, name: str) -> None:
+        self.lab, self.directory, self.name, self.service = lab, directory, name, f"{name}_web"
         self.via = lab.machines[0]
         self.write("compose.yaml", COMPOSE)
         self.write("web/Dockerfile", DOCKERFILE)
         self.write("web/source.txt", f"{name}-1\n")
-        shutil.copy(shutil.which("busybox") or "", folder / "web/busybox")
+        shutil.copy(shutil.which("busybox") or "", directory / "web/busybox")
         for program, text in (("ssh", SSH), ("shoal", PROGRAM)):
             self.write(f"bin/{program}", text).chmod(0o755)
 
     def write(self, name: str, text: str) -> Path:
-        path = self.folder / name
+        path = self.directory / name
         path.parent.mkdir(exist_ok=True)
         path.write_text(text)
         return path
 
     def start(self, *arguments: str, host: str = "") -> subprocess.Popen[str]:
         variables = {
-            "PATH": f"{self.folder}/bin:{os.environ['PATH']}",
-            "HOME": str(self.folder),
+            "PATH": f"{self.directory}/bin:{os.environ['PATH']}",
+            "HOME": str(self.directory),
             "PYTHONPATH": str(PROJECT),
             "SHOAL_HOST": host or self.via.host,
         }
         return subprocess.Popen(
             [sys.executable, "-m", "cli.main", *arguments],
-            cwd=self.folder,
+            cwd=self.directory,
             env=variables,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -212,7 +212,7 @@ def test_only_changed_sources_replace_tasks_whichever_manager_is_asked(project: 
     assert platforms == [{"Architecture": images.architecture(), "OS": "linux"}]
 
     project.via, before = leader, project.inspect()["Spec"]
-    os.utime(project.folder / "web/source.txt", (1, 1))  # as in another checkout
+    os.utime(project.directory / "web/source.txt", (1, 1))  # as in another checkout
     assert "Nothing differs" in project.deploy()
     project.write("web/source.txt", "changed\n")
     assert "to-be-built" in project.shoal("stack", "plan", project.name)

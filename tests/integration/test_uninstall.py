@@ -1,4 +1,4 @@
-"""Checks that data outside the state folder stays, however that folder is deleted."""
+"""Checks that data outside the state directory stays, however that directory is deleted."""
 
 import shutil
 import sys
@@ -19,10 +19,10 @@ BOX = "box:1"
 
 @pytest.fixture
 def source(cluster: Cluster, tmp_path: Path) -> Path:
-    """Create a folder with users' data outside Shoal's folders."""
-    folder = tmp_path / "srv"
-    folder.mkdir()
-    return folder
+    """Create a directory with users' data outside Shoal's directories."""
+    directory = tmp_path / "srv"
+    directory.mkdir()
+    return directory
 
 
 @pytest.fixture
@@ -43,10 +43,10 @@ def shoal(cluster: Cluster, source: Path, tmp_path: Path) -> Iterator[Docker]:
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
-def test_deleting_the_state_folder_keeps_files_that_are_mounted_in_it(
+def test_deleting_the_state_directory_keeps_files_that_are_mounted_in_it(
     cluster: Cluster, shoal: Docker, source: Path, release: str
 ) -> None:
-    """Release 0.1.0 mounted a volume's data below the state folder.
+    """Release 0.1.0 mounted a volume's data below the state directory.
 
     Deleting it could reach the data.
     """
@@ -61,7 +61,7 @@ def test_deleting_the_state_folder_keeps_files_that_are_mounted_in_it(
         machine.start_daemon()
     assert machine.exec("cat", f"{place}/table") == "rows\n"
     machine.stop_daemon()
-    assert machine.state_dir.is_relative_to(cluster.folder)
+    assert machine.state_dir.is_relative_to(cluster.directory)
     machine.exec("rm", "-rf", str(machine.state_dir))
     assert not machine.state_dir.exists()
     assert (source / "table").read_text() == "rows\n"
@@ -89,7 +89,7 @@ def test_uninstall_with_kept_data_leaves_nothing_in_the_kernel(
     assert b"containers still run; --force stops them" in refused.stderr
     machine.run((*command, "--force"), deadline_s=100)
     _assert_clean(machine)
-    there = {each.name for each in machine.folder.iterdir()}
+    there = {each.name for each in machine.directory.iterdir()}
     assert "state" in there
     assert not there & {"run", "run-volume-mounts", "run-cluster-volumes"}
     assert (source / "table").read_text() == "rows\n"
@@ -100,7 +100,7 @@ def test_uninstall_with_kept_data_leaves_nothing_in_the_kernel(
     wait_until(lambda: shoal(*status) == "running", "it runs again", deadline_s=20)
 
 
-def test_uninstall_removes_all_except_data_outside_shoals_folders(
+def test_uninstall_removes_all_except_data_outside_shoals_directories(
     cluster: Cluster, shoal: Docker, source: Path
 ) -> None:
     machine = cluster.machines[0]
@@ -127,16 +127,16 @@ def test_uninstall_removes_all_except_data_outside_shoals_folders(
     machine.exec("umount", f"{machine.state_dir}/builds")
     assert uninstall("--force").endswith("code 0")
     assert (source / "table").read_text() == "rows\n"
-    there = {each.name for each in machine.folder.iterdir()}
+    there = {each.name for each in machine.directory.iterdir()}
     assert not there & {"state", "run", "run-volume-mounts", "run-cluster-volumes"}
     _assert_clean(machine)
 
 
 def _installed(machine: Machine) -> Path:
     """Write the machine's settings to a file, like an installed daemon."""
-    settings = machine.folder / "installed.toml"
-    folders = f'state_dir = "{machine.state_dir}"\nrun_dir = "{machine.run_dir}"\n'
-    settings.write_text(folders + (machine.folder / "shoald.toml").read_text())
+    settings = machine.directory / "installed.toml"
+    directories = f'state_dir = "{machine.state_dir}"\nrun_dir = "{machine.run_dir}"\n'
+    settings.write_text(directories + (machine.directory / "shoald.toml").read_text())
     return settings
 
 

@@ -81,9 +81,9 @@ def fill(top: Path) -> None:
 def listing(top: Path) -> dict[str, tuple[object, ...]]:
     """Return metadata, content digest and link target of each file below `top`, except `log`."""
     found = {}
-    for folder, folders, files in os.walk(top):
-        for name in (*folders, *files):
-            path = os.path.join(folder, name)
+    for directory, directories, files in os.walk(top):
+        for name in (*directories, *files):
+            path = os.path.join(directory, name)
             info = os.lstat(path)
             content = ""
             if stat.S_ISREG(info.st_mode) and name != "log":
@@ -116,7 +116,7 @@ def numbers(machine, name="data"):
 def test_a_volume_moves_with_its_service(cluster):
     cluster.up(3, managers=1)
     manager, old, new = cluster.machines
-    cluster.load(images.busybox(cluster.folder / "busybox.tar"))
+    cluster.load(images.busybox(cluster.directory / "busybox.tar"))
     old.api.post("/volumes/create", {"Name": "data", "Labels": {"team": "shop"}})
     (volume(old) / "log").touch()
     fill(volume(old))
@@ -176,11 +176,11 @@ def test_volumes_are_backed_up_and_restored(cluster):
     """
     cluster.up(3, managers=1)
     manager, node, spare = cluster.machines
-    cluster.load(images.busybox(cluster.folder / "busybox.tar"))
+    cluster.load(images.busybox(cluster.directory / "busybox.tar"))
     keep = ("service", "create", "--detach", "--constraint", "node.hostname==m2")
     backup = "rm -rf /repo/last; cp -a /volumes /repo/last"
     job = ("--mode", "replicated-job", "--replicas", "0")
-    repo = cluster.folder / "repo"  # all machines see it, like a directory of a file server
+    repo = cluster.directory / "repo"  # all machines see it, like a directory of a file server
     repo.mkdir()
     job += ("--mount", f"type=bind,source={repo},target=/repo")
     restore = "cp -a /repo/$SHOAL_BACKUP_VERSION/. /volumes"

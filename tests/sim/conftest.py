@@ -1,4 +1,4 @@
-"""Runs the asynchronous tests of this folder in virtual time, except those marked `real_time`."""
+"""Runs this directory's async tests in virtual time, except those marked `real_time`."""
 
 import asyncio
 from collections.abc import Callable, Mapping

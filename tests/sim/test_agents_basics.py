@@ -566,7 +566,7 @@ async def test_containers_of_unknown_tasks_are_removed(
         id = await world.create(machine)
         await world.until_state(id, S.RUNNING)
         await machine.stop()
-        (world.folder / "node-1.sqlite").unlink()
+        (world.directory / "node-1.sqlite").unlink()
         await world.delete(id)
         machine.start()
         await world.until(lambda: machine.engine.observe(id) is None)
@@ -578,12 +578,12 @@ async def test_containers_continue_when_the_task_database_is_damaged(world: Agen
         id = await world.create(machine)
         await world.until_state(id, S.RUNNING)
         await machine.stop()
-        (world.folder / "node-1.sqlite").write_bytes(b"garbage" * 1000)
+        (world.directory / "node-1.sqlite").write_bytes(b"garbage" * 1000)
         machine.start()
         await asyncio.sleep(10)
         assert world.state(id) is S.RUNNING
         assert machine.engine.started == [id]
-        assert (world.folder / "node-1.sqlite.damaged").exists()
+        assert (world.directory / "node-1.sqlite.damaged").exists()
 
 
 async def test_a_node_that_is_removed_deletes_its_containers(world: AgentsWorld) -> None:

@@ -151,8 +151,8 @@ class Chaos:
         return found
 
 
-async def run(folder: Path, seed: int) -> Chaos:
-    world = AgentsWorld(folder, seed, nodes=5)
+async def run(directory: Path, seed: int) -> Chaos:
+    world = AgentsWorld(directory, seed, nodes=5)
     async with world.running():
         chaos = Chaos(world)
         watching = asyncio.get_running_loop().create_task(chaos.watch())
@@ -193,18 +193,18 @@ async def test_the_simulation_finds_tasks_that_stop_too_early(
     monkeypatch.setattr(assignments.Assignments, "_may_hold", lambda self, task: False)
     early = []
     for seed in range(4):
-        folder = tmp_path / str(seed)
-        folder.mkdir()
-        early += (await run(folder, seed)).early
+        directory = tmp_path / str(seed)
+        directory.mkdir()
+        early += (await run(directory, seed)).early
     assert early
 
 
 async def test_a_simulated_run_can_be_repeated(tmp_path: Path) -> None:
     traces = []
     for number in range(2):
-        folder = tmp_path / str(number)
-        folder.mkdir()
-        chaos = await run(folder, 3)
+        directory = tmp_path / str(number)
+        directory.mkdir()
+        chaos = await run(directory, 3)
         started = [machine.engine.started for machine in chaos.world.machines]
         traces.append((chaos.world.store.version, started, chaos.stops, chaos.rng.getstate()))
     assert traces[0] == traces[1]

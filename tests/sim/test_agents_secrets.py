@@ -95,7 +95,7 @@ async def test_a_secret_driver_can_demand_a_new_value_for_each_task(
 
 
 def files(world: AgentsWorld) -> list[Path]:
-    return [path for path in world.folder.rglob("*") if path.is_file()]
+    return [path for path in world.directory.rglob("*") if path.is_file()]
 
 
 async def test_a_secret_driver_that_does_not_answer_is_asked_again(world: AgentsWorld) -> None:

@@ -102,7 +102,7 @@ async def test_the_simulation_finds_an_added_defect(
 ) -> None:
     defect(monkeypatch)
     for seed in range(SEEDS):
-        (folder := tmp_path / str(seed)).mkdir()
-        if any(words in what for what in await run(folder, seed, steps=40)):
+        (directory := tmp_path / str(seed)).mkdir()
+        if any(words in what for what in await run(directory, seed, steps=40)):
             return
     pytest.fail(f"not found in {SEEDS} runs")

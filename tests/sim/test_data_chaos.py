@@ -47,7 +47,7 @@ async def test_the_simulation_finds_an_added_defect(
 ) -> None:
     defect(monkeypatch)
     for seed in range(4):
-        (folder := tmp_path / str(seed)).mkdir()
-        if any(words in what for what in await run(folder, seed, STEPS)):
+        (directory := tmp_path / str(seed)).mkdir()
+        if any(words in what for what in await run(directory, seed, STEPS)):
             return
     pytest.fail("not found in 4 runs")

@@ -174,13 +174,13 @@ async def healed(chaos: Chaos) -> list[str]:
     return chaos.wrong()
 
 
-async def run(folder: Path, seed: int, patch: pytest.MonkeyPatch) -> list[str]:
+async def run(directory: Path, seed: int, patch: pytest.MonkeyPatch) -> list[str]:
     """Run one simulation.
 
     Return the differences that remain in the end. If there are none, return those that Shoal's own
     comparisons found.
     """
-    world = NetworkWorld(folder, seed, 4, patch)
+    world = NetworkWorld(directory, seed, 4, patch)
     async with world.running():
         chaos = Chaos(world)
         for name in NAMES:
@@ -293,10 +293,10 @@ async def test_the_simulation_finds_an_added_defect(
     defect(monkeypatch)
     monkeypatch.setattr(sys.modules[__name__], "HEALED_S", 3)
     for seed in range(10):
-        folder = tmp_path / str(seed)
-        folder.mkdir()
+        directory = tmp_path / str(seed)
+        directory.mkdir()
         try:
-            found = await run(folder, seed, monkeypatch)
+            found = await run(directory, seed, monkeypatch)
         except (AssertionError, KeyError):  # raised if nftables maps do not fit each other
             return
         if found:

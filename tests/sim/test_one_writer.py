@@ -31,8 +31,8 @@ DATA = Mount(source="data", target="/data")
 class World(ClusterWorld):
     """A cluster whose first machine records each start beside a running container."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, seed=3, nodes=3)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, seed=3, nodes=3)
         self.home = self.machines[0]
         self.home.engine.stop_s = 8
         self.overlaps: list[str] = []

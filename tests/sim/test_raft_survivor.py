@@ -98,7 +98,7 @@ async def _force(world: World, step: int) -> int:
         disk.fail_at(step)
     with contextlib.suppress(StorageFailed):
         await force(disk, member("m1"), world.make_machine("m1"), lambda: b"forced")
-    steps = disk.folder.steps
+    steps = disk.directory.steps
     disk.crash()
     return steps
 

@@ -42,7 +42,7 @@ async def _scenario(world: World, victim: str, step: int) -> int:
     await world.found(3)
     disk = world.processes[victim].disk
     assert isinstance(disk, FaultyFileDisk)
-    begin = disk.folder.steps
+    begin = disk.directory.steps
     if step:
         disk.fail_at(begin + step)
     numbers = itertools.count()
@@ -58,7 +58,7 @@ async def _scenario(world: World, victim: str, step: int) -> int:
     for _ in range(6):
         await _write(world, next(numbers))
     await _all_agree(world, next(numbers))
-    steps = disk.folder.steps - begin
+    steps = disk.directory.steps - begin
     # Restart all members from their disks. This also reads a log again whose end was cut off.
     for name in world.processes:
         world.crash(name)

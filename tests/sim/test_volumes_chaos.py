@@ -137,11 +137,11 @@ class StorageMachine(Machine):
 class Cluster:
     """A simulated cluster with two tasks that need the same volume. Only one of them can use it."""
 
-    def __init__(self, folder: Path, seed: int) -> None:
+    def __init__(self, directory: Path, seed: int) -> None:
         self.rng = random.Random(seed)
         self.disk = Disk(self.rng)
         kind = type("OfThisDisk", (StorageMachine,), {"disk": self.disk})
-        self.world = AgentsWorld(folder, seed, nodes=3, machine=kind)
+        self.world = AgentsWorld(directory, seed, nodes=3, machine=kind)
         self.leader = Leader(self.world.store, Ids(self.rng), self._loops)
         self._provisioning: asyncio.Task[None] | None = None
 

@@ -39,7 +39,7 @@ class Machine:
         self.engine = FakeEngine(world.rng, f"10.192.{4 * number}")
         self.networks: Any = FakeNetworks(world.rng)
         self.description = NodeDescription(hostname=self.id)
-        self.storage: Any = CSIPlugins(world.folder / "csi")
+        self.storage: Any = CSIPlugins(world.directory / "csi")
         self.local_volumes: Any = None
         self.boot_id = "first"
         self.wires: list[Wire] = []
@@ -52,7 +52,7 @@ class Machine:
 
     def start(self) -> None:
         self.engine.files = TaskFiles()  # these files exist only in the daemon's memory
-        self.engine.volumes = ClusterVolumes(self.world.folder / self.id, self.storage)
+        self.engine.volumes = ClusterVolumes(self.world.directory / self.id, self.storage)
         self.agent = Agent(
             self._connect,
             [MANAGER],
@@ -60,7 +60,7 @@ class Machine:
             self.engine.files,
             self.networks,
             self.engine.volumes,
-            self.world.folder / f"{self.id}.sqlite",
+            self.world.directory / f"{self.id}.sqlite",
             lambda: self.description,
             LoopClock(),
             self.world.rng,
@@ -129,12 +129,12 @@ class AgentsWorld:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         seed: int,
         nodes: int,
         machine: "Callable[[AgentsWorld, int], Machine]" = Machine,
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.rng = random.Random(seed)
         self.delay_s = 0.01
         self.orphan_s = 24 * 3600.0

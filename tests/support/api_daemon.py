@@ -52,9 +52,9 @@ async def _nothing(*_: object, **__: object) -> AsyncIterator[Any]:
     yield
 
 
-async def _archive(folder: Path) -> AsyncGenerator[bytes, None]:
+async def _archive(directory: Path) -> AsyncGenerator[bytes, None]:
     """Return an archive with an image without layers, `web:latest`."""
-    yield lab_images.archive(folder / "web.tar", "web:latest", [], {"Cmd": ["sh"]}).read_bytes()
+    yield lab_images.archive(directory / "web.tar", "web:latest", [], {"Cmd": ["sh"]}).read_bytes()
 
 
 async def _at_once(*_: object) -> None: ...
@@ -96,10 +96,10 @@ def manager_on(store: Any, ids: Ids) -> Any:
 
 
 @asynccontextmanager
-async def api_daemon(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[Backend]:
-    """Run a daemon with the HTTP API. All its files are in `folder`."""
+async def api_daemon(directory: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[Backend]:
+    """Run a daemon with the HTTP API. All its files are in `directory`."""
     config = DaemonConfig(
-        state_dir=folder / "state", run_dir=folder / "run", cgroup_root=folder / "cgroup"
+        state_dir=directory / "state", run_dir=directory / "run", cgroup_root=directory / "cgroup"
     )
     for path in (config.state_dir, config.run_dir, config.cgroup_root):
         path.mkdir(parents=True)
@@ -116,7 +116,7 @@ async def api_daemon(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[B
     images = Images(config)
     await networks.open()
     await images.open()
-    async with contextlib.aclosing(_archive(folder)) as chunks:
+    async with contextlib.aclosing(_archive(directory)) as chunks:
         await images.load(chunks)
     engine = Engine(config=config, images=images, networks=networks, clock=clock, rng=rng)
     builds = Builds(engine, images, clock, config.state_dir / "builds")

@@ -9,17 +9,17 @@ if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null 2>&1; then
 fi
 export DEBIAN_FRONTEND=noninteractive
 echo "Installing docker-buildx …"
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-newer=(apt-get -qq -o Dir::Etc::SourceList="$folder/list" -o Dir::Etc::SourceParts=/dev/null
-    -o Dir::State::Lists="$folder/lists" -o APT::Sandbox::User=root)
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+newer=(apt-get -qq -o Dir::Etc::SourceList="$directory/list" -o Dir::Etc::SourceParts=/dev/null
+    -o Dir::State::Lists="$directory/lists" -o APT::Sandbox::User=root)
 
 from_newer() {
-    mkdir "$folder/lists"
-    echo "deb $(apt-get indextargets --format '$(REPO_URI)' | head -n 1) trixie main" >"$folder/list"
-    cd "$folder"
+    mkdir "$directory/lists"
+    echo "deb $(apt-get indextargets --format '$(REPO_URI)' | head -n 1) trixie main" >"$directory/list"
+    cd "$directory"
     "${newer[@]}" update && "${newer[@]}" download docker-buildx && apt-get install -y -qq ./docker-buildx_*.deb
 }
-apt-get install -y -qq --no-install-recommends docker-buildx >"$folder/log" 2>&1 ||
-    from_newer >"$folder/log" 2>&1 ||
-    echo "Cannot install docker-buildx: $(tail -n 1 "$folder/log")"
+apt-get install -y -qq --no-install-recommends docker-buildx >"$directory/log" 2>&1 ||
+    from_newer >"$directory/log" 2>&1 ||
+    echo "Cannot install docker-buildx: $(tail -n 1 "$directory/log")"

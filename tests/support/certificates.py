@@ -14,7 +14,7 @@ _YEARS = dt.timedelta(days=36500)
 
 
 class Authority:
-    """A CA for tests. Its certificate is `ca.pem` in each folder that it creates."""
+    """A CA for tests. Its certificate is `ca.pem` in each directory that it creates."""
 
     def __init__(self, name: str = "tests") -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
@@ -25,8 +25,8 @@ class Authority:
             .sign(self._key, hashes.SHA256())
         )
 
-    def issue(self, folder: Path, name: str, address: str = "127.0.0.1") -> Path:
-        """Create `folder` with ca.pem, cert.pem and key.pem, for a client or a server."""
+    def issue(self, directory: Path, name: str, address: str = "127.0.0.1") -> Path:
+        """Create `directory` with ca.pem, cert.pem and key.pem, for a client or a server."""
         key = ec.generate_private_key(ec.SECP256R1())
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         names = [x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address(address))]
@@ -36,14 +36,14 @@ class Authority:
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
         pem = serialization.Encoding.PEM
-        (folder / "ca.pem").write_bytes(self._certificate.public_bytes(pem))
-        (folder / "cert.pem").write_bytes(certificate.public_bytes(pem))
-        (folder / "key.pem").write_bytes(
+        (directory / "ca.pem").write_bytes(self._certificate.public_bytes(pem))
+        (directory / "cert.pem").write_bytes(certificate.public_bytes(pem))
+        (directory / "key.pem").write_bytes(
             key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
         )
-        return folder
+        return directory
 
 
 def _name(text: str) -> x509.Name:

@@ -1,6 +1,6 @@
 """Lets tests call `clone3` of `worker.runtime.syscalls` in a process with several threads.
 
-The keeper and `shoal-runtime` have only one thread, but pytest has more. If another thread waits
+The shim and `shoal-runtime` have only one thread, but pytest has more. If another thread waits
 for the interpreter's lock for 5 ms while `clone3` copies the process, the child hands the lock over
 at its next function call. It then waits forever, because the other thread does not exist in the
 child. `os.fork` does not have this problem.

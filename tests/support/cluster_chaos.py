@@ -42,8 +42,8 @@ QUIET_S = 90.0  # seconds; longer than each delay in the product
 class ClusterWorld(AgentsWorld):
     """A cluster with `nodes` machines, and one leader at a time with all its loops."""
 
-    def __init__(self, folder: Path, seed: int, nodes: int) -> None:
-        super().__init__(folder, seed, nodes)
+    def __init__(self, directory: Path, seed: int, nodes: int) -> None:
+        super().__init__(directory, seed, nodes)
         self.broken: list[str] = []  # violations of rules that must be true at every moment
         self.ids = Ids(self.rng)
         self.services = Services(self.store, self.ids, LoopClock())
@@ -373,9 +373,9 @@ def _restarting(spec: Spec) -> Spec:
     return replace(spec, task_template=replace(spec.task_template, restart_policy=policy))
 
 
-async def run(folder: Path, seed: int, steps: int) -> list[str]:
+async def run(directory: Path, seed: int, steps: int) -> list[str]:
     """Run one simulation, and return the rules that the cluster broke during it or in the end."""
-    return await play(Workload(ClusterWorld(folder, seed, nodes=5)), steps)
+    return await play(Workload(ClusterWorld(directory, seed, nodes=5)), steps)
 
 
 async def play(work: Workload, steps: int) -> list[str]:

@@ -19,7 +19,7 @@ from common.model.task import SECOND, ContainerSpec, RestartPolicy, Task, TaskSp
 from common.protocol.local_volumes import VolumesChanged
 from manager.control.loop import Loop
 from manager.local_volumes.inventories import Inventories
-from manager.orchestrator.home_keeper import HomeKeeper
+from manager.orchestrator.home_reconciler import HomeReconciler
 from tests.support import build, cluster_chaos
 from tests.support.agents_world import Machine
 from tests.support.cluster_chaos import ClusterWorld, Workload, live
@@ -52,8 +52,8 @@ class Disk:
 class DataWorld(ClusterWorld):
     """A cluster whose machines have disks, and whose containers take their time to stop."""
 
-    def __init__(self, folder: Path, seed: int) -> None:
-        super().__init__(folder, seed, nodes=3)
+    def __init__(self, directory: Path, seed: int) -> None:
+        super().__init__(directory, seed, nodes=3)
         self.orphan_s = 15
         self._newest = Counter[str]()
         for machine in self.machines:
@@ -65,7 +65,7 @@ class DataWorld(ClusterWorld):
         return build.cluster(waits_for_homes=True)
 
     def _loops(self) -> list[Loop]:
-        return [*super()._loops(), HomeKeeper()]
+        return [*super()._loops(), HomeReconciler()]
 
     async def _whole_term(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -163,6 +163,6 @@ def _volumes(service: Service) -> tuple[str, ...]:
     return tuple(mount.source for mount in container.mounts)
 
 
-async def run(folder: Path, seed: int, steps: int) -> list[str]:
+async def run(directory: Path, seed: int, steps: int) -> list[str]:
     """Run one simulation, and return the rules that the cluster broke during it or in the end."""
-    return await cluster_chaos.play(DataWorkload(DataWorld(folder, seed)), steps)
+    return await cluster_chaos.play(DataWorkload(DataWorld(directory, seed)), steps)

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-FOLDER = Path(__file__).parents[1] / "data/dockerfiles"
-RIGHT = FOLDER / "right"
+DIRECTORY = Path(__file__).parents[1] / "data/dockerfiles"
+RIGHT = DIRECTORY / "right"
 SECRET = "s3cret"
 # The base images of the Dockerfiles, with their stages in bases.Dockerfile.
 BASES = {
@@ -55,12 +55,12 @@ _PACKED = (
 
 def names() -> list[str]:
     """Return the names of the Dockerfiles."""
-    return sorted({path.stem for path in FOLDER.glob("*.Dockerfile")} - {"bases"})
+    return sorted({path.stem for path in DIRECTORY.glob("*.Dockerfile")} - {"bases"})
 
 
 def options(name: str) -> list[str]:
     """Return the build options in the last comment of a Dockerfile."""
-    found = re.search(r"^# (--.*)\Z", (FOLDER / f"{name}.Dockerfile").read_text().strip(), re.M)
+    found = re.search(r"^# (--.*)\Z", (DIRECTORY / f"{name}.Dockerfile").read_text().strip(), re.M)
     return found[1].split() if found else []
 
 
@@ -79,41 +79,41 @@ def _archive() -> bytes:
     return out.getvalue()
 
 
-def write_context(folder: Path) -> None:
+def write_context(directory: Path) -> None:
     """Write the files that the Dockerfiles copy."""
     for name, text in _FILES.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
-    (folder / "empty").mkdir()
-    (folder / "plain.tar").write_bytes(_archive())
-    (folder / "archive.tar.gz").write_bytes(gzip.compress(_archive(), mtime=0))
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+    (directory / "empty").mkdir()
+    (directory / "plain.tar").write_bytes(_archive())
+    (directory / "archive.tar.gz").write_bytes(gzip.compress(_archive(), mtime=0))
     for name, target in _LINKS.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).symlink_to(target)
-    for name in folder.rglob("*"):
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).symlink_to(target)
+    for name in directory.rglob("*"):
         if not name.is_symlink():
             name.chmod(0o755 if name.is_dir() else 0o644)
     for name, mode in _MODES.items():
-        (folder / name).chmod(mode)
-    for number, path in enumerate(sorted(folder.rglob("*"), key=str)):
+        (directory / name).chmod(mode)
+    for number, path in enumerate(sorted(directory.rglob("*"), key=str)):
         os.utime(path, (TIME + number,) * 2, follow_symlinks=False)
 
 
-def write_dockerfile(name: str, folder: Path) -> Path:
+def write_dockerfile(name: str, directory: Path) -> Path:
     """Copy a Dockerfile and its .dockerignore into the build context.
 
     The one called "windows" gets the line ends of Windows.
     """
-    for path in FOLDER.glob(f"{name}.Dockerfile*"):
+    for path in DIRECTORY.glob(f"{name}.Dockerfile*"):
         text = path.read_bytes()
         text = text.replace(b"\n", b"\r\n") if name == "windows" else text
-        (folder / path.name).write_bytes(text)
-    return folder / f"{name}.Dockerfile"
+        (directory / path.name).write_bytes(text)
+    return directory / f"{name}.Dockerfile"
 
 
-def write_servers(folder: Path) -> None:
+def write_servers(directory: Path) -> None:
     """Write the files that ADD downloads: `web` for a web server, `git` for a git server."""
-    web, code = folder / "web", folder / "code"
+    web, code = directory / "web", directory / "code"
     web.mkdir()
     files = {
         "foo": b"foo",
@@ -133,7 +133,7 @@ def write_servers(folder: Path) -> None:
     (code / "one").write_text("two\n")
     subprocess.run([*git, "commit", "-qam", "2"], check=True)
     subprocess.run(
-        ["git", "clone", "-q", "--bare", str(code), str(folder / "git/code.git")], check=True
+        ["git", "clone", "-q", "--bare", str(code), str(directory / "git/code.git")], check=True
     )
 
 
@@ -193,7 +193,7 @@ def _described(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
     if member.isreg():
         data = _read(tar, member.name)
         return f"{text} {data!r}"[:400]
-    return f"{text} {'folder' if member.isdir() else member.linkname or member.type!r}"
+    return f"{text} {'directory' if member.isdir() else member.linkname or member.type!r}"
 
 
 def differing(name: str, image: dict[str, Any], base: dict[str, Any]) -> Iterator[str]:
@@ -223,9 +223,9 @@ def main(host: str, wanted: list[str]) -> None:
     def docker(*words: str) -> bytes:
         return subprocess.run(["docker", *words], env=environment, check=True, stdout=-1).stdout
 
-    with tempfile.TemporaryDirectory() as folder:
-        write_context(context := Path(folder, "context"))
-        build = _builder(docker, Path(folder), context)
+    with tempfile.TemporaryDirectory() as directory:
+        write_context(context := Path(directory, "context"))
+        build = _builder(docker, Path(directory), context)
         for stage, image in BASES.items():
             build("bases", image, "--target", stage)
         base = described(docker("save", BASES["tools"]))
@@ -235,9 +235,9 @@ def main(host: str, wanted: list[str]) -> None:
                 sys.stdout.write(f"{name}: {line}\n")
 
 
-def _builder(docker: Callable[..., bytes], folder: Path, context: Path) -> Callable[..., None]:
+def _builder(docker: Callable[..., bytes], directory: Path, context: Path) -> Callable[..., None]:
     def build(name: str, image: str, *more: str) -> None:
-        file = str(write_dockerfile(name, folder))
+        file = str(write_dockerfile(name, directory))
         docker("build", "--provenance=false", "-q", "-t", image, "-f", file, *more, str(context))
 
     return build

@@ -1,9 +1,10 @@
-"""Runs a storage plugin (CSI) whose volumes are folders of this machine, with real gRPC.
+"""Runs a storage plugin (CSI) whose volumes are directories of this machine, with real gRPC.
 
-    python -P tests/support/fake_csi.py SOCKET FOLDER
+    python -P tests/support/fake_csi.py SOCKET DIRECTORY
 
-The file FOLDER/calls has a line for each call of a method without "Get" in its name. FOLDER/fail
-has the names of methods that should fail, and FOLDER/volumes the content of the volumes.
+The file DIRECTORY/calls has a line for each call of a method without "Get" in its name.
+DIRECTORY/fail has the names of methods that should fail, and DIRECTORY/volumes the content of the
+volumes.
 """
 
 import asyncio
@@ -35,25 +36,25 @@ def unbind(target: Path) -> None:
 
 
 class FakePlugin:
-    """A storage plugin. `mount` makes a folder appear at another path, until `unmount`."""
+    """A storage plugin. `mount` makes a directory appear at another path, until `unmount`."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         mount: Callable[[Path, Path], None] = bind,
         unmount: Callable[[Path], None] = unbind,
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self._mount, self._unmount = mount, unmount
-        (folder / "volumes").mkdir(parents=True, exist_ok=True)
+        (directory / "volumes").mkdir(parents=True, exist_ok=True)
 
     @property
     def calls(self) -> list[str]:
-        path = self.folder / "calls"
+        path = self.directory / "calls"
         return path.read_text().splitlines() if path.exists() else []
 
     def fail(self, *methods: str) -> None:
-        (self.folder / "fail").write_text("\n".join(methods))
+        (self.directory / "fail").write_text("\n".join(methods))
 
     def __mapping__(self) -> dict[str, Handler]:
         """Return the plugin's gRPC methods by path, as grpclib needs them."""
@@ -68,11 +69,11 @@ class FakePlugin:
 
     async def _serve(self, name: str, stream: Any) -> None:
         request = await stream.recv_message()
-        fail = self.folder / "fail"
+        fail = self.directory / "fail"
         if fail.exists() and name in fail.read_text().split():
             raise GRPCError(Status.INVALID_ARGUMENT, "as you like it")
         if "Get" not in name:
-            with (self.folder / "calls").open("a") as calls:
+            with (self.directory / "calls").open("a") as calls:
                 calls.write(f"{name} {request.get('volume_id') or request.get('name')}\n")
         await stream.send_message(getattr(self, name, lambda _: {})(request))
 
@@ -90,11 +91,11 @@ class FakePlugin:
 
     def CreateVolume(self, request: Answer) -> Answer:
         id = f"fake-{request['name']}"
-        (self.folder / "volumes" / id).mkdir(exist_ok=True)
+        (self.directory / "volumes" / id).mkdir(exist_ok=True)
         return {"volume": {"volume_id": id, "volume_context": {"made": "yes"}}}
 
     def DeleteVolume(self, request: Answer) -> Answer:
-        place = self.folder / "volumes" / request["volume_id"]
+        place = self.directory / "volumes" / request["volume_id"]
         if place.exists():
             for each in place.iterdir():
                 each.unlink()
@@ -111,7 +112,7 @@ class FakePlugin:
             os.mknod(target, stat.S_IFCHR | 0o600, os.makedev(1, 5))
         elif not target.exists():
             target.mkdir()
-            self._mount(self.folder / "volumes" / request["volume_id"], target)
+            self._mount(self.directory / "volumes" / request["volume_id"], target)
         return {}
 
     def NodeUnpublishVolume(self, request: Answer) -> Answer:

@@ -159,7 +159,7 @@ class FakeKernel:
     def end(self) -> None:
         """Close all descriptors of namespaces, like the end of a daemon's process."""
         for entry in Path("/proc/self/fd").iterdir():
-            # this is the descriptor that listed the folder, which is closed by now
+            # this is the descriptor that listed the directory, which is closed by now
             with suppress(FileNotFoundError):
                 if os.readlink(entry).startswith(f"/memfd:{_NAMESPACE}"):
                     os.close(int(entry.name))
@@ -187,9 +187,9 @@ class FakeKernel:
         kept = self._kept.get(path)
         return None if kept is None else self.describe(kept)
 
-    def power_off(self, folder: Path) -> None:
-        """Remove all namespaces mounted below `folder`, and the folder, which was in memory."""
-        for path in [path for path in self._kept if folder in path.parents]:
+    def power_off(self, directory: Path) -> None:
+        """Remove all namespaces mounted below `directory`, and its tmpfs."""
+        for path in [path for path in self._kept if directory in path.parents]:
             self.forget(path)
 
     def may_refuse(self) -> None:

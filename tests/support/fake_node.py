@@ -20,7 +20,7 @@ from worker.engine.engine import Engine
 from worker.network.model import Attachment, Sandbox, SandboxSpec
 from worker.runtime import cgroups
 from worker.runtime import syscalls as sc
-from worker.runtime.keeper_states import Event
+from worker.runtime.shim_states import Event
 
 BUSYBOX = Path("/usr/bin/busybox")
 RUNTIME = os.environ.get("SHOAL_TEST_RUNTIME", "shoal")  # see `make runtime-test`
@@ -63,7 +63,7 @@ class FakeImage(msgspec.Struct, frozen=True):
 
 
 class FakeImages:
-    """Images by name. Each one has a list of folders, the topmost first."""
+    """Images by name. Each one has a list of directories, the topmost first."""
 
     def __init__(self) -> None:
         self._images: dict[str, FakeImage] = {}
@@ -166,12 +166,12 @@ def new_netns() -> int:
 
 
 class EngineNode:
-    """A node with an engine and its own folders. `restart` acts like a new daemon."""
+    """A node with an engine and its own directories. `restart` acts like a new daemon."""
 
     def __init__(
         self, base: Path, seed: int = 1, group: str = "", cgroup_root: str = cgroups.ROOT
     ) -> None:
-        """Create the node. `group`: the parent cgroup, if several processes share the folders."""
+        """Create the node. `group`: the parent cgroup, if processes share the directories."""
         self.images, self.networks = FakeImages(), FakeNetworks()
         self.config = DaemonConfig(
             state_dir=base / "state",
@@ -202,7 +202,7 @@ class EngineNode:
         )
 
     async def restart(self, orderly: bool = True) -> Engine:
-        """Start another engine on the same folders.
+        """Start another engine on the same directories.
 
         The old engine just stops, as if it were killed.
         """
@@ -215,18 +215,18 @@ class EngineNode:
         return self.engine
 
     async def close(self) -> None:
-        """Remove all containers of the node. The keeper then ends by itself."""
+        """Remove all containers of the node. The shim then ends by itself."""
         for container in self.engine.list(all=True):
             await self.engine.remove(container.id, force=True, volumes=True)
-        keeper = sc.pidfd_open(self.engine.keeper_pid)
+        shim = sc.pidfd_open(self.engine.shim_pid)
         await self.engine.close()
         self.networks.close()
         try:
-            await ready(keeper)
+            await ready(shim)
         finally:
-            os.close(keeper)
-        for folder in ("", "memory", "systemd"):
-            left = self.config.cgroup_root / folder / self.config.cgroup_parent
+            os.close(shim)
+        for directory in ("", "memory", "systemd"):
+            left = self.config.cgroup_root / directory / self.config.cgroup_parent
             if left.exists():
                 below = {path.name: path.read_text() for path in left.rglob("cgroup.procs")}
                 raise AssertionError(f"{left} remains: {sorted(left.iterdir())} {below}")
@@ -236,9 +236,9 @@ async def abandon(engine: Engine) -> None:
     """Stop an engine as if it were killed."""
     engine._closing = True
     await engine._background.close()
-    engine._keeper._on(Event.CLOSE)
-    if engine._keeper._connection is not None:
-        engine._keeper._disconnect()
+    engine._shim._on(Event.CLOSE)
+    if engine._shim._connection is not None:
+        engine._shim._disconnect()
 
 
 @contextlib.asynccontextmanager

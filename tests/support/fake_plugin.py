@@ -1,11 +1,11 @@
 """Runs a plugin for volumes and secrets with Docker's protocol.
 
-Its volumes are folders, and its secrets contain the name of their task.
+Its volumes are directories, and its secrets contain the name of their task.
 
-All data of the plugin is in its folder, so it can be killed and started again. To run it as a
+All data of the plugin is in its directory, so it can be killed and started again. To run it as a
 process:
 
-    python -m tests.support.fake_plugin SOCKET FOLDER
+    python -m tests.support.fake_plugin SOCKET DIRECTORY
 """
 
 import asyncio
@@ -24,13 +24,13 @@ MEDIA_TYPE = "application/vnd.docker.plugins.v1.1+json"
 
 
 class FakePlugin:
-    """The plugin. `folder/data/NAME` is a volume.
+    """The plugin. `directory/data/NAME` is a volume.
 
-    If `folder/mounts/NAME/ID` exists, the volume is mounted for the caller with this ID.
+    If `directory/mounts/NAME/ID` exists, the volume is mounted for the caller with this ID.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self.data, self.mounts = folder / "data", folder / "mounts"
+    def __init__(self, directory: Path) -> None:
+        self.data, self.mounts = directory / "data", directory / "mounts"
         for path in (self.data, self.mounts):
             path.mkdir(parents=True, exist_ok=True)
         self.calls: list[tuple[str, dict[str, Any]]] = []
@@ -41,7 +41,7 @@ class FakePlugin:
         self.status = 200  # HTTP status of the answers in `answers`
         self.silent: set[str] = set()  # methods that never answer
         self.lost: set[str] = set()  # methods that do their work, but whose answers are lost
-        # folder that the plugin returns for volumes; "": their folder in `data`
+        # directory that the plugin returns for volumes; "": their directory in `data`
         self.mountpoint = ""
         self.single = True  # whether each task gets its own secret
 
@@ -136,9 +136,9 @@ async def running(plugin: FakePlugin, socket: Path) -> AsyncIterator[FakePlugin]
 
 
 async def _main() -> None:
-    socket, folder = map(Path, sys.argv[1:])
+    socket, directory = map(Path, sys.argv[1:])
     socket.unlink(missing_ok=True)
-    async with running(FakePlugin(folder), socket):
+    async with running(FakePlugin(directory), socket):
         await asyncio.Event().wait()
 
 

@@ -1,11 +1,11 @@
 """Simulates power failures on real files: everything that was not synced may be lost.
 
-The code under test works in a real folder, but with a module `os` that counts writes and syncs. At
-each of them, the power can fail or the disk can be full. What a sync has stored stays. Of
+The code under test works in a real directory, but with a module `os` that counts writes and syncs.
+At each of them, the power can fail or the disk can be full. What a sync has stored stays. Of
 everything else, any part may be lost:
 
 - of a file, any of the sectors that differ from its last sync;
-- of a folder, any of the names that were created, replaced or removed since its last sync.
+- of a directory, any of the names that were created, replaced or removed since its last sync.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from typing import Any
 
 from manager.raft.wal import SECTOR
 
-Image = dict[str, bytes]  # a folder: name -> content
+Image = dict[str, bytes]  # a directory: name -> content
 
 
 class PowerLost(OSError):
@@ -36,8 +36,8 @@ class PowerLost(OSError):
         super().__init__(errno.EIO, "the power failed")
 
 
-class FaultyFolder:
-    """A folder on the simulated disk, from a start of the machine to its next power failure."""
+class FaultyDirectory:
+    """A directory on the simulated disk, from a start of the machine to its next power failure."""
 
     def __init__(self, path: Path, image: Image, rng: random.Random) -> None:
         self.steps = 0
@@ -72,7 +72,7 @@ class FaultyFolder:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def synced(self, handle: int) -> None:
-        """Record that the content of an open file or folder is safe from now on."""
+        """Record that the content of an open file or directory is safe from now on."""
         if stat.S_ISDIR(os.fstat(handle).st_mode):
             self._names = self._present()
         else:
@@ -129,26 +129,26 @@ class FaultyFolder:
 
 
 class FaultyFiles:
-    """All folders of a simulation. As a context manager, it replaces the module `os`."""
+    """All directories of a simulation. As a context manager, it replaces the module `os`."""
 
     def __init__(self, scratch: Path) -> None:
         self._scratch = scratch
-        self._folders: dict[str, FaultyFolder] = {}
+        self._directories: dict[str, FaultyDirectory] = {}
 
-    def folder(self, image: Image, rng: random.Random) -> tuple[Path, FaultyFolder]:
-        path = self._scratch / f"{len(self._folders)}"
-        folder = self._folders[path.name] = FaultyFolder(path, image, rng)
-        return path, folder
+    def directory(self, image: Image, rng: random.Random) -> tuple[Path, FaultyDirectory]:
+        path = self._scratch / f"{len(self._directories)}"
+        directory = self._directories[path.name] = FaultyDirectory(path, image, rng)
+        return path, directory
 
-    def of(self, handle: int) -> FaultyFolder | None:
-        """Return the simulated folder of an open file.
+    def of(self, handle: int) -> FaultyDirectory | None:
+        """Return the simulated directory of an open file.
 
-        The descriptor can also be that of the folder.
+        The descriptor can also be that of the directory.
         """
         path = Path(os.readlink(f"/proc/self/fd/{handle}"))
         if not path.is_relative_to(self._scratch):
             return None
-        return self._folders[path.relative_to(self._scratch).parts[0]]
+        return self._directories[path.relative_to(self._scratch).parts[0]]
 
     @contextlib.contextmanager
     def replacing_os(self, *packages: str) -> Iterator[None]:
@@ -190,7 +190,7 @@ class _NoThread(Executor):
 
 
 class _CountingOs(ModuleType):
-    """The module `os`, but writes and syncs are counted as steps of the simulated folder.
+    """The module `os`, but writes and syncs are counted as steps of the simulated directory.
 
     The real files are never synced.
     """
@@ -211,16 +211,16 @@ class _CountingOs(ModuleType):
         return os.pwrite(handle, data, offset)
 
     def fsync(self, handle: int) -> None:
-        folder = self._step(handle)
-        if folder is None:
+        directory = self._step(handle)
+        if directory is None:
             os.fsync(handle)
         else:
-            folder.synced(handle)
+            directory.synced(handle)
 
     fdatasync = fsync
 
-    def _step(self, handle: int) -> FaultyFolder | None:
-        folder = self._files.of(handle)
-        if folder is not None:
-            folder.step()
-        return folder
+    def _step(self, handle: int) -> FaultyDirectory | None:
+        directory = self._files.of(handle)
+        if directory is not None:
+            directory.step()
+        return directory

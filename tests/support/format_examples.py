@@ -54,7 +54,7 @@ from manager.store.change import (
 from manager.store.snapshot_codec import MAGIC, pieces
 from manager.store.tables import Tables
 from node.membership.serving.cluster_listener import Listener
-from tests.support.fake_keeper import FakeKeeper, Kept, fake_engine
+from tests.support.fake_shim import FakeShim, Kept, fake_engine
 from tests.support.format_shapes import plain
 from worker.agent.task_db import TaskDatabase
 from worker.engine.config import oci_spec
@@ -66,7 +66,7 @@ from worker.runtime import state_file as record
 from worker.runtime.oci_plan import plan
 from worker.runtime.plan import Log
 from worker.runtime.shim import handover
-from worker.runtime.shim.shim import Keeper
+from worker.runtime.shim.shim import Shim
 from worker.runtime.shim.supervisor import Supervisor
 
 Json = Any
@@ -89,10 +89,10 @@ NO_DEFAULTS: Any = {
 }
 
 
-def in_folder(work: Callable[[Path], Json]) -> Json:
-    """Return the result of `work` in a temporary folder."""
-    with TemporaryDirectory() as folder:
-        return work(Path(folder))
+def in_directory(work: Callable[[Path], Json]) -> Json:
+    """Return the result of `work` in a temporary directory."""
+    with TemporaryDirectory() as directory:
+        return work(Path(directory))
 
 
 # The managers' store and log
@@ -228,7 +228,7 @@ def paths() -> Json:
 
 
 def container_configuration() -> Json:
-    """Return the `config.json` of a container, which the keeper reads."""
+    """Return the `config.json` of a container, which the shim reads."""
     host = HostConfig(
         memory=64 * MEBIBYTE,
         nano_cpus=500_000_000,
@@ -257,7 +257,7 @@ def container_configuration() -> Json:
         files=(InMemoryFile("/run/secrets/word"),),
     )
     around = oci_spec.Surroundings(
-        folder=Path("/containers/c1"),
+        directory=Path("/containers/c1"),
         lower=(Path("/layers/2"), Path("/layers/1")),
         images={"i2": (Path("/layers/3"),)},
         netns="/netns/c1",
@@ -274,7 +274,7 @@ def container_configuration() -> Json:
 
 
 def read_container_configuration(written: Json) -> Json:
-    """Return the keeper's plan for a container with this `config.json`."""
+    """Return the shim's plan for a container with this `config.json`."""
     return plain(_named(plan(written)))
 
 
@@ -285,19 +285,19 @@ def _named(value: object) -> object:
     return [_named(each) for each in value] if isinstance(value, tuple) else value
 
 
-def keeper_requests() -> Json:
-    """Return the fields of the engine's requests to the keeper, by operation."""
+def shim_requests() -> Json:
+    """Return the fields of the engine's requests to the shim, by operation."""
     found: dict[str, Json] = {}
-    answer = FakeKeeper.request
+    answer = FakeShim.request
 
     async def request(
-        keeper: FakeKeeper, op: str, fds: tuple[int, ...] = (), timeout: float = 30.0, **fields: Any
+        shim: FakeShim, op: str, fds: tuple[int, ...] = (), timeout: float = 30.0, **fields: Any
     ) -> Any:
         found.setdefault(op, {}).update(fields)
-        return {"pid": 7} if op == "exec" else await answer(keeper, op, fds, timeout, **fields)
+        return {"pid": 7} if op == "exec" else await answer(shim, op, fds, timeout, **fields)
 
-    async def use(folder: Path) -> str:
-        engine = fake_engine(folder, Kept(), patched)
+    async def use(directory: Path) -> str:
+        engine = fake_engine(directory, Kept(), patched)
         await engine.open()
         host = HostConfig(security_opt=("seccomp=unconfined",), **NO_DEFAULTS)
         body = ContainerCreate(image="img", hostname="web", env=("PATH=/bin",), host_config=host)
@@ -314,39 +314,39 @@ def keeper_requests() -> Json:
         return id
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(FakeKeeper, "request", request)
-        id = in_folder(lambda folder: asyncio.run(use(folder)))
+        patched.setattr(FakeShim, "request", request)
+        id = in_directory(lambda directory: asyncio.run(use(directory)))
     found["exec"]["exec"] = "an id"
     return json.loads(json.dumps(found).replace(id, "c1"))
 
 
-def read_keeper_requests(written: Json) -> Json:
-    """Return whether the keeper knows each of these operations."""
-    return {op: hasattr(Keeper, f"op_{op}") for op in written}
+def read_shim_requests(written: Json) -> Json:
+    """Return whether the shim knows each of these operations."""
+    return {op: hasattr(Shim, f"op_{op}") for op in written}
 
 
-def keeper_record() -> Json:
+def shim_record() -> Json:
     """Return the names of the fields in `keeper.json`.
 
-    The result is a list, so that a new name counts as a change: earlier keepers refuse names that
+    The result is a list, so that a new name counts as a change: earlier shims refuse names that
     they do not know.
     """
 
-    def write(folder: Path) -> list[str]:
-        record.save(str(folder), record.Record(7, 8, "boot", 9))
-        return sorted(json.loads((folder / record.NAME).read_bytes()))
+    def write(directory: Path) -> list[str]:
+        record.save(str(directory), record.Record(7, 8, "boot", 9))
+        return sorted(json.loads((directory / record.NAME).read_bytes()))
 
-    return in_folder(write)
+    return in_directory(write)
 
 
-def keeper_event() -> Json:
-    """Return the keeper's message about the end of a container."""
+def shim_event() -> Json:
+    """Return the shim's message about the end of a container."""
     known = record.Record(7, 8, "boot", 9, 10, 137, True, "serve", 11)
     return Supervisor.describe(Mock(), "exit", Mock(id="c1", process=None, record=known))
 
 
-def keeper_state() -> Json:
-    """Return the state that the keeper passes to its new code at an upgrade."""
+def shim_state() -> Json:
+    """Return the state that the shim passes to its new code at an upgrade."""
     known = record.Record(7, 8, "boot", 9, 10, 137, True, "serve", 11)
     stdio = handover.StdioState(
         outputs=((1, 5), (2, 6)),
@@ -360,42 +360,42 @@ def keeper_state() -> Json:
         (("e1", handover.ProcessState(15, 10, False)),), Log(100, 2, True, 50), "/usr/bin/crun",
         (11, 12), 1, True,
     )  # fmt: skip
-    state = handover.KeeperState("/run", "/containers", "/cgroup", 1024, 3, 4, True, (container,))
+    state = handover.ShimState("/run", "/containers", "/cgroup", 1024, 3, 4, True, (container,))
     return json.loads(handover.encode(state))
 
 
-def read_keeper_state(written: Json) -> Json:
-    """Read the state from a keeper's old code, and return it as the new code would write it."""
+def read_shim_state(written: Json) -> Json:
+    """Read the state from a shim's old code, and return it as the new code would write it."""
     return json.loads(handover.encode(handover.decode(json.dumps(written).encode())))
 
 
 def log_file() -> Json:
     """Return a line of a container's log file."""
 
-    def write(folder: Path) -> str:
-        path = folder / logfile.NAME
+    def write(directory: Path) -> str:
+        path = directory / logfile.NAME
         writer = logfile.Writer(str(path), 0, 1)
         writer.write(logfile.STDERR, b"line\n", 1_000_000_007)
         writer.close()
         return path.read_bytes().hex()
 
-    return in_folder(write)
+    return in_directory(write)
 
 
 def read_log_file(written: Json) -> Json:
-    def read(folder: Path) -> Json:
-        (folder / "log").write_bytes(bytes.fromhex(written))
-        with open(folder / "log", "rb") as file:
+    def read(directory: Path) -> Json:
+        (directory / "log").write_bytes(bytes.fromhex(written))
+        with open(directory / "log", "rb") as file:
             return plain(_named(tuple(logfile.frames(file.fileno()))))
 
-    return in_folder(read)
+    return in_directory(read)
 
 
 def agent_journal() -> Json:
     """Return the columns of the tables in the agent's database."""
 
-    def make(folder: Path) -> Json:
-        path = folder / "journal.db"
+    def make(directory: Path) -> Json:
+        path = directory / "journal.db"
 
         async def write() -> None:
             database = TaskDatabase(path)
@@ -409,4 +409,4 @@ def agent_journal() -> Json:
             [version] = db.execute("PRAGMA user_version").fetchone()
         return {"version": version, "tables": plain(tables)}
 
-    return in_folder(make)
+    return in_directory(make)

@@ -37,7 +37,7 @@ from worker.network.local.spec import LocalNetwork
 from worker.network.overlay.overlay import OverlayRecord
 from worker.network.sandbox.sandbox import SandboxRecord
 from worker.runtime.oci.containers import RuntimeState
-from worker.runtime.state_file import Record as KeeperRecord
+from worker.runtime.state_file import Record as ShimRecord
 from worker.volumes.api_view import Volume
 from worker.volumes.cluster_volumes import _Meta
 from worker.volumes.transfer.items import Item
@@ -124,8 +124,8 @@ FORMATS: Formats = {
     "containers/ID/config.json": Example(
         examples.container_configuration, examples.read_container_configuration
     ),
-    "containers/ID/keeper.json": Keywords(KeeperRecord),
-    "containers/ID/keeper.json as it is written": Example(examples.keeper_record),
+    "containers/ID/keeper.json": Keywords(ShimRecord),
+    "containers/ID/keeper.json as it is written": Example(examples.shim_record),
     "containers/ID/container.log": Example(examples.log_file, examples.read_log_file),
     "containers/ID/forwarded.json": Mark,
     "volumes/NAME/volume.json": Volume,
@@ -139,10 +139,10 @@ FORMATS: Formats = {
     "network/state/member.json": Membership,
     "network/state/table.json": NetworkChange,
     "shoald.toml": Settings(DaemonConfig),
-    # Between the daemon and the keeper, and what shoal-runtime keeps
-    "keeper requests": Example(examples.keeper_requests, examples.read_keeper_requests),
-    "keeper event": Example(examples.keeper_event),
-    "keeper state for its new code": Example(examples.keeper_state, examples.read_keeper_state),
+    # Between the daemon and the shim, and what shoal-runtime keeps
+    "keeper requests": Example(examples.shim_requests, examples.read_shim_requests),
+    "keeper event": Example(examples.shim_event),
+    "keeper state for its new code": Example(examples.shim_state, examples.read_shim_state),
     "shoal-runtime state.json": Keywords(RuntimeState),
 }
 

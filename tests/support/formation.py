@@ -229,11 +229,11 @@ async def read_layer(digest: str, offset: int, *, whole: bool) -> AsyncGenerator
 class Machine:
     """The cluster membership of one daemon, at its own address."""
 
-    def __init__(self, number: int, port: int, folder: Path, clock: Clock) -> None:
+    def __init__(self, number: int, port: int, directory: Path, clock: Clock) -> None:
         self.host = f"127.0.0.{number}"
         self.port = port
         self.address = f"{self.host}:{port}"
-        self.folder = folder / f"machine{number}"
+        self.directory = directory / f"machine{number}"
         self.forgotten = 0
         self.clock = clock
         self.advertise = ""  # the address that the daemon advertises
@@ -245,9 +245,9 @@ class Machine:
         rng = random.SystemRandom()
         deps = MembershipDeps(
             config=DaemonConfig(
-                state_dir=self.folder, advertise_addr=self.advertise, listen_addr=self.listen
+                state_dir=self.directory, advertise_addr=self.advertise, listen_addr=self.listen
             ),
-            files=IdentityFiles(self.folder),
+            files=IdentityFiles(self.directory),
             clock=self.clock,
             ids=Ids(rng),
             rng=rng,
@@ -351,11 +351,11 @@ def certificates_without_child_processes() -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def machines(folder: Path, count: int) -> AsyncIterator[list[Machine]]:
+async def machines(directory: Path, count: int) -> AsyncIterator[list[Machine]]:
     with socket.socket() as probe:  # find a free port, because several test runs may run at once
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    made = [Machine(number, port, folder, SystemClock()) for number in range(2, 2 + count)]
+    made = [Machine(number, port, directory, SystemClock()) for number in range(2, 2 + count)]
     with certificates_without_child_processes():
         try:
             yield made

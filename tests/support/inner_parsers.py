@@ -1,4 +1,4 @@
-"""Lists Shoal's parsers of what the kernel, the keeper and a node's own files give.
+"""Lists Shoal's parsers of what the kernel, the shim and a node's own files give.
 
 A checksum would refuse nearly every mutation. So some rows mutate what it covers, and then add the
 right checksum.
@@ -37,7 +37,7 @@ from worker.runtime import ipc, logfile, state_file
 from worker.runtime.shim import external_runtime, handover, oom_events, restore, unwritten_output
 from worker.runtime.shim.container import OperationError
 from worker.runtime.shim.server import DaemonConnection
-from worker.runtime.shim_client import KeeperClient
+from worker.runtime.shim_client import ShimClient
 
 NETLINK = (OSError,)  # callers handle a damaged answer like a refusal
 MAC, IP = "02:00:00:00:00:01", bytes((10, 0, 0, 1))
@@ -45,9 +45,9 @@ MAC, IP = "02:00:00:00:00:01", bytes((10, 0, 0, 1))
 
 @contextlib.contextmanager
 def _file(name: str, data: bytes) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        Path(folder, name).write_bytes(data)
-        yield Path(folder, name)
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        Path(directory, name).write_bytes(data)
+        yield Path(directory, name)
 
 
 def _checksummed(data: bytes) -> bytes:
@@ -110,7 +110,7 @@ EXPRESSIONS = [
     (1, {1: text("ct"), 2: {2: be32(17), 4: be32(1)}}),
 ]
 
-# --- the keeper
+# --- the shim
 
 
 @contextlib.contextmanager
@@ -122,7 +122,7 @@ def _sent(data: bytes) -> Iterator[socket.socket]:
         yield ipc.configure(ours)
 
 
-def _keeper_request(data: bytes) -> None:
+def _shim_request(data: bytes) -> None:
     def handle(request: dict[str, Any], _: list[int]) -> None:
         raise OperationError(f"no operation {request['op']!r}")
 
@@ -133,15 +133,15 @@ def _keeper_request(data: bytes) -> None:
         link._on_daemon(0)
 
 
-def _keeper_reply(data: bytes) -> None:
-    client = KeeperClient(Path(), Path(), Path(), lambda _: None, lambda: None)
+def _shim_reply(data: bytes) -> None:
+    client = ShimClient(Path(), Path(), Path(), lambda _: None, lambda: None)
     waiting: Any = SimpleNamespace(done=bool, set_result=dict, set_exception=str)
     client._pending[1] = waiting
     with _sent(data) as connection:
         client._take(ipc.receive(connection)[0])
 
 
-def _keeper_record(data: bytes) -> None:
+def _shim_record(data: bytes) -> None:
     with _file(state_file.NAME, data) as path:
         record = state_file.load(str(path.parent))
         assert record or not data or not path.exists()
@@ -149,7 +149,7 @@ def _keeper_record(data: bytes) -> None:
         state_file.zombie_status(record)
 
 
-def _keeper_output(data: bytes) -> object:
+def _shim_output(data: bytes) -> object:
     """`data` is the file without the unused bytes after the container's id and after the size."""
     head = data[:24].ljust(264, b"\0") + data[24:28].ljust(248, b"\0")
     with _file("output", head + data[28:]) as path:
@@ -283,19 +283,19 @@ INNER_PARSERS = {
     "kernel_log": Parser(
         oom_events.parse, ["6,1,2,-;oom-kill:a=b,task_memcg=/a,task=b\\x20c,pid=7,uid=0\n"], ()
     ),
-    "keeper_request": Parser(_keeper_request, [b'{"op":"a","n":1,"streams":[1]}'], ()),
-    "keeper_reply": Parser(
-        _keeper_reply,
+    "shim_request": Parser(_shim_request, [b'{"op":"a","n":1,"streams":[1]}'], ()),
+    "shim_reply": Parser(
+        _shim_reply,
         [b'{"n":1,"ok":{"pid":1}}', b'{"n":1,"error":"a","code":1}', b'{"event":"log"}'],
         (OSError, EOFError),
     ),
-    "keeper_state": Parser(
+    "shim_state": Parser(
         lambda data: handover.descriptors(handover.decode(data)),
         [HANDOVER],
         (ValueError,),
     ),
-    "keeper_record": Parser(_keeper_record, [RECORD], ()),
-    "keeper_output": Parser(_keeper_output, [bytes(8) + b"\1\1c".ljust(16) + u32(2) + b"ab"], ()),
+    "shim_record": Parser(_shim_record, [RECORD], ()),
+    "shim_output": Parser(_shim_output, [bytes(8) + b"\1\1c".ljust(16) + u32(2) + b"ab"], ()),
     "bundle": Parser(_bundle, [BUNDLE], (ValueError,)),
     "runtime_log": Parser(external_runtime.reported_failure, ['{"level":"error","msg":"a"}\n'], ()),
     "log_file": Parser(_log_file, [_log()], (), memory=4 << 20),

@@ -39,7 +39,7 @@ def status(text: str) -> dict[str, str]:
 
 
 def is_expected_exit_code(code: int | None, exited: int) -> bool:
-    """Whether `code` is right for a process that ended with `exited` while no keeper ran.
+    """Whether `code` is right for a process that ended with `exited` while no shim ran.
 
     Before Linux 6.15, only the parent process could learn the exit code. Then it may be 255.
     """

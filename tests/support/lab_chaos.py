@@ -35,7 +35,7 @@ AGREE_S = 10.0
 MEMORY_MAX = 120 << 20  # maximum memory of one daemon in bytes, after any faults
 _BAD_LINE = re.compile(r"Traceback|trace=|level=(error|critical)")
 
-# Lines that are no traces of containers: a node's keeper, address pool and peers, and this check.
+# Lines that are no traces of containers: a node's shim, address pool and peers, and this check.
 _OWN = re.compile(
     r"keeper|shim/run\.py|process (sh|ps|sed|env)\b|02:ee:|ct original zone"
     r"|ip [sd]addr (!= )?10\.192\.\d+\.[01]"
@@ -75,7 +75,7 @@ class Chaos:
         return {
             STORM: self.storm,
             "daemon killed": self.daemon_killed,
-            "keeper killed": self.keeper_killed,
+            "keeper killed": self.shim_killed,
             "power off": self.power_off,
             "cable cut": lambda: self.cable_cut("both"),
             "cable cut for incoming packets": lambda: self.cable_cut("in"),
@@ -89,7 +89,7 @@ class Chaos:
             "leave": self.leave,
             "all off": self.all_off,
             "all daemons killed": self.all_daemons_killed,
-            "daemon and keeper killed": self.daemon_and_keeper_killed,
+            "daemon and keeper killed": self.daemon_and_shim_killed,
             "two off": self.two_off,
             "leader killed in update": self.leader_killed_in_update,
             "changed while a daemon is off": self.changed_while_a_daemon_is_off,
@@ -201,13 +201,13 @@ class Chaos:
         self._say(f"    next write after {took:.2f} s")
         leader.start_daemon()
 
-    def keeper_killed(self) -> None:
+    def shim_killed(self) -> None:
         machine = self._any()
         self._say(f"    {machine.name}")
-        keepers = lab_faults.keepers(machine)
-        if not keepers:
-            raise Broken(f"{machine.name} has no keeper")
-        lab_faults.send(machine, "KILL", keepers)
+        shims = lab_faults.shims(machine)
+        if not shims:
+            raise Broken(f"{machine.name} has no shim")
+        lab_faults.send(machine, "KILL", shims)
         time.sleep(0.3)
 
     def power_off(self) -> None:
@@ -342,7 +342,7 @@ class Chaos:
         running = self._running(self.cluster.machines[0])
         return {_container(task) for tasks in running.values() for task in tasks}
 
-    def daemon_and_keeper_killed(self) -> None:
+    def daemon_and_shim_killed(self) -> None:
         lab_faults.cause(["daemon and keeper killed"], self.cluster.machines, self._rng, self._note)
 
     def two_off(self) -> None:
@@ -395,7 +395,7 @@ class Chaos:
             time.sleep(self._rng.uniform(0.1, 1.0))
 
     def killed_while_starting(self) -> None:
-        """Kill daemons and keepers while they create containers."""
+        """Kill daemons and shims while they create containers."""
         self.replicas = self._rng.choice([n for n in (7, 10, 12) if n != self.replicas])
         for replicas in (1, self.replicas):
             self.story.shoal(
@@ -405,7 +405,7 @@ class Chaos:
             time.sleep(self._rng.uniform(0, 0.15))
             machine.kill_daemon()
             if self._rng.random() < 0.3:
-                lab_faults.send(machine, "KILL", lab_faults.keepers(machine))
+                lab_faults.send(machine, "KILL", lab_faults.shims(machine))
         self.cluster.each(lambda machine: machine.start_daemon())
 
     def removed_and_killed(self) -> None:
@@ -664,7 +664,7 @@ def _traces(machine: Machine) -> set[str]:
     state, run = machine.state_dir, machine.run_dir
     script = (
         "ip -o link | sed -E 's/^[0-9]+: /link /; s/@.*//; s/ <.*//';"
-        f"awk '{{print \"mount\", $5}}' /proc/self/mountinfo | grep '{machine.folder}';"
+        f"awk '{{print \"mount\", $5}}' /proc/self/mountinfo | grep '{machine.directory}';"
         "nft --stateless list ruleset | sed 's/^/nft /';"
         "ps -eo args= | sed 's/^/process /';"
         f"find {state}/containers {state}/network/sandboxes {state}/network/overlays {run}/netns "

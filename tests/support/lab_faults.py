@@ -16,9 +16,9 @@ Fault = Callable[[Machine], contextlib.AbstractContextManager[None]]
 LASTS_S = (0.2, 1.5, 3.2, 5.0)
 
 
-def keepers(machine: Machine) -> list[int]:
-    """Return the ids that the machine's keepers have inside the machine."""
-    return [inner for inner, one in machine.processes.items() if _is_keeper(one.pid)]
+def shims(machine: Machine) -> list[int]:
+    """Return the ids that the machine's shims have inside the machine."""
+    return [inner for inner, one in machine.processes.items() if _is_shim(one.pid)]
 
 
 def send(machine: Machine, signal: str, pids: Sequence[int]) -> None:
@@ -32,7 +32,7 @@ def _daemons(machine: Machine) -> list[int]:
     return [inner for inner, one in machine.processes.items() if one == daemon]
 
 
-def _is_keeper(pid: int) -> bool:
+def _is_shim(pid: int) -> bool:
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
@@ -41,11 +41,11 @@ def _is_keeper(pid: int) -> bool:
 
 
 @contextlib.contextmanager
-def _killed(machine: Machine, *, daemon: bool, keeper: bool) -> Iterator[None]:
+def _killed(machine: Machine, *, daemon: bool, shim: bool) -> Iterator[None]:
     if daemon:
         machine.kill_daemon()
-    if keeper:
-        send(machine, "KILL", keepers(machine))
+    if shim:
+        send(machine, "KILL", shims(machine))
     yield
     machine.start_daemon()
 
@@ -79,11 +79,11 @@ def _rebooted(machine: Machine) -> Iterator[None]:
 
 
 FAULTS: dict[str, Fault] = {
-    "daemon killed": partial(_killed, daemon=True, keeper=False),
-    "keeper killed": partial(_killed, daemon=False, keeper=True),
-    "daemon and keeper killed": partial(_killed, daemon=True, keeper=True),
+    "daemon killed": partial(_killed, daemon=True, shim=False),
+    "keeper killed": partial(_killed, daemon=False, shim=True),
+    "daemon and keeper killed": partial(_killed, daemon=True, shim=True),
     "daemon frozen": partial(_frozen, find=_daemons),
-    "keeper frozen": partial(_frozen, find=keepers),
+    "keeper frozen": partial(_frozen, find=shims),
     "cable cut": partial(_cut, direction="both"),
     "cable cut for incoming packets": partial(_cut, direction="in"),
     "cable cut for outgoing packets": partial(_cut, direction="out"),

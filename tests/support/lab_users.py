@@ -206,8 +206,8 @@ class Owner(User):
     def __init__(self, *arguments: Any, stack: str) -> None:
         super().__init__(*arguments)
         self._stack = stack
-        self._folder = self._story.cluster.folder / stack
-        (self._folder / "acknowledged").mkdir(parents=True)
+        self._directory = self._story.cluster.directory / stack
+        (self._directory / "acknowledged").mkdir(parents=True)
         self._pinned_to = self._rng.choice(self._story.cluster.machines).name
         self._release = 0
         # (service, slot) -> its volumes, without the stack's name
@@ -224,7 +224,7 @@ class Owner(User):
 
     def deploy(self) -> None:
         self._release += 1
-        file = self._folder / "compose.yaml"
+        file = self._directory / "compose.yaml"
         file.write_text(json.dumps(self._compose()))
         command = ("stack", "deploy", "--detach", "--resolve-image", "never", "-c", str(file))
         self._insist(
@@ -277,7 +277,7 @@ class Owner(User):
                 "healthcheck": {"disable": True},
                 "environment": {"RELEASE": str(self._release), "VOLUMES": names},
                 "volumes": [
-                    f"{self._folder}/acknowledged:/acknowledged",
+                    f"{self._directory}/acknowledged:/acknowledged",
                     *(f"{name}:/{name}" for name in volumes),
                 ],
                 "deploy": {
@@ -325,7 +325,7 @@ class Owner(User):
     def _wrong_data(self, machine: Machine, name: str) -> list[str]:
         try:
             # In this order, because the task still writes.
-            acknowledged = (self._folder / "acknowledged" / name).read_text().splitlines()
+            acknowledged = (self._directory / "acknowledged" / name).read_text().splitlines()
             log = machine.state_dir / "volumes" / f"{self._stack}_{name}" / "_data" / "log"
             lines = log.read_text().splitlines()
         except FileNotFoundError as error:

@@ -122,7 +122,7 @@ class NetMachine(Machine):
         super().__init__(world, number)
         self.engine = SandboxEngine(world.rng, lambda: self.networks)
         self.config = DaemonConfig(
-            state_dir=world.folder / self.id / "state", run_dir=world.folder / self.id / "run"
+            state_dir=world.directory / self.id / "state", run_dir=world.directory / self.id / "run"
         )
         self.address = f"192.0.2.{number}"
         # published ports answer at the IPv6 addresses of all nodes as soon as one node has any
@@ -437,10 +437,10 @@ async def abandon(networks: NetworkController) -> None:
 class NetworkWorld(AgentsWorld):
     """A cluster of nodes with fake kernels, and services with virtual IPs and published ports."""
 
-    def __init__(self, folder: Path, seed: int, nodes: int, patch: pytest.MonkeyPatch) -> None:
+    def __init__(self, directory: Path, seed: int, nodes: int, patch: pytest.MonkeyPatch) -> None:
         self.kernel = FakeKernel(random.Random(seed))
         self.kernel.install(patch)
-        super().__init__(folder, seed, nodes, NetMachine)  # type: ignore[arg-type]
+        super().__init__(directory, seed, nodes, NetMachine)  # type: ignore[arg-type]
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator["NetworkWorld"]:

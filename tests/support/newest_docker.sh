@@ -12,13 +12,13 @@ if ! command -v micromamba >/dev/null 2>&1; then
     exit 0
 fi
 echo "Installing the newest docker command, Compose and buildx …"
-folder=$(mktemp -d)
-trap 'rm -rf "$folder" "$target.new"' EXIT
-if ! timeout 300 micromamba create -y -q -p "$folder/made" --override-channels -c conda-forge \
-    docker-cli docker-compose docker-buildx >"$folder/log" 2>&1; then
-    echo "$left_out: cannot install it: $(tail -n 1 "$folder/log")"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory" "$target.new"' EXIT
+if ! timeout 300 micromamba create -y -q -p "$directory/made" --override-channels -c conda-forge \
+    docker-cli docker-compose docker-buildx >"$directory/log" 2>&1; then
+    echo "$left_out: cannot install it: $(tail -n 1 "$directory/log")"
     exit 0
 fi
-install -D -t "$target.new" "$folder/made/bin/docker"
-install -D -t "$target.new/cli-plugins" "$folder"/made/bin/docker-{compose,buildx}
+install -D -t "$target.new" "$directory/made/bin/docker"
+install -D -t "$target.new/cli-plugins" "$directory"/made/bin/docker-{compose,buildx}
 mv "$target.new" "$target"

@@ -1,4 +1,4 @@
-"""Installs the code of a keeper into a folder: that of an earlier release, or today's."""
+"""Installs the code of a shim into a directory: that of an earlier release, or today's."""
 
 import shutil
 from pathlib import Path
@@ -8,25 +8,25 @@ import pytest
 from lab import release
 from lab.namespaces import LabError
 
-_PACKAGES = ("common", "worker")  # the packages that the keeper needs
+_PACKAGES = ("common", "worker")  # the packages that the shim needs
 
 
-def install(version: str, folder: Path) -> None:
-    """Install a release into the new `folder`. Skip the test if git does not have this release."""
+def install(version: str, directory: Path) -> None:
+    """Install a release into the new `directory`. Skip the test if git lacks the release."""
     try:
-        release.extract(version, folder)
+        release.extract(version, directory)
     except (LabError, FileNotFoundError) as error:  # git may not be installed
         pytest.skip(str(error))
 
 
-def copy(folder: Path) -> None:
-    """Copy today's packages into `folder`."""
+def copy(directory: Path) -> None:
+    """Copy today's packages into `directory`."""
     for name in _PACKAGES:  # the copy includes Python's compiled files
-        shutil.copytree(release.PRESENT / name, folder / name)
+        shutil.copytree(release.PRESENT / name, directory / name)
 
 
-def upgrade(folder: Path) -> None:
-    """Replace the packages in `folder` by today's, like an upgrade with pip."""
+def upgrade(directory: Path) -> None:
+    """Replace the packages in `directory` by today's, like an upgrade with pip."""
     for name in _PACKAGES:
-        shutil.rmtree(folder / name)
-    copy(folder)
+        shutil.rmtree(directory / name)
+    copy(directory)

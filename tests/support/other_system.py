@@ -7,7 +7,7 @@ when it is closed.
 import subprocess
 from pathlib import Path
 
-# An overlay's upper folder cannot be inside the lower one (here: /), so it is on its own tmpfs.
+# An overlay's upper directory cannot be inside the lower one (here: /), so it is on its own tmpfs.
 _SETUP = """
 set -e
 mount -t tmpfs none "$1"
@@ -28,12 +28,12 @@ exec chroot . /bin/sleep infinity
 
 
 class OtherSystem:
-    """A copy of this system. It needs root, and an empty `folder` for its mounts."""
+    """A copy of this system. It needs root, and an empty `directory` for its mounts."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         command = ("unshare", "--mount", "--pid", "--net", "--fork", "--kill-child")
         self._process = subprocess.Popen(
-            (*command, "sh", "-c", _SETUP, "sh", str(folder)), stdout=subprocess.PIPE, text=True
+            (*command, "sh", "-c", _SETUP, "sh", str(directory)), stdout=subprocess.PIPE, text=True
         )
         assert self._process.stdout is not None
         if self._process.stdout.readline() != "ready\n":

@@ -125,7 +125,7 @@ def _compose(data: bytes) -> object:
             raise FileNotFoundError(2, "No such file or directory")
         return data
 
-    request = project.Request(folder=Path("/nowhere"), files=(Path("c.yaml"),))
+    request = project.Request(directory=Path("/nowhere"), files=(Path("c.yaml"),))
     return stack.stack(project.load(request, {}, read), "s")
 
 

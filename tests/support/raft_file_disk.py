@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from manager.raft.message import Entry, HardState
 from manager.raft.storage import FileDisk
-from tests.support.faulty_files import FaultyFolder, Image
+from tests.support.faulty_files import FaultyDirectory, Image
 
 SEGMENT_BYTES = 8 << 10
 KILLED = 0.3  # share of crashes that end only the process, and not the machine
@@ -24,10 +24,10 @@ class FaultyFileDisk(FileDisk):
     """
 
     def __init__(
-        self, path: Path, folder: FaultyFolder, member_id: str, rng: random.Random
+        self, path: Path, directory: FaultyDirectory, member_id: str, rng: random.Random
     ) -> None:
         super().__init__(path, member_id, segment_bytes=SEGMENT_BYTES)
-        self.folder = folder
+        self.directory = directory
         self.slowness_s = 0.0
         self.running = asyncio.Event()  # not set while the process is paused
         self.running.set()
@@ -45,11 +45,11 @@ class FaultyFileDisk(FileDisk):
 
     @broken.setter
     def broken(self, broken: bool) -> None:
-        self._broken = self.folder.full = broken
+        self._broken = self.directory.full = broken
 
     def fail_at(self, step: int) -> None:
         """Let the power fail before write or sync number `step`."""
-        self.folder.fails_at = step
+        self.directory.fails_at = step
         self._broken = True
 
     async def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
@@ -64,19 +64,19 @@ class FaultyFileDisk(FileDisk):
         """End the process or the whole machine, perhaps in the middle of a write."""
         self._crashed = True
         if self._flying and self._rng.random() < 0.7:
-            self.folder.fails_at = self.folder.steps + self._rng.randrange(1, 6)
+            self.directory.fails_at = self.directory.steps + self._rng.randrange(1, 6)
             try:
                 self._flying[0]()
             except OSError:
                 return
         if self._rng.random() < KILLED:
-            self.folder.kill()
+            self.directory.kill()
         else:
-            self.folder.lose_power()
+            self.directory.lose_power()
 
     def left(self) -> Image:
         """Return the files that the next start finds."""
-        return self.folder.lose_power()
+        return self.directory.lose_power()
 
     async def _run(self, thread: Executor, function: Callable[[], _T]) -> _T:
         is_log = thread is self._log_thread

@@ -82,40 +82,40 @@ async def state_in(disk: Storage, meta: SnapshotMeta) -> bytes:
 
 @contextlib.asynccontextmanager
 async def opened(
-    folder: Path,
+    directory: Path,
     member_id: str = "m1",
     *,
     keyring: Keyring | None = None,
     segment_bytes: int = SMALL,
 ) -> AsyncIterator[tuple[FileDisk, PersistedState]]:
-    disk = FileDisk(folder, member_id, keyring=keyring, segment_bytes=segment_bytes)
+    disk = FileDisk(directory, member_id, keyring=keyring, segment_bytes=segment_bytes)
     try:
         yield disk, await disk.load()
     finally:
         await disk.close()
 
 
-async def reopened(folder: Path, keyring: Keyring | None = None) -> PersistedState:
-    """Open the Raft log in a folder again, and return its content. Read the whole snapshot, too."""
-    async with opened(folder, keyring=keyring) as (disk, stored):
+async def reopened(directory: Path, keyring: Keyring | None = None) -> PersistedState:
+    """Open the Raft log again, and return its content. Read the whole snapshot, too."""
+    async with opened(directory, keyring=keyring) as (disk, stored):
         if stored.snapshot:
             await state_in(disk, stored.snapshot)
         return stored
 
 
-def segments(folder: Path) -> list[Path]:
-    return sorted(folder.glob("log-*"))
+def segments(directory: Path) -> list[Path]:
+    return sorted(directory.glob("log-*"))
 
 
-def snapshots(folder: Path) -> list[Path]:
-    return sorted(folder.glob("snapshot-*"))
+def snapshots(directory: Path) -> list[Path]:
+    return sorted(directory.glob("snapshot-*"))
 
 
 def write_plain_log(
-    folder: Path, state: HardState, written: Iterable[Entry], segment_bytes: int = SMALL
+    directory: Path, state: HardState, written: Iterable[Entry], segment_bytes: int = SMALL
 ) -> None:
     """Write Raft log files in format version 1, which is not encrypted."""
-    folder.mkdir(exist_ok=True)
+    directory.mkdir(exist_ok=True)
     waiting = [entry_record(entry) for entry in written]
     number, chain = 1, 0
     while True:
@@ -125,7 +125,7 @@ def write_plain_log(
         content = writer.encode([first, state_record(state)])
         while waiting and writer.position + _bound(waiting[0]) <= segment_bytes:
             content += writer.encode([waiting.pop(0)])
-        path = folder / f"log-{number:016d}.wal"
+        path = directory / f"log-{number:016d}.wal"
         path.write_bytes(content.ljust(segment_bytes, b"\0"))
         number, chain = number + 1, writer.chain
         if not waiting:

@@ -65,7 +65,7 @@ async def run_store_seed(seed: int) -> StoreChaos:
 
 @contextlib.contextmanager
 def real_files(real: bool = True) -> Iterator[FaultyFiles | None]:
-    """Yield folders in memory for Shoal's real disk code. If `real` is false, yield None."""
+    """Yield directories in memory for Shoal's real disk code. If `real` is false, yield None."""
     if not real:
         yield None
         return

@@ -16,7 +16,7 @@ from manager.store.pipeline import Pipeline
 from manager.store.store import Store
 from manager.store.tables import Tables
 from manager.store.watch import Ring
-from tests.support.faulty_files import FaultyFolder
+from tests.support.faulty_files import FaultyDirectory
 from tests.support.raft_defects import Patch
 from tests.support.raft_world import World
 
@@ -127,18 +127,18 @@ def apply_uses_the_local_clock(patch: Patch) -> None:
 
 
 def log_is_not_synced(patch: Patch) -> None:
-    """Files are not synced after their first sync. Folders are still synced."""
-    right = FaultyFolder._keep
+    """Files are not synced after their first sync. Directories are still synced."""
+    right = FaultyDirectory._keep
     begun: set[int] = set()
 
-    def wrong(self: FaultyFolder, path: Any, inode: int) -> None:
+    def wrong(self: FaultyDirectory, path: Any, inode: int) -> None:
         if inode not in begun:
             begun.add(inode)
             right(self, path, inode)
 
-    patch.setattr(FaultyFolder, "_keep", wrong)
+    patch.setattr(FaultyDirectory, "_keep", wrong)
 
 
 def file_names_are_not_synced(patch: Patch) -> None:
-    """Folders are not synced after new log files are created in them."""
-    patch.setattr("common.disk.files.sync_folder", lambda folder: None)
+    """Directories are not synced after new log files are created in them."""
+    patch.setattr("common.disk.files.sync_directory", lambda directory: None)

@@ -355,8 +355,8 @@ class World:
             platter = self.platters.setdefault(member_id, Platter())
             return FakeDisk(platter, rng)
         before = self._disks.get(member_id)
-        path, folder = self.files.folder(before.left() if before else {}, rng)
-        disk = self._disks[member_id] = FaultyFileDisk(path, folder, member_id, rng)
+        path, directory = self.files.directory(before.left() if before else {}, rng)
+        disk = self._disks[member_id] = FaultyFileDisk(path, directory, member_id, rng)
         return disk
 
     def wipe(self, member_id: str) -> None:

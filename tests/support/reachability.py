@@ -113,12 +113,12 @@ def prepare(cluster) -> None:
 class World:
     """Removes the last of three nodes, and starts containers on the others."""
 
-    def __init__(self, cluster, folder: Path) -> None:
-        self._cluster, self._folder = cluster, folder
+    def __init__(self, cluster, directory: Path) -> None:
+        self._cluster, self._directory = cluster, directory
         *self.nodes, self._removed = cluster.machines
         self._api = api = self.nodes[0].api
         self._remove_node()
-        archive = images.busybox(folder / "box.tar", name="box:1")
+        archive = images.busybox(directory / "box.tar", name="box:1")
         for node in self.nodes:
             node.api.load(archive)
         self._image = api.get("/images/box:1/json")["Id"]
@@ -177,7 +177,7 @@ class World:
     @contextlib.contextmanager
     def building(self):
         """Keep a build step running on the first node."""
-        context = self._folder / "context"
+        context = self._directory / "context"
         context.mkdir(exist_ok=True)
         (context / "Dockerfile").write_text("FROM box:1\nRUN echo began && sleep 1000\n")
         command = [sys.executable, "-m", "cli.main", "build", str(context)]

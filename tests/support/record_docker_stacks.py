@@ -2,7 +2,7 @@
 
     python -m tests.support.record_docker_stacks [DOCKER]
 
-A small server on a socket in a temporary folder takes the place of the daemon, so nothing is
+A small server on a socket in a temporary directory takes the place of the daemon, so nothing is
 deployed. Run this program again after you change the stack files. DOCKER is the path of the docker
 command. The tests do not need it.
 """
@@ -97,15 +97,15 @@ def names() -> list[str]:
 def record(docker: str, name: str) -> dict[str, list[Any]]:
     """Return the objects that docker creates for a stack.
 
-    "." stands for the stack files' folder.
+    "." stands for the stack files' directory.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        with Daemon(f"{folder}/socket", Handler) as daemon:
+    with tempfile.TemporaryDirectory() as directory:
+        with Daemon(f"{directory}/socket", Handler) as daemon:
             daemon.sent = {kind: [] for kind in KINDS}
             threading.Thread(target=daemon.serve_forever, daemon=True).start()
             files = [word for file in files_of(name) for word in ("-c", file)]
-            command = [docker, "-H", f"unix://{folder}/socket", "stack", "deploy", *files]
-            env = VARIABLES | {"PATH": os.environ["PATH"], "HOME": folder}
+            command = [docker, "-H", f"unix://{directory}/socket", "stack", "deploy", *files]
+            env = VARIABLES | {"PATH": os.environ["PATH"], "HOME": directory}
             subprocess.run(
                 [*command, "--detach", "--resolve-image", "never", "s"],
                 cwd=STACKS,

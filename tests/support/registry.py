@@ -143,9 +143,9 @@ class Registry:
 
 @contextlib.contextmanager
 def running(
-    folder: Path, *, password: bool = False, tokens: "TokenServer | None" = None, port: int = 0
+    directory: Path, *, password: bool = False, tokens: "TokenServer | None" = None, port: int = 0
 ) -> Iterator[Registry]:
-    """Run a registry with its data under `folder` until the block ends.
+    """Run a registry with its data under `directory` until the block ends.
 
     With `tokens`, the registry uses TLS, and clients need a token from this server.
     """
@@ -156,26 +156,26 @@ def running(
     config: dict[str, Any] = {
         "version": 0.1,
         "log": {"level": "error", "accesslog": {"disabled": True}},
-        "storage": {"filesystem": {"rootdirectory": str(folder / "data")}},
+        "storage": {"filesystem": {"rootdirectory": str(directory / "data")}},
         "http": {"addr": host, "secret": "x"},
     }
     if password:
-        (folder / "htpasswd").write_text(_HTPASSWD)
-        config["auth"] = {"htpasswd": {"realm": "test", "path": str(folder / "htpasswd")}}
+        (directory / "htpasswd").write_text(_HTPASSWD)
+        config["auth"] = {"htpasswd": {"realm": "test", "path": str(directory / "htpasswd")}}
     if tokens is not None:
         certificate, key = str(tokens.certificate), str(tokens.key)
         config["http"]["tls"] = {"certificate": certificate, "key": key}
         service = {"realm": tokens.realm, "service": _SERVICE, "issuer": _ISSUER}
         config["auth"] = {"token": {**service, "rootcertbundle": str(tokens.ca)}}
-    (folder / "config.yml").write_text(json.dumps(config))
-    with (folder / "registry.log").open("wb") as log:
+    (directory / "config.yml").write_text(json.dumps(config))
+    with (directory / "registry.log").open("wb") as log:
         process = subprocess.Popen(
-            [BINARY, "serve", str(folder / "config.yml")], stdout=log, stderr=log
+            [BINARY, "serve", str(directory / "config.yml")], stdout=log, stderr=log
         )
     try:
         ca = tokens.ca if tokens else None
         registry = Registry(host, PASSWORD if password else "", ca)
-        _wait(registry, process, folder / "registry.log")
+        _wait(registry, process, directory / "registry.log")
         yield registry
     finally:
         process.kill()
@@ -202,8 +202,8 @@ def _wait(registry: Registry, process: "subprocess.Popen[bytes]", log: Path) -> 
 class TokenServer:
     """A server that gives registry tokens to clients that know the password."""
 
-    def __init__(self, folder: Path) -> None:
-        made = Authority().issue(folder / "tls", "registry")
+    def __init__(self, directory: Path) -> None:
+        made = Authority().issue(directory / "tls", "registry")
         self.ca, self.certificate, self.key = (
             made / name for name in ("ca.pem", "cert.pem", "key.pem")
         )

@@ -1,11 +1,11 @@
 """Writes the files that a release of Shoal stores, for tests of later releases.
 
-    python -m tests.support.release_data FOLDER
+    python -m tests.support.release_data DIRECTORY
 
-It runs a lab machine with the code of the current folder, and creates an object of every kind
-there. FOLDER gets:
+It runs a lab machine with the code of the current directory, and creates an object of every kind
+there. DIRECTORY gets:
 
-    state.tar.xz     state folder of the machine, which is a manager
+    state.tar.xz     state directory of the machine, which is a manager
     locked.tar.xz    its membership after the cluster was locked with the key in `unlock-key`
     worker.tar.xz    the membership of a worker
     cluster.backup   a backup of the cluster, encrypted with the key in `backup-key`
@@ -105,9 +105,9 @@ def shoal(machine: Machine, command: str) -> str:
 
 
 @contextmanager
-def helpers(machine: Machine, folder: Path) -> Iterator[None]:
+def helpers(machine: Machine, directory: Path) -> Iterator[None]:
     """Run a storage plugin and a log server on the machine."""
-    plugin = [fake_csi.__file__, str(machine.run_dir / "csi/fake.sock"), str(folder / "csi")]
+    plugin = [fake_csi.__file__, str(machine.run_dir / "csi/fake.sock"), str(directory / "csi")]
     with ExitStack() as stack:
         for command in (["-P", *plugin], ["-c", LOG_SERVER]):
             process = stack.enter_context(machine.popen([sys.executable, *command]))
@@ -121,17 +121,17 @@ def _knows_plugin(machine: Machine) -> bool:
     return bool(node["Description"].get("CSIInfo"))
 
 
-def fill(machine: Machine, folder: Path) -> None:
+def fill(machine: Machine, directory: Path) -> None:
     """Create an object of every kind on the machine."""
-    (folder / "build").mkdir()
+    (directory / "build").mkdir()
     texts = {"secret": "a secret", "config": "a config", "page": "a page", "build/page": "a page"}
     texts |= {"stack.yml": STACK, "build/Dockerfile": DOCKERFILE}
     for name, text in texts.items():
-        (folder / name).write_text(text)
+        (directory / name).write_text(text)
     files = layer({"hello": File(PROGRAM, 0o755)})
-    image = archive(folder / "hello.tar", "hello:1", [files], {"Entrypoint": ["/hello"]})
+    image = archive(directory / "hello.tar", "hello:1", [files], {"Entrypoint": ["/hello"]})
     machine.api.load(image)
-    for command in COMMANDS.replace("\\\n", "").replace("FOLDER", str(folder)).splitlines():
+    for command in COMMANDS.replace("\\\n", "").replace("FOLDER", str(directory)).splitlines():
         shoal(machine, command)
     sent = machine.state_dir / "containers"
     wait_until(lambda: any(sent.glob("*/forwarded.json")), "the log is sent", 30)
@@ -143,30 +143,30 @@ def _running(machine: Machine) -> int:
     return sum(task["Status"]["State"] == "running" for task in tasks)
 
 
-def pack(folder: Path, archive: Path) -> None:
-    """Write all files of `folder` into `archive`, except pipes, which hold no data."""
-    csi = f"{folder.name}/csi"  # a link to the records of cluster volumes: pack these instead
+def pack(directory: Path, archive: Path) -> None:
+    """Write all files of `directory` into `archive`, except pipes, which hold no data."""
+    csi = f"{directory.name}/csi"  # a link to the records of cluster volumes: pack these instead
 
     def kept(file: tarfile.TarInfo) -> tarfile.TarInfo | None:
         return None if file.isfifo() or (file.name == csi and file.issym()) else file
 
     with tarfile.open(archive, "w:xz") as tar:
-        tar.add(folder, folder.name, filter=kept)
-        if (folder / "csi").is_symlink():
-            tar.add((folder / "csi").resolve(), csi, filter=kept)
+        tar.add(directory, directory.name, filter=kept)
+        if (directory / "csi").is_symlink():
+            tar.add((directory / "csi").resolve(), csi, filter=kept)
 
 
 def main(target: Path) -> None:
-    """Write all archives into the folder `target`."""
+    """Write all archives into the directory `target`."""
     target.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory() as temporary:
-        folder = Path(temporary)
-        cluster = Cluster("release", root=folder)
+        directory = Path(temporary)
+        cluster = Cluster("release", root=directory)
         try:
             cluster.up(1)
             [machine] = cluster.machines
-            with helpers(machine, folder):
-                fill(machine, folder)
+            with helpers(machine, directory):
+                fill(machine, directory)
                 (target / "backup-key").write_text(shoal(machine, "swarm backup-key -q") + "\n")
                 shoal(machine, f"swarm backup --output {target / 'cluster.backup'}")
                 machine.stop_daemon()

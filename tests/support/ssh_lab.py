@@ -57,7 +57,7 @@ class Laptop:
     """Runs `shoal` outside all machines, with an ssh configuration of its own."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.home = cluster.folder / "laptop"
+        self.home = cluster.directory / "laptop"
         self._switch = cluster.switch
         settings = (
             f"IdentityFile {self.home}/key\nIdentitiesOnly yes\nIdentityAgent none\n"
@@ -102,7 +102,7 @@ class Laptop:
 def rent(machine: Machine, laptop: Laptop) -> None:
     """Start a machine without Shoal, on which the laptop's key is accepted."""
     machine.boot()
-    home = machine.folder
+    home = machine.directory
     etc = {
         "passwd": "".join(f"{name}:x:{id}:{id}::/:/bin/sh\n" for name, id in _USERS.items()),
         "group": "".join(f"{name}:x:{id}:\n" for name, id in _USERS.items()),

@@ -7,10 +7,10 @@ program=$(dirname "$0")/../../.venv/bin/traefik
 command -v traefik >/dev/null 2>&1 || [ -x "$program" ] && exit 0
 command -v micromamba >/dev/null 2>&1 || exit 0
 echo "Installing traefik …"
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-if micromamba create -y -q -p "$folder/made" -c conda-forge traefik >"$folder/log" 2>&1; then
-    install "$folder/made/bin/traefik" "$program"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+if micromamba create -y -q -p "$directory/made" -c conda-forge traefik >"$directory/log" 2>&1; then
+    install "$directory/made/bin/traefik" "$program"
 else
-    echo "Cannot install traefik: $(tail -n 1 "$folder/log")"
+    echo "Cannot install traefik: $(tail -n 1 "$directory/log")"
 fi

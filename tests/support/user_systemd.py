@@ -22,23 +22,23 @@ needs_systemd = pytest.mark.skipif(not PROGRAM.exists(), reason="systemd is not 
 class UserSystemd:
     """systemd on `machine`. `units`: contents of more units by name. One has to want shoald."""
 
-    def __init__(self, machine: Machine, folder: Path, units: Mapping[str, str]) -> None:
+    def __init__(self, machine: Machine, directory: Path, units: Mapping[str, str]) -> None:
         machine.boot()
         machine.exec("mount", "-t", "tmpfs", "tmpfs", "/run")
         machine.exec("mkdir", "-p", "/run/systemd/system", "/run/own")
         self._machine = machine
-        unit_folder, programs = folder / "units", folder / "bin"
-        for made in (unit_folder, programs):
+        unit_directory, programs = directory / "units", directory / "bin"
+        for made in (unit_directory, programs):
             made.mkdir()
         for name, text in units.items():
-            (unit_folder / name).write_text(f"{text}\n")
+            (unit_directory / name).write_text(f"{text}\n")
         path = f"PATH={programs}:/usr/sbin:/usr/bin:/sbin:/bin"
         settings = (
             f"WorkingDirectory={_PROJECT}\nEnvironment={path}\nStandardError=append:{machine.log}"
         )
         service = (_PROJECT / "package/shoald.service").read_text()
         command = " ".join(machine.daemon_command())
-        (unit_folder / "shoald.service").write_text(
+        (unit_directory / "shoald.service").write_text(
             service.replace("/usr/bin/shoald --config /etc/shoal/shoald.toml", command)
             .replace("TimeoutStopSec=40", "TimeoutStopSec=1")
             .replace("[Service]", f"[Service]\n{settings}")
@@ -48,7 +48,7 @@ class UserSystemd:
         self._environment = (
             "env",
             "XDG_RUNTIME_DIR=/run/own",
-            f"SYSTEMD_UNIT_PATH={unit_folder}:/usr/lib/systemd/user",
+            f"SYSTEMD_UNIT_PATH={unit_directory}:/usr/lib/systemd/user",
             path,
         )
         self._process = subprocess.Popen(

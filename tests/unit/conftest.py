@@ -1,4 +1,4 @@
-"""Runs the asynchronous tests of this folder in virtual time, except those marked `real_time`.
+"""Runs the asynchronous tests of this directory in virtual time, except those marked `real_time`.
 
 Property-based tests try the same examples in each run, and may be slow on a busy machine.
 """

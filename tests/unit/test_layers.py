@@ -1,4 +1,4 @@
-"""Checks which folders import modules of which other folders (docs/design.md, "Directories")."""
+"""Checks which directories import which others (docs/design.md, "Directories")."""
 
 import ast
 import functools
@@ -59,7 +59,7 @@ def imports(path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("package", sorted(MAY_IMPORT))
-def test_a_folder_imports_only_the_folders_that_it_may(package: str) -> None:
+def test_a_directory_imports_only_the_directories_that_it_may(package: str) -> None:
     for path in sources(package):
         reached = {name.split(".")[0] for name in imports(path)} & OURS
         wrong = reached - MAY_IMPORT[package] - {package}
@@ -91,8 +91,8 @@ def test_the_check_of_imports_finds_a_forbidden_import() -> None:
     assert {"node.api.server.streaming", "asyncio"} <= found
 
 
-def modules_and_folders() -> tuple[dict[str, set[str]], dict[str, set[str]]]:
-    """Return the imports of each module and of each folder.
+def modules_and_directories() -> tuple[dict[str, set[str]], dict[str, set[str]]]:
+    """Return the imports of each module and of each directory.
 
     They include imports inside functions, and those for types.
     """
@@ -102,15 +102,15 @@ def modules_and_folders() -> tuple[dict[str, set[str]], dict[str, set[str]]]:
             parts = path.relative_to(ROOT).with_suffix("").parts
             paths[".".join(parts).removesuffix(".__init__")] = path
     modules: dict[str, set[str]] = {}
-    folders: dict[str, set[str]] = defaultdict(set)
+    directories: dict[str, set[str]] = defaultdict(set)
     for name, path in paths.items():
         modules[name] = set(imported_modules(path, paths)) - {name}
-        here = folder(name, paths[name])
-        folders[here] |= {folder(other, paths[other]) for other in modules[name]} - {here}
-    return modules, folders
+        here = directory(name, paths[name])
+        directories[here] |= {directory(other, paths[other]) for other in modules[name]} - {here}
+    return modules, directories
 
 
-def folder(module: str, path: Path) -> str:
+def directory(module: str, path: Path) -> str:
     return module if path.name == "__init__.py" else module.rpartition(".")[0]
 
 
@@ -134,11 +134,11 @@ def circle(imports: dict[str, set[str]]) -> list[str]:
     return []
 
 
-def test_modules_and_folders_have_no_circular_imports() -> None:
-    modules, folders = modules_and_folders()
+def test_modules_and_directories_have_no_circular_imports() -> None:
+    modules, directories = modules_and_directories()
     assert len(modules) > 500
     assert circle(modules) == []
-    assert circle(folders) == []
+    assert circle(directories) == []
 
 
 def test_the_check_finds_a_circular_import() -> None:

@@ -17,13 +17,13 @@ __all__ = ["lab_allowed"]
 
 @pytest.fixture(scope="session")
 def releases(lab_allowed: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder with the code of the last release. Skips the tests if git lacks it."""
-    folder = tmp_path_factory.mktemp("releases")
+    """Return a directory with the code of the last release. Skips the tests if git lacks it."""
+    directory = tmp_path_factory.mktemp("releases")
     try:
-        release.extract(release.LAST, folder / release.LAST)
+        release.extract(release.LAST, directory / release.LAST)
     except LabError as error:
         pytest.skip(str(error))
-    return folder
+    return directory
 
 
 @pytest.fixture

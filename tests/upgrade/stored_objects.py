@@ -16,10 +16,10 @@ _ACCESS = {"Scope": "multi", "Sharing": "all", "MountVolume": {}}
 
 
 @contextlib.contextmanager
-def storage_plugin(machine: Machine, folder: Path) -> Iterator[None]:
+def storage_plugin(machine: Machine, directory: Path) -> Iterator[None]:
     """Run the storage plugin `fake` on `machine`, which cluster volumes need."""
     socket = machine.run_dir / "csi" / "fake.sock"
-    command = [sys.executable, "-P", fake_csi.__file__, str(socket), str(folder)]
+    command = [sys.executable, "-P", fake_csi.__file__, str(socket), str(directory)]
     with machine.popen(command) as plugin:
         try:
             yield

@@ -95,7 +95,7 @@ remove() {
     until_true "the service answers after a new installation" answers
     apt-get purge -q -y shoal
     expect "a purge deletes all data of Shoal" "$(ls -d /var/lib/shoal /etc/shoal /run/shoal* 2>/dev/null)" ""
-    expect "a purge keeps a folder that a volume mounts" "$(cat /srv/data/table)" rows
+    expect "a purge keeps a directory that a volume mounts" "$(cat /srv/data/table)" rows
 }
 
 if [ -e $before ]; then second_boot; else first_boot; fi

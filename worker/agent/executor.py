@@ -427,7 +427,7 @@ def _last_check(container: "Container") -> str:
 
 
 def has_path(engine: "Engine", path: str) -> bool:
-    """Whether a running container uses the file, folder or device at `path` of this node."""
+    """Whether a running container uses the file, directory or device at `path` of this node."""
     return any(
         any(point.source == path for point in container.record.mounts)
         or any(device.path_on_host == path for device in container.record.host_config.devices or ())

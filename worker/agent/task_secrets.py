@@ -40,8 +40,8 @@ def wanted(task: Task) -> list[Wanted]:
     secrets = [(item.secret_id, item.file, SECRETS) for item in spec.secrets]
     configs = [(item.config_id, item.file, CONFIGS) for item in spec.configs]
     return [
-        Wanted(id, file, file.path(folder))
-        for id, file, folder in (*secrets, *configs)
+        Wanted(id, file, file.path(directory))
+        for id, file, directory in (*secrets, *configs)
         if file is not None
     ]
 

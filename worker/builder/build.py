@@ -60,8 +60,8 @@ class Builder:
     ) -> None:
         """Create the builder of a daemon.
 
-        `running`: a folder for the files of running builds. `mounts`: a folder for the caches of
-        `RUN --mount=type=cache`.
+        `running`: a directory for the files of running builds. `mounts`: a directory for the caches
+        of `RUN --mount=type=cache`.
         """
         self._engine = engine
         self._images = images
@@ -87,7 +87,7 @@ class Builder:
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(_translate_file_errors())
             await stack.enter_async_context(self._images.incoming.keeping_files())
-            # Not in a thread, because a build that is cancelled now could not remove the folder.
+            # Not in a thread, because a build that is cancelled now could not remove the directory.
             workspace = Workspace(self._running)
             stack.callback(self._remove, workspace)
             built_in = read_built_in(request.arguments)
@@ -95,7 +95,7 @@ class Builder:
             stack.callback(context.close)
             text = await _dockerfile_text(request, chunks, context, built_in.keep_git)
             dockerfile = await run_in_thread(lambda: load(text))
-            folders = await self._named_contexts(request, workspace, stack)
+            directories = await self._named_contexts(request, workspace, stack)
             plans = {
                 name: await run_in_thread(partial(_plan, request, dockerfile, name))
                 for name in _platforms(request)
@@ -121,7 +121,7 @@ class Builder:
                     caches=self._caches,
                     workspace=workspace,
                     context=context,
-                    folders=folders,
+                    directories=directories,
                     built_in=built_in,
                 )
                 stages = _Stages(shared, todo, report)
@@ -134,9 +134,9 @@ class Builder:
     async def _named_contexts(
         self, request: Request, workspace: Workspace, stack: contextlib.AsyncExitStack
     ) -> dict[str, contexts.Context]:
-        """Return the folders of --build-context by name. They are closed together with `stack`."""
+        """Return the directories of --build-context by name. They are closed with `stack`."""
         found = {}
-        for name, source in request.folders.items():
+        for name, source in request.directories.items():
             ask = None if isinstance(source, str) else source
             found[name] = contexts.Context(workspace, ask, self._images.proxies)
             stack.callback(found[name].close)
@@ -196,8 +196,8 @@ class Builder:
         return image
 
     async def _hand_out(self, state: State, take: Take) -> None:
-        folders = self._images.folders(state.layers)
-        root = await run_in_thread(lambda: open_image(folders))
+        directories = self._images.directories(state.layers)
+        root = await run_in_thread(lambda: open_image(directories))
         try:
             await take(root)
         finally:
@@ -264,8 +264,8 @@ class _Stages:
         self._shared = shared
         self._plan = todo
         self._report = report
-        folder = shared.workspace.folder
-        self._outputs = {p.stage.number: StageOutput(report, folder) for p in todo.stages}
+        directory = shared.workspace.directory
+        self._outputs = {p.stage.number: StageOutput(report, directory) for p in todo.stages}
         self._done = {number: asyncio.Event() for number in self._outputs}
         self._results: dict[int, Result] = {}
         self._failed = -1
@@ -391,13 +391,13 @@ def _check_names(request: Request, dockerfile: Dockerfile, todo: Plan) -> None:
 
     Raises NotSupported.
     """
-    for name in (*request.images, *request.folders):
+    for name in (*request.images, *request.directories):
         if find(dockerfile, name, len(dockerfile.stages)) is not None:
             raise NotSupported(
                 f"--build-context {name} is not supported: a stage has this name, too"
             )
     for planned in todo.stages:
-        if planned.base.lower() in request.folders:
+        if planned.base.lower() in request.directories:
             raise NotSupported(
                 f"FROM {planned.base} is not supported, because it is a directory: use COPY --from"
             )

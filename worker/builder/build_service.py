@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from worker.builder.request import Request
     from worker.builder.stage_output import Report
 
-# Docker's names for the results of steps, and for the folders of `RUN --mount=type=cache`.
+# Docker's names for the results of steps, and for the directories of `RUN --mount=type=cache`.
 REGULAR, MOUNT = "regular", "exec.cachemount"
 _SHRINK_S = 600.0
 _SHARE = 10  # the build cache may use 1/10 of the disk
@@ -39,11 +39,11 @@ log = logging.getLogger(__name__)
 
 
 class Cached(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a step in the build cache, or the folder of a `RUN --mount=type=cache`.
+    """The result of a step in the build cache, or the directory of a `RUN --mount=type=cache`.
 
     `size`: in bytes, including the layers of removed images that only the build cache still needs.
     `shared`: an image has the last layer of the step's result. `in_use`: a container uses the
-    step's result, or a build uses the folder. Times are seconds since 1970.
+    step's result, or a build uses the directory. Times are seconds since 1970.
     """
 
     key: str
@@ -75,14 +75,14 @@ def _cancel(building: asyncio.Task[str]) -> None:
 class Builds:
     """Runs builds, and lists and prunes the build cache.
 
-    `folder` is for the files of running builds, and for cache mounts. No other code uses it.
+    `directory` is for the files of running builds, and for cache mounts. No other code uses it.
     """
 
-    def __init__(self, engine: Engine, images: Images, clock: Clock, folder: Path) -> None:
+    def __init__(self, engine: Engine, images: Images, clock: Clock, directory: Path) -> None:
         self._engine = engine
         self._images = images
         self._clock = clock
-        self._running, self._mounts = folder / "running", folder / "mounts"
+        self._running, self._mounts = directory / "running", directory / "mounts"
         self._background = BackgroundTasks()
         self._under_way: set[asyncio.Task[str]] = set()
         self._builder: Builder | None = None
@@ -106,8 +106,8 @@ class Builds:
 
     def _clear(self) -> None:
         remove_tree(self._running)
-        for folder in (self._running, self._mounts):
-            folder.mkdir(mode=0o711, parents=True, exist_ok=True)
+        for directory in (self._running, self._mounts):
+            directory.mkdir(mode=0o711, parents=True, exist_ok=True)
 
     async def close(self) -> None:
         """Cancel all builds, and wait until they have ended."""
@@ -196,7 +196,7 @@ class Builds:
             )
             for step in self._images.build_cache
         ]
-        found += await asyncio.to_thread(self._folders, self._busy_mounts())
+        found += await asyncio.to_thread(self._directories, self._busy_mounts())
         return sorted(found, key=lambda one: one.used)
 
     def _count_layers(self, step: Step, counted: set[str]) -> int:
@@ -208,10 +208,12 @@ class Builds:
     def _busy_mounts(self) -> set[str]:
         return self._builder.mounts_in_use() if self._builder is not None else set()
 
-    def _folders(self, busy: set[str]) -> list[Cached]:
+    def _directories(self, busy: set[str]) -> list[Cached]:
         found = []
         for path in self._mounts.glob("mount-*"):
-            with contextlib.suppress(FileNotFoundError):  # the folder was removed in the meantime
+            with contextlib.suppress(
+                FileNotFoundError
+            ):  # the directory was removed in the meantime
                 info = path.stat()
                 one = Cached(
                     key=path.name,
@@ -259,14 +261,17 @@ class Builds:
         return gone, freed
 
     async def _discard(self, mount: Path) -> None:
-        """Delete the folder of a cache mount.
+        """Delete the directory of a cache mount.
 
-        The folder is renamed first, so that a build that begins meanwhile creates a new folder. The
-        caller must not await anything between its check that the folder is unused and this call.
+        The directory is renamed first, so that a build that begins meanwhile creates a new
+        directory. The caller must not await anything between its check that the directory is unused
+        and this call.
         """
-        with tempfile.TemporaryDirectory(dir=self._running, ignore_cleanup_errors=True) as folder:
-            mount.rename(f"{folder}/gone")  # noqa: ASYNC240  no build may start to use it before
-            await asyncio.to_thread(remove_tree, Path(folder))
+        with tempfile.TemporaryDirectory(
+            dir=self._running, ignore_cleanup_errors=True
+        ) as directory:
+            mount.rename(f"{directory}/gone")  # noqa: ASYNC240  no build may start to use it before
+            await asyncio.to_thread(remove_tree, Path(directory))
 
 
 class _CachedLayers:
@@ -283,8 +288,8 @@ class _CachedLayers:
         for diff_id in set(layers) - set(self._sizes):
             layer = layers[diff_id]
             self._sizes[diff_id] = images.layer_size(layer) + layer.blob_size
-        folders = sum(one.size for one in found if one.step is None)
-        self.total = folders + sum(self._sizes[diff_id] for diff_id in layers)
+        directories = sum(one.size for one in found if one.step is None)
+        self.total = directories + sum(self._sizes[diff_id] for diff_id in layers)
 
     def remove(self, step: Step) -> int:
         """Record that `step` was removed, and return how many bytes this frees."""

@@ -45,7 +45,7 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
     caches: Caches
     workspace: Workspace
     context: Context
-    folders: Mapping[str, Context]  # folders of --build-context, by name
+    directories: Mapping[str, Context]  # directories of --build-context, by name
     built_in: BuiltIn = BuiltIn()
     # Images that the build already uses, by name and platform.
     chosen: dict[tuple[str, str], State] = {}
@@ -62,9 +62,9 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
 
     def mounts(self) -> RunMounts:
         """Return a new, empty list for the mounts of one RUN instruction."""
-        folders = self.context.folders
+        directories = self.context.directories
         namespace = self.built_in.cache_namespace
-        return RunMounts(self.workspace, self.caches, self.request.host, folders, namespace)
+        return RunMounts(self.workspace, self.caches, self.request.host, directories, namespace)
 
     async def image(self, name: str, platform: str, output: StageOutput) -> State:
         """Return the image `name`, and pull it if needed.

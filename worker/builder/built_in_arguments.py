@@ -20,9 +20,9 @@ class BuiltIn(msgspec.Struct, frozen=True, kw_only=True):
     """The values of built-in build arguments.
 
     `created`: a fixed time for the image and its history, instead of the present time.
-    `keep_git`: keep the folder .git if the build context is a git repository.
-    `cache_namespace`: only builds with the same value share the folders of `--mount=type=cache`.
-    `hostname`: host name of RUN commands.
+    `keep_git`: keep the directory .git if the build context is a git repository.
+    `cache_namespace`: only builds with the same value share the directories of
+    `--mount=type=cache`. `hostname`: host name of RUN commands.
     """
 
     created: dt.datetime | None = None

@@ -19,7 +19,7 @@ from worker.builder.remote_logins import web_login
 from worker.builder.request import Ask, BuildSession
 from worker.builder.workspace import Workspace
 from worker.dockerfile.parser import MAX_SIZE, decoded
-from worker.engine.filesystem.rootfs import FOLDER, open_inside
+from worker.engine.filesystem.rootfs import DIRECTORY, open_inside
 from worker.engine.filesystem.tar_extractor import Owner, unpack
 from worker.engine.filesystem.tar_pipe import run_in_thread, stream_to_thread
 
@@ -30,7 +30,7 @@ _CHUNK = 1024 * 1024
 
 
 class Context:
-    """The build context: the files for a build, in folders on this node.
+    """The build context: the files for a build, in directories on this node.
 
     Without `ask`, all files come at once. With `ask`, each instruction requests only the files that
     it needs.
@@ -45,43 +45,45 @@ class Context:
         self._asking = asyncio.Lock()
         self._roots: dict[frozenset[str], int] = {}
         self.is_dockerfile = False  # whether the context is a single downloaded Dockerfile
-        self.folders: dict[int, Path] = {}  # paths of the context's folders, by descriptor
+        self.directories: dict[int, Path] = {}  # paths of the context's directories, by descriptor
 
     def close(self) -> None:
-        for root in self.folders:
+        for root in self.directories:
             os.close(root)
 
     async def take_all(self, chunks: AsyncIterator[bytes]) -> int:
-        """Unpack a tar archive, and return the descriptor of the new folder. Raises Invalid."""
+        """Unpack a tar archive, and return the descriptor of the new directory. Raises Invalid."""
         self._roots[_ALL] = await self._unpacked(chunks)
         return self._roots[_ALL]
 
     async def take_remote(
         self, address: str, client: BuildSession, *, keep_git: bool = False
     ) -> int:
-        """Download the files at `address`, and return the descriptor of their folder.
+        """Download the files at `address`, and return the descriptor of their directory.
 
         `address` is the address of a git repository, an archive or a Dockerfile. `keep_git`: keep
-        the repository's folder .git. Raises Invalid, NotSupported, Unavailable.
+        the repository's directory .git. Raises Invalid, NotSupported, Unavailable.
         """
-        folder = await asyncio.to_thread(self._workspace.new)
+        directory = await asyncio.to_thread(self._workspace.new)
         if (wanted := repository(address)) is not None:
-            folder = await check_out(wanted.with_flags("", keep_git), folder, client, self._proxies)
+            directory = await check_out(
+                wanted.with_flags("", keep_git), directory, client, self._proxies
+            )
         else:
             login = await web_login(address, client)
-            file = folder / await download(address, folder, "", "", self._proxies, login)
+            file = directory / await download(address, directory, "", "", self._proxies, login)
             if await asyncio.to_thread(_is_archive, file):
                 return await self.take_all(_read_all(file))
-            file.rename(folder / DEFAULT)
+            file.rename(directory / DEFAULT)
             self.is_dockerfile = True
-        root = os.open(folder, os.O_PATH | os.O_DIRECTORY)
-        self.folders[root], self._roots[_ALL] = folder, root
+        root = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+        self.directories[root], self._roots[_ALL] = directory, root
         return root
 
     async def root(
         self, paths: Sequence[str], say: Callable[[str], Awaitable[None]], used: Used
     ) -> int:
-        """Return the descriptor of a folder with the client's files at `paths`.
+        """Return the descriptor of a directory with the client's files at `paths`.
 
         BuildKit asks for all `used` paths at once, so an instruction can depend on files that only
         another one brings: clients take a name such as `[id].js` for a pattern, and send no
@@ -105,10 +107,10 @@ class Context:
             return self._roots[wanted]
 
     async def _unpacked(self, chunks: AsyncIterator[bytes]) -> int:
-        folder = await asyncio.to_thread(self._workspace.new)
-        await stream_to_thread(chunks, lambda source: _fill(folder, source))
-        root = os.open(folder, os.O_PATH | os.O_DIRECTORY)
-        self.folders[root] = folder
+        directory = await asyncio.to_thread(self._workspace.new)
+        await stream_to_thread(chunks, lambda source: _fill(directory, source))
+        root = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+        self.directories[root] = directory
         return root
 
 
@@ -148,17 +150,17 @@ async def _counted(
     await say(f"transferring context: {size / 1000:.1f} kB\n")
 
 
-def _fill(folder: Path, source: IO[bytes]) -> None:
-    """Unpack a tar archive into `folder`. All files get root as their owner. Raises Invalid."""
-    folder.chmod(0o755)
-    unpack(os.open(folder, os.O_RDONLY | os.O_DIRECTORY), "/", source, False, Owner(0, 0))
+def _fill(directory: Path, source: IO[bytes]) -> None:
+    """Unpack a tar archive into `directory`. All files get root as their owner. Raises Invalid."""
+    directory.chmod(0o755)
+    unpack(os.open(directory, os.O_RDONLY | os.O_DIRECTORY), "/", source, False, Owner(0, 0))
 
 
 def dockerfile(root: int, name: str) -> str:
-    """Return the text of the Dockerfile `name` in the folder `root`. Raises Invalid.
+    """Return the text of the Dockerfile `name` in the directory `root`. Raises Invalid.
 
     Clients send the Dockerfile and the .dockerignore even if the .dockerignore excludes them. In
-    this case, they are deleted from the folder here, so that COPY does not find them.
+    this case, they are deleted from the directory here, so that COPY does not find them.
     """
     text, found = _read(root, name)
     for listing in names(found):
@@ -190,9 +192,9 @@ def _read(root: int, name: str) -> tuple[str, str]:
 
 
 def _remove(root: int, path: str) -> None:
-    folder, _, name = path.rpartition("/")
+    directory, _, name = path.rpartition("/")
     try:
-        fd = open_inside(root, folder or "/", FOLDER)
+        fd = open_inside(root, directory or "/", DIRECTORY)
     except OSError:
         return
     try:

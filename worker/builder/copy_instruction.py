@@ -4,12 +4,12 @@ Its functions block: call them in a thread.
 
 The rules are Docker's:
 
-- If a source is a folder, its content is copied.
-- If the target is a folder or ends with a slash, files are copied into it under their own names.
+- If a source is a directory, its content is copied.
+- If the target is a directory or ends with a slash, files are copied into it under their own names.
   Several files need such a target.
-- A folder that already exists below the target gets the mode and owner of the copied folder, or
-  those of --chmod and --chown. The target itself keeps its mode and owner, and so does a folder
-  that is only on the way to the selected files.
+- A directory that already exists below the target gets the mode and owner of the copied directory,
+  or those of --chmod and --chown. The target itself keeps its mode and owner, and so does a
+  directory that is only on the way to the selected files.
 """
 
 import contextlib
@@ -33,7 +33,7 @@ def write(
 ) -> None:  # fmt: skip
     """Write the layer of a COPY or ADD to the file `path`. Raises Invalid.
 
-    `image`: file descriptor of the root folder of the unfinished image.
+    `image`: file descriptor of the root directory of the unfinished image.
     """
     owner = owner_for(image, do.owner) if do.owner else None
     with path.open("wb") as out, tar_stream(out) as tar:
@@ -49,25 +49,25 @@ def write(
 
 
 def _copy_time(writer: LayerWriter, source: Source, do: Copy, target: str) -> None:
-    """Give the folder `target` the modification time of `source`, if `source` is a folder."""
+    """Give the directory `target` the modification time of `source`, if `source` is a directory."""
     with opened(source.root, source.path) as top:
-        if top.is_folder:
-            writer.folder(target, modified=top.info.st_mtime, mode=mode_of_parents(do.mode))
+        if top.is_directory:
+            writer.directory(target, modified=top.info.st_mtime, mode=mode_of_parents(do.mode))
 
 
 def _place(writer: LayerWriter, do: Copy, target: str, several: bool, name: str) -> tuple[str, str]:
-    """Return the folder and the name for the copy of the file `name`, and create the folder."""
+    """Create the directory for the copy of the file `name`. Return it and the copy's name."""
     if not _is_into(writer, do, target, several):
         target, _, name = writer.resolved(target).rpartition("/")
-    return writer.folder(target, mode=mode_of_parents(do.mode)), name
+    return writer.directory(target, mode=mode_of_parents(do.mode)), name
 
 
 def _is_into(writer: LayerWriter, do: Copy, target: str, several: bool) -> bool:
-    """Whether `target` is the folder for the copied file, and not the path of the copy itself.
+    """Whether `target` is the directory for the copied file, and not the path of the copy itself.
 
-    Raises Invalid if there are several sources, but `target` is not a folder.
+    Raises Invalid if there are several sources, but `target` is not a directory.
     """
-    if target.endswith("/") or do.parents or writer.is_folder(target):
+    if target.endswith("/") or do.parents or writer.is_directory(target):
         return True
     if several:
         raise Invalid(
@@ -77,32 +77,32 @@ def _is_into(writer: LayerWriter, do: Copy, target: str, several: bool) -> bool:
     return False
 
 
-def folders(path: Path, image: int, wanted: Sequence[str], owner: str, now: int) -> None:
-    """Write a layer with the folders in `wanted` that are missing in the image."""
+def directories(path: Path, image: int, wanted: Sequence[str], owner: str, now: int) -> None:
+    """Write a layer with the directories in `wanted` that are missing in the image."""
     with path.open("wb") as out, tar_stream(out) as tar:
         account = None
         with contextlib.suppress(Invalid):  # the user does not exist yet; a later RUN may create it
             account = owner_for(image, owner) if owner else None
         writer = LayerWriter(image, tar, now, account, None)
-        for folder in wanted:
-            if not writer.is_folder(folder):
-                writer.folder(posixpath.normpath(f"/{folder}"))
+        for directory in wanted:
+            if not writer.is_directory(directory):
+                writer.directory(posixpath.normpath(f"/{directory}"))
 
 
 def _write_source(
     writer: LayerWriter, source: Source, do: Copy, target: str, several: bool
 ) -> None:
     with opened(source.root, source.path) as top:
-        places: dict[str, str] = {}  # where the source's folders are in the image
+        places: dict[str, str] = {}  # where the source's directories are in the image
         for entry in entries(source, top, do):
             above, _, name = entry.path.rpartition("/")
-            if not top.is_folder:
+            if not top.is_directory:
                 if not (source.packed and _unpack(writer, top, target)):
                     writer.add(top, *_place(writer, do, target, several, source.name))
             elif not entry.path:
-                places[""] = writer.folder(target, mode=mode_of_parents(do.mode))
-            elif entry.is_folder:
-                places[entry.path] = writer.add_folder(entry, places[above], name)
+                places[""] = writer.directory(target, mode=mode_of_parents(do.mode))
+            elif entry.is_directory:
+                places[entry.path] = writer.add_directory(entry, places[above], name)
             else:
                 writer.add(entry, places[above], name)
 
@@ -114,7 +114,7 @@ def _unpack(writer: LayerWriter, entry: Entry, target: str) -> bool:
     with open_file(entry.fd) as file:
         if not is_archive(file):
             return False
-        writer.add_archive(file, entry.info.st_size, writer.folder(target))
+        writer.add_archive(file, entry.info.st_size, writer.directory(target))
     return True
 
 

@@ -103,7 +103,7 @@ def _digest(found: Sequence[Source], do: Copy) -> str:
     for source in found:
         try:
             with opened(source.root, source.path) as top:
-                kind, name = ("dir", "") if top.is_folder else ("file", source.name)
+                kind, name = ("dir", "") if top.is_directory else ("file", source.name)
                 total = digest(entries(source, top, do), bool(do.stage))
         except FileNotFoundError:
             raise _missing(do, source.path) from None
@@ -121,7 +121,7 @@ def entries(source: Source, top: Entry, do: Copy) -> Iterator[Entry]:
         excluded = DockerIgnore("\n".join(do.exclude))
     except ValueError as error:
         raise Invalid(f"--exclude: {error}") from error
-    if not top.is_folder:
+    if not top.is_directory:
         if source.name not in excluded:
             yield top
         return
@@ -139,7 +139,7 @@ def entries(source: Source, top: Entry, do: Copy) -> Iterator[Entry]:
             yield from (parent._replace(is_implied=True) for parent in parents)
             parents.clear()
             yield entry
-        elif entry.is_folder:
+        elif entry.is_directory:
             parents.append(entry)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from common.errors import Invalid
 
-# Returns a file's new mode. Arguments: the old mode, and whether the file is a folder.
+# Returns a file's new mode. Arguments: the old mode, and whether the file is a directory.
 Change = Callable[[int, bool], int]
 
 _CLAUSE = re.compile(r"([ugoa]*)((?:[-+=](?:[ugo]|[rwxXst]*))+)")
@@ -26,14 +26,14 @@ def read_mode(text: str) -> Change | None:
                 "and 07777"
             )
         mode = int(text, 8)
-        return lambda before, is_folder: mode
+        return lambda before, is_directory: mode
     clauses = [_CLAUSE.fullmatch(clause) for clause in text.split(",")]
     if None in clauses:
         raise Invalid(f"--chmod={text[:80]} is not valid: write it as 755 or u=rwX,go=rX")
     found = [(each[1], _ACTION.findall(each[2])) for each in clauses if each is not None]
 
-    def change(before: int, is_folder: bool) -> int:
-        mode, is_executable = before, is_folder or before & _ANY_EXECUTE != 0
+    def change(before: int, is_directory: bool) -> int:
+        mode, is_executable = before, is_directory or before & _ANY_EXECUTE != 0
         for who, actions in found:
             for sign, letters in actions:
                 mode = _changed(mode, is_executable, who or "a", sign, letters)
@@ -43,11 +43,12 @@ def read_mode(text: str) -> Change | None:
 
 
 def mode_of_parents(text: str) -> int:
-    """Return the mode for missing parent folders that a copy with `--chmod` creates.
+    """Return the mode for missing parent directories that a copy with `--chmod` creates.
 
-    Docker gives these folders the mode of the files, without special bits, and lets only the owner
-    write. With a mode such as 644, only root could then open the files. So here, everybody who has
-    read permission for a folder can also enter it. If `text` is not octal, the mode is 755.
+    Docker gives these directories the mode of the files, without special bits, and lets only the
+    owner write. With a mode such as 644, only root could then open the files. So here, everybody
+    who has read permission for a directory can also enter it. If `text` is not octal, the mode is
+    755.
     """
     if not re.fullmatch(r"[0-7]+", text):
         return 0o755
@@ -58,7 +59,8 @@ def mode_of_parents(text: str) -> int:
 def _changed(mode: int, is_executable: bool, who: str, sign: str, letters: str) -> int:
     """Return a file's mode after one action, such as `u=rwX`, by the rules of BuildKit.
 
-    `is_executable`: whether somebody could execute the file or enter the folder before all actions.
+    `is_executable`: whether somebody could execute the file or enter the directory before all
+    actions.
     """
     whose = set("ugo" if "a" in who else who)
     bits = mask = 0

@@ -2,9 +2,9 @@
 
 Its functions block: call them in a thread.
 
-The argument `root` is the descriptor of a folder: the unpacked build context, or the root folder of
-an image. The files in it may be hostile, such as links to files of this machine. So the kernel
-resolves each path inside of `root` (openat2), and only regular files are read.
+The argument `root` is the descriptor of a directory: the unpacked build context, or the root
+directory of an image. The files in it may be hostile, such as links to files of this machine. So
+the kernel resolves each path inside of `root` (openat2), and only regular files are read.
 """
 
 import contextlib
@@ -18,19 +18,19 @@ from typing import NamedTuple
 
 from common.docker.dockerignore import glob
 from common.errors import Invalid
-from worker.engine.filesystem.rootfs import FOLDER, open_inside, reopen, true_path
+from worker.engine.filesystem.rootfs import DIRECTORY, open_inside, reopen, true_path
 from worker.engine.filesystem.tar_writer import header
 
 _LOOK = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 _NOWHERE = (errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
-_MAX_DEPTH = 400  # maximum depth of folders; each level needs descriptors and a function call
+_MAX_DEPTH = 400  # maximum depth of directories; each level needs descriptors and a function call
 
 
 class Entry(NamedTuple):
-    """A file or folder to copy.
+    """A file or directory to copy.
 
-    `path` is relative to the copied folder; "" for this folder itself. `is_implied`: whether it
-    is a folder that is only copied because of files in it.
+    `path` is relative to the copied directory; "" for this directory itself. `is_implied`: whether
+    it is a directory that is only copied because of files in it.
     """
 
     path: str
@@ -39,7 +39,7 @@ class Entry(NamedTuple):
     is_implied: bool = False
 
     @property
-    def is_folder(self) -> bool:
+    def is_directory(self) -> bool:
         return stat.S_ISDIR(self.info.st_mode)
 
 
@@ -52,9 +52,9 @@ def matches(root: int, pattern: str) -> list[str]:
     for part in filter(None, pattern.split("/")):
         fits = glob(part)
         found = [
-            f"{folder}/{name}".lstrip("/")
-            for folder in found
-            for name in _names(root, folder)
+            f"{directory}/{name}".lstrip("/")
+            for directory in found
+            for name in _names(root, directory)
             if fits.match(name)
         ]
     return found
@@ -64,7 +64,7 @@ def is_directory(root: int, path: str) -> bool:
     """Whether `path` is a directory, or a link to one."""
     try:
         with opened(root, path) as found:
-            return found.is_folder
+            return found.is_directory
     except FileNotFoundError:
         return False
 
@@ -75,10 +75,10 @@ def exists(root: int, path: str) -> bool:
     return name in _names(root, above)
 
 
-def _names(root: int, folder: str) -> list[str]:
+def _names(root: int, directory: str) -> list[str]:
     try:
-        fd = open_inside(root, folder or "/", FOLDER)
-    except OSError:  # not a folder
+        fd = open_inside(root, directory or "/", DIRECTORY)
+    except OSError:  # not a directory
         return []
     try:
         return sorted(os.listdir(fd))
@@ -110,23 +110,23 @@ def inner_path(root: int, fd: int) -> str:
 
 
 def walk(top: Entry, visit: Callable[[str], bool] = lambda path: True) -> Iterator[Entry]:
-    """Yield `top` and everything below it, folders before their content.
+    """Yield `top` and everything below it, directories before their content.
 
     Whiteouts are left out, and so are the paths that `visit` refuses, with their content. The
     descriptor of an entry is only valid until an entry that is not below it is requested.
     """
     yield top
-    if top.is_folder:
+    if top.is_directory:
         yield from _below(top, visit, 0)
 
 
-def _below(folder: Entry, visit: Callable[[str], bool], depth: int) -> Iterator[Entry]:
+def _below(directory: Entry, visit: Callable[[str], bool], depth: int) -> Iterator[Entry]:
     if depth > _MAX_DEPTH:
-        raise Invalid(f"{folder.path[:80]}… is more than {_MAX_DEPTH} directories deep")
-    listing = os.open(".", FOLDER | os.O_CLOEXEC, dir_fd=folder.fd)
+        raise Invalid(f"{directory.path[:80]}… is more than {_MAX_DEPTH} directories deep")
+    listing = os.open(".", DIRECTORY | os.O_CLOEXEC, dir_fd=directory.fd)
     try:
         for name in sorted(os.listdir(listing)):
-            path = f"{folder.path}/{name}".lstrip("/")
+            path = f"{directory.path}/{name}".lstrip("/")
             if not visit(path):
                 continue
             fd = os.open(name, _LOOK, dir_fd=listing)
@@ -135,7 +135,7 @@ def _below(folder: Entry, visit: Callable[[str], bool], depth: int) -> Iterator[
                 if _is_whiteout(entry.info):
                     continue
                 yield entry
-                if entry.is_folder:
+                if entry.is_directory:
                     yield from _below(entry, visit, depth + 1)
             finally:
                 os.close(fd)
@@ -163,7 +163,7 @@ def digest(entries: Iterator[Entry], with_owner: bool) -> str:
         if member is None:
             continue
         owner = (member.uid, member.gid) if with_owner else ()
-        mode = member.mode if entry.path or not entry.is_folder else 0
+        mode = member.mode if entry.path or not entry.is_directory else 0
         told = (entry.path, member.type, mode, member.size, member.linkname, owner)
         total.update(f"{told!r}{sorted(member.pax_headers.items())!r}\0".encode("utf-8", "replace"))
         if entry.is_implied:

@@ -34,13 +34,14 @@ _ONLY_ALL = re.compile(r"shallow|remote ref|not our ref|unadvertised")
 class Repository(msgspec.Struct, frozen=True):
     """The address of a git repository, and what a build needs from it.
 
-    `ref`: a branch, tag or commit; "" for the default branch. `folder`: the needed folder; "" for
-    all. `checksum`: the expected beginning of the commit's id. `keep_git`: keep the folder .git.
+    `ref`: a branch, tag or commit; "" for the default branch. `directory`: the needed directory; ""
+    for all. `checksum`: the expected beginning of the commit's id. `keep_git`: keep the directory
+    .git.
     """
 
     url: str
     ref: str = ""
-    folder: str = ""
+    directory: str = ""
     checksum: str = ""
     keep_git: bool = False
     submodules: bool = True
@@ -63,7 +64,7 @@ class Repository(msgspec.Struct, frozen=True):
 
 
 def repository(text: str) -> Repository | None:
-    """Parse a repository's address: URL#REF:FOLDER or URL?ref=REF&subdir=FOLDER.
+    """Parse a repository's address: URL#REF:DIRECTORY or URL?ref=REF&subdir=DIRECTORY.
 
     Return None for other addresses. Raises Invalid, and NotSupported for SSH.
     """
@@ -76,8 +77,8 @@ def repository(text: str) -> Repository | None:
         return None
     address, _, part = text.partition("#")
     url, _, query = address.partition("?")
-    ref, _, folder = part.partition(":")
-    found = _queried(Repository(url if "://" in url else f"https://{url}", ref, folder), query)
+    ref, _, directory = part.partition(":")
+    found = _queried(Repository(url if "://" in url else f"https://{url}", ref, directory), query)
     if found.ref.startswith("-"):
         raise Invalid(f"{found.ref[:200]!r} is not a branch, tag or commit")
     return found
@@ -109,7 +110,7 @@ def _queried(plain: Repository, query: str) -> Repository:
     return Repository(
         plain.url,
         _only(refs, "ref"),
-        _only([plain.folder, given.get("subdir", "")], "subdir"),
+        _only([plain.directory, given.get("subdir", "")], "subdir"),
         given.get("checksum", ""),
         docker_values.boolean(given.get("keep-git-dir", "false")) is not False,
         docker_values.boolean(given.get("submodules", "true")) is not False,
@@ -137,7 +138,7 @@ def _check_commit(checksum: str) -> None:
 async def check_out(
     wanted: Repository, into: Path, client: BuildSession, proxies: Proxies = _NO_PROXIES
 ) -> Path:
-    """Check a repository out into the empty folder `into`, and return the wanted folder.
+    """Check a repository out into the empty directory `into`, and return the wanted directory.
 
     Raises Invalid, Unavailable.
     """
@@ -161,7 +162,7 @@ async def check_out(
             raise Invalid(f"expected checksum to match {wanted.checksum}, got {commit}")
     if wanted.submodules and (into / ".gitmodules").exists():
         await git.run("submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
-    return await asyncio.to_thread(_part, into, wanted.folder, wanted.keep_git)
+    return await asyncio.to_thread(_part, into, wanted.directory, wanted.keep_git)
 
 
 async def environment(wanted: Repository, client: BuildSession) -> dict[str, str]:
@@ -193,17 +194,17 @@ async def environment(wanted: Repository, client: BuildSession) -> dict[str, str
 
 
 class _Git:
-    """Runs `git` in one folder."""
+    """Runs `git` in one directory."""
 
-    def __init__(self, folder: Path, env: Mapping[str, str]) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, env: Mapping[str, str]) -> None:
+        self._directory = directory
         self._env = env
 
     async def run(self, *words: str) -> str:
         """Run git, and return its output. Raises Unavailable with git's error message."""
         try:
             program = await asyncio.create_subprocess_exec(
-                "git", "-C", str(self._folder), *words,
+                "git", "-C", str(self._directory), *words,
                 env=self._env,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE,
@@ -233,14 +234,14 @@ class _Git:
         raise Invalid(f"{ref[:200]!r} is not a branch, tag or commit of the repository")
 
 
-def _part(whole: Path, folder: str, keep_git: bool) -> Path:
-    """Return the path of `folder` in the repository at `whole`. Raises Invalid.
+def _part(whole: Path, directory: str, keep_git: bool) -> Path:
+    """Return the path of `directory` in the repository at `whole`. Raises Invalid.
 
-    Without `keep_git`, remove the folder .git.
+    Without `keep_git`, remove the directory .git.
     """
     if not keep_git:
         shutil.rmtree(whole / ".git")
-    part = (whole / folder.strip("/")).resolve()
+    part = (whole / directory.strip("/")).resolve()
     if not part.is_relative_to(whole.resolve()) or not part.is_dir():
-        raise Invalid(f"{folder[:200]!r} is not a directory of the repository")
+        raise Invalid(f"{directory[:200]!r} is not a directory of the repository")
     return part

@@ -41,13 +41,13 @@ def is_remote(text: str) -> bool:
 
 async def download(
     url: str,
-    folder: Path,
+    directory: Path,
     checksum: str,
     target: str,
     proxies: Proxies = _NO_PROXIES,
     login: str = "",
 ) -> str:
-    """Download a file into `folder`, and return its name.
+    """Download a file into `directory`, and return its name.
 
     The file gets the modification time that the server reports, or else 1970. `login`: the
     Authorization header. `target`: the file's path in the image. If this path ends with a slash,
@@ -61,9 +61,9 @@ async def download(
         if target.endswith("/"):
             raise Invalid(f"cannot determine filename for source {url}")
         name = "__unnamed__"
-    path, total = folder / name, hashlib.sha256()
+    path, total = directory / name, hashlib.sha256()
     async with _answer(url, proxies, login) as answer:
-        with full_disk(folder), path.open("wb") as out:
+        with full_disk(directory), path.open("wb") as out:
             async for chunk in answer.content.iter_chunked(_CHUNK):
                 total.update(chunk)
                 await asyncio.to_thread(out.write, chunk)

@@ -107,7 +107,7 @@ def foreign_platform(state: State) -> str:
 def with_path(base: State) -> State:
     """Return `base` with a default PATH if it has none, except for Windows.
 
-    Without this, `ENV PATH=/opt/bin:$PATH` would remove the usual folders from the PATH.
+    Without this, `ENV PATH=/opt/bin:$PATH` would remove the usual directories from the PATH.
     """
     found = base.settings.get("Env") or []
     if base.config.get("os") == "windows" or any(line.startswith("PATH=") for line in found):

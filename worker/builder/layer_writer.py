@@ -1,7 +1,7 @@
 """Writes the layer of a COPY, ADD or WORKDIR as a tar archive.
 
 Its functions block: call them in a thread. The files of the image do not change. They are only
-read, to resolve symbolic links and to copy the attributes of folders into the layer.
+read, to resolve symbolic links and to copy the attributes of directories into the layer.
 """
 
 import io
@@ -35,7 +35,7 @@ class LayerWriter:
         owner: Owner | None,
         mode: Change | None,
     ) -> None:
-        """Prepare a layer. `image` is the descriptor of the image's root folder.
+        """Prepare a layer. `image` is the descriptor of the image's root directory.
 
         `owner` and `mode` replace the owners and modes of the files.
         """
@@ -44,9 +44,12 @@ class LayerWriter:
         self._now = now
         self._owner = owner
         self._mode = mode
-        # The folders in the layer: path -> the group that new folders inherit, if it is setgid.
-        self._folders: dict[str, int | None] = {"": None}
-        self._new: set[str] = set()  # paths of the folders in the layer that are not in the image
+        # The directories in the layer: path -> the group that new directories inherit, if it is
+        # setgid.
+        self._directories: dict[str, int | None] = {"": None}
+        self._new: set[str] = (
+            set()
+        )  # paths of the directories in the layer that are not in the image
         # The files and links in the layer: path -> target of a symbolic link, "" for other files.
         self._files: dict[str, str] = {}
         # The files to which hard links can lead: device and inode -> path, and the reverse.
@@ -58,43 +61,43 @@ class LayerWriter:
         self._links.clear()
         self._inodes.clear()
 
-    def is_folder(self, path: str) -> bool:
-        """Whether the image or this layer has a folder at `path`, or a link to a folder."""
+    def is_directory(self, path: str) -> bool:
+        """Whether the image or this layer has a directory at `path`, or a link to a directory."""
         path = self.resolved(path)
-        return path in self._folders or self._is_true_folder(path)
+        return path in self._directories or self._is_true_directory(path)
 
     def resolved(self, path: str) -> str:
         """Return where `path` leads, even if nothing is there yet. Raises Invalid."""
         return self._inside("", path, follow_last=True)
 
-    def folder(self, path: str, modified: float | None = None, mode: int = 0o755) -> str:
-        """Return the real path of the folder `path`, and create the missing folders with `mode`.
+    def directory(self, path: str, modified: float | None = None, mode: int = 0o755) -> str:
+        """Return the real path of the directory `path`, and create what is missing with `mode`.
 
-        With `modified`, the folder gets this time, unless it is in the layer already. Raises
+        With `modified`, the directory gets this time, unless it is in the layer already. Raises
         Invalid if `path` leads to a file of the image or the layer.
         """
         path = self.resolved(path)
         for above in itertools.accumulate(path.split("/"), posixpath.join):
-            if above not in self._folders:
-                member = self._from_image(above) or self._new_folder(above, mode)
+            if above not in self._directories:
+                member = self._from_image(above) or self._new_directory(above, mode)
                 if above == path and modified is not None:
                     member.mtime = modified
                 self._append(member, None)
         return path
 
-    def add_folder(self, entry: Entry, folder: str, name: str) -> str:
-        """Add a folder with the attributes of `entry`, and return its real path. Raises Invalid.
+    def add_directory(self, entry: Entry, directory: str, name: str) -> str:
+        """Add a directory with the attributes of `entry`, and return its real path. Raises Invalid.
 
-        `folder` is a path that the method `folder` has returned.
+        `directory` is a path that the method `directory` has returned.
         """
-        path = f"{folder}/{name}".lstrip("/")
+        path = f"{directory}/{name}".lstrip("/")
         if path in self._files:
             raise Invalid(f"cannot copy to non-directory: /{path}")
         path = self.resolved(path)
-        self.folder(posixpath.dirname(path))
-        is_new = path not in self._folders and self._from_image(path) is None
+        self.directory(posixpath.dirname(path))
+        is_new = path not in self._directories and self._from_image(path) is None
         if not path or (entry.is_implied and not is_new):
-            return self.folder(path)
+            return self.directory(path)
         if is_new:
             self._new.add(path)
         member = header(entry.fd, entry.info, path)
@@ -103,19 +106,19 @@ class LayerWriter:
         self._write(member, None)
         return path
 
-    def _link(self, folder: str, name: str) -> str:
-        """Return the target of the symbolic link `name` in `folder`, or "" if it is none."""
-        target = self._files.get(f"{folder}/{name}".lstrip("/"))
-        if target is not None or folder in self._new:
+    def _link(self, directory: str, name: str) -> str:
+        """Return the target of the symbolic link `name` in `directory`, or "" if it is none."""
+        target = self._files.get(f"{directory}/{name}".lstrip("/"))
+        if target is not None or directory in self._new:
             return target or ""
         try:
-            with opened(self._image, folder) as found:
+            with opened(self._image, directory) as found:
                 return os.readlink(name, dir_fd=found.fd)
         except OSError:
             return ""
 
     def _from_image(self, path: str) -> tarfile.TarInfo | None:
-        """Return the header of the image's folder at a real path; None if nothing is there.
+        """Return the header of the image's directory at a real path; None if nothing is there.
 
         Raises Invalid if a file is there.
         """
@@ -123,17 +126,17 @@ class LayerWriter:
             return None
         try:
             with opened(self._image, path) as found:
-                if not found.is_folder:
+                if not found.is_directory:
                     raise Invalid(f"cannot copy to non-directory: /{path}")
                 return header(found.fd, found.info, path)
         except FileNotFoundError:
             return None
 
-    def _new_folder(self, path: str, mode: int) -> tarfile.TarInfo:
-        """Return the header of a folder as mkdir and then chown would leave it."""
+    def _new_directory(self, path: str, mode: int) -> tarfile.TarInfo:
+        """Return the header of a directory as mkdir and then chown would leave it."""
         member = tarfile.TarInfo(path)
         member.type, member.mode, member.mtime = tarfile.DIRTYPE, mode, self._now
-        if (group := self._folders[posixpath.dirname(path)]) is not None:
+        if (group := self._directories[posixpath.dirname(path)]) is not None:
             member.mode, member.gid = mode | stat.S_ISGID, group
         if self._owner is not None:
             member.uid, member.gid = self._owner
@@ -143,18 +146,18 @@ class LayerWriter:
     def _mode_of(self, member: tarfile.TarInfo) -> int:
         return self._mode(member.mode, member.isdir()) if self._mode else member.mode
 
-    def add(self, entry: Entry, folder: str, name: str) -> None:
+    def add(self, entry: Entry, directory: str, name: str) -> None:
         """Add a file to the layer. Raises Invalid.
 
-        `folder` is a path that the method `folder` has returned.
+        `directory` is a path that the method `directory` has returned.
         """
-        path = f"{folder}/{name}".lstrip("/")
+        path = f"{directory}/{name}".lstrip("/")
         member = header(entry.fd, entry.info, path)
         if member is None:
             return  # a socket, which layers cannot contain
         if not member.issym():
             member.mode = self._mode_of(member)
-        self._check_no_folder(folder, name)
+        self._check_no_directory(directory, name)
         if not member.isreg():
             self._write(member, None)
             return
@@ -168,19 +171,19 @@ class LayerWriter:
         if entry.info.st_nlink > 1:
             self._links[inode], self._inodes[path] = path, inode
 
-    def add_text(self, text: bytes, folder: str, name: str) -> None:
+    def add_text(self, text: bytes, directory: str, name: str) -> None:
         """Add a file whose content is a text in the Dockerfile. Raises Invalid."""
-        self._check_no_folder(folder, name)
-        member = tarfile.TarInfo(f"{folder}/{name}".lstrip("/"))
+        self._check_no_directory(directory, name)
+        member = tarfile.TarInfo(f"{directory}/{name}".lstrip("/"))
         member.size, member.mtime = len(text), self._now
         member.mode = 0o644
         member.mode = self._mode_of(member)
         self._write(member, io.BytesIO(text))
 
-    def add_archive(self, source: IO[bytes], size: int, folder: str) -> None:
-        """Unpack an archive of `size` bytes into `folder` in the layer. Raises Invalid.
+    def add_archive(self, source: IO[bytes], size: int, directory: str) -> None:
+        """Unpack an archive of `size` bytes into `directory` in the layer. Raises Invalid.
 
-        As in Docker, files below a symbolic link go to its target, and existing folders get the
+        As in Docker, files below a symbolic link go to its target, and existing directories get the
         attributes of those in the archive.
         """
         left = most_bytes(size)
@@ -193,18 +196,18 @@ class LayerWriter:
                             "the archive unpacks to more than 100 times its size; unpack it "
                             "yourself, and copy the files"
                         )
-                    self._add_member(archive, member, folder)
+                    self._add_member(archive, member, directory)
         except (tarfile.TarError, EOFError, ValueError, OverflowError) as error:
             raise Invalid(f"the archive is damaged: {error}") from error
 
     def _add_member(self, archive: tarfile.TarFile, member: tarfile.TarInfo, top: str) -> None:
         clean = _clean(member.name)
         path = self._inside(top, clean, follow_last=False)
-        # As in Docker, a folder replaces an earlier file of the archive with the same name.
+        # As in Docker, a directory replaces an earlier file of the archive with the same name.
         if member.isdir() and self._files.get(path) != "":
             path = self._inside(top, clean, follow_last=True)
         if path == top:
-            return  # the target folder keeps its attributes
+            return  # the target directory keeps its attributes
         made = tarfile.TarInfo(path)
         for field in ("type", "mode", "uid", "gid", "mtime", "size", "devmajor", "devminor"):
             setattr(made, field, getattr(member, field))
@@ -212,21 +215,21 @@ class LayerWriter:
         made.pax_headers = {k: v for k, v in member.pax_headers.items() if k.startswith(_XATTR)}
         if member.islnk():
             made.linkname = self._inside(top, _clean(member.linkname), follow_last=False)
-        folder, _, name = path.rpartition("/")
-        self.folder(folder)
+        directory, _, name = path.rpartition("/")
+        self.directory(directory)
         if member.isdir():
-            if not self._is_true_folder(path):
+            if not self._is_true_directory(path):
                 self._new.add(path)
             self._write(made, None)
             return
-        self._check_no_folder(folder, name)
+        self._check_no_directory(directory, name)
         self._write(made, archive.extractfile(member) if member.isreg() else None)
 
     def _inside(self, top: str, path: str, *, follow_last: bool) -> str:
-        """Return where `path` leads in the folder `top`, without symbolic links. Raises Invalid.
+        """Return where `path` leads in the directory `top`, without symbolic links. Raises Invalid.
 
-        As in Docker, links are followed as if `top` were the root folder, so none leads out of it.
-        `follow_last`: whether to follow the last part of `path`, too.
+        As in Docker, links are followed as if `top` were the root directory, so none leads out of
+        it. `follow_last`: whether to follow the last part of `path`, too.
         """
         place, parts, links = top, path.split("/")[::-1], 0
         while parts:
@@ -238,7 +241,7 @@ class LayerWriter:
             here = f"{place}/{name}".lstrip("/")
             if here.count("/") >= MAX_DEPTH:
                 raise Invalid(f"{path[:80]!r}… is more than {MAX_DEPTH} directories deep")
-            if here in self._folders or not (parts or follow_last):
+            if here in self._directories or not (parts or follow_last):
                 place = here
             elif target := self._link(place, name):
                 links += 1
@@ -254,16 +257,16 @@ class LayerWriter:
                 place = here
         return place
 
-    def _check_no_folder(self, folder: str, name: str) -> None:
-        """Raise Invalid if a file `name` in `folder` would replace a folder."""
-        path = f"{folder}/{name}".lstrip("/")
-        if path in self._new or (folder not in self._new and self._is_true_folder(path)):
+    def _check_no_directory(self, directory: str, name: str) -> None:
+        """Raise Invalid if a file `name` in `directory` would replace a directory."""
+        path = f"{directory}/{name}".lstrip("/")
+        if path in self._new or (directory not in self._new and self._is_true_directory(path)):
             raise Invalid(f"cannot overwrite directory /{path} with a file")
 
-    def _is_true_folder(self, path: str) -> bool:
+    def _is_true_directory(self, path: str) -> bool:
         try:
             with opened(self._image, path) as found:
-                return found.is_folder and inner_path(self._image, found.fd) == path
+                return found.is_directory and inner_path(self._image, found.fd) == path
         except OSError:
             return False
 
@@ -286,7 +289,7 @@ class LayerWriter:
         if (inode := self._inodes.pop(member.name, None)) is not None:
             del self._links[inode]  # no later file may become a hard link to the one replaced here
         if member.isdir():
-            self._folders[member.name] = member.gid if member.mode & stat.S_ISGID else None
+            self._directories[member.name] = member.gid if member.mode & stat.S_ISGID else None
         else:
             self._files[member.name] = member.linkname if member.issym() else ""
         self._tar.addfile(member, content)

@@ -69,7 +69,7 @@ class ClientWithLogins:
 # A function that requests files from the client. It gets their paths ("." for all files), and
 # yields a tar archive.
 Ask = Callable[[Collection[str]], AsyncIterator[bytes]]
-# A function that receives the files of an image, as the descriptor of their root folder.
+# A function that receives the files of an image, as the descriptor of their root directory.
 Take = Callable[[int], Awaitable[None]]
 
 
@@ -84,8 +84,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     - `allowed`: the entitlements that the user has granted with --allow, such as network.host.
     - `take`: a function that receives the files of the built image.
     - `keep`: whether to store the result as an image.
-    - `images` and `folders`: the values of --build-context, by name in lower case. A value in
-      `folders` is an address, or a function that requests the files.
+    - `images` and `directories`: the values of --build-context, by name in lower case. A value in
+      `directories` is an address, or a function that requests the files.
     """
 
     dockerfile: str = "Dockerfile"
@@ -100,7 +100,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     pull: bool = False  # pull base images again, even if they exist here
     cache_from: tuple[str, ...] = ()
     images: Mapping[str, str] = {}
-    folders: Mapping[str, Ask | str] = {}
+    directories: Mapping[str, Ask | str] = {}
     platform: str = ""
     host: HostConfig = HostConfig()
     allowed: frozenset[str] = frozenset()

@@ -70,8 +70,8 @@ async def container(
 ) -> AsyncIterator[str]:
     """Create a container of the unfinished image for the command `words`, and yield its id.
 
-    The container is removed at the end of the context. The image's volumes are ordinary folders in
-    it, so that their files become part of the layer.
+    The container is removed at the end of the context. The image's volumes are ordinary directories
+    in it, so that their files become part of the layer.
     """
     settings, variables = state.settings, {**arguments, **secrets.variables}
     plain = State(raw=json.dumps({**state.config, "config": {}}).encode(), layers=state.layers)

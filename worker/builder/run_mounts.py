@@ -25,30 +25,30 @@ from worker.dockerfile.run_mount import Mount, complete
 from worker.engine.filesystem import tar_extractor, tar_writer
 from worker.engine.filesystem.tar_pipe import run_in_thread
 
-_LONGEST = 250  # maximum number of characters in the name of a cache mount's folder
-_NEW = ".new"  # name of a cache mount's folder while it is being created
-_DEFAULTS = {"uid": "0", "gid": "0", "mode": "0755"}  # of a cache mount's folder
+_LONGEST = 250  # maximum number of characters in the name of a cache mount's directory
+_NEW = ".new"  # name of a cache mount's directory while it is being created
+_DEFAULTS = {"uid": "0", "gid": "0", "mode": "0755"}  # of a cache mount's directory
 SCRIPT = "/dev/pipes/script"  # where the container finds the script of a here-document
-# A function that returns the descriptor of a folder with the files of a stage, an image or a build
-# context.
+# A function that returns the descriptor of a directory with the files of a stage, an image or a
+# build context.
 Root = Callable[[str, Sequence[str]], Awaitable[int]]
 
 
-class _FolderUsers:
-    """Decides which RUN instructions can use a cache folder at the same time.
+class _DirectoryUsers:
+    """Decides which RUN instructions can use a cache directory at the same time.
 
-    Either several RUNs with shared mounts use the folder, or a single RUN with a locked mount. Each
-    RUN can have several mounts of the same folder.
+    Either several RUNs with shared mounts use the directory, or a single RUN with a locked mount.
+    Each RUN can have several mounts of the same directory.
     """
 
     def __init__(self) -> None:
-        self._left = asyncio.Event()  # set when a RUN stops using the folder
+        self._left = asyncio.Event()  # set when a RUN stops using the directory
         self._all: Counter[object] = Counter()  # number of mounts of each RUN
         self._alone: object = None  # the RUN with a locked mount
 
     @contextlib.asynccontextmanager
     async def use(self, run: object, *, alone: bool) -> AsyncIterator[None]:
-        """Wait until `run` may use the folder, and let it use the folder within this context.
+        """Wait until `run` may use the directory, and let it use the directory within this context.
 
         `alone`: whether the mount is locked, so that all other RUNs have to wait.
         """
@@ -69,11 +69,11 @@ class _FolderUsers:
 
 
 class Caches:
-    """The folders for `RUN --mount=type=cache`, which later builds use, too."""
+    """The directories for `RUN --mount=type=cache`, which later builds use, too."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._users: WeakValueDictionary[str, _FolderUsers] = WeakValueDictionary()
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._users: WeakValueDictionary[str, _DirectoryUsers] = WeakValueDictionary()
         self._making = asyncio.Lock()
 
     async def enter(
@@ -82,25 +82,25 @@ class Caches:
         stack: contextlib.AsyncExitStack,
         content: Callable[[], Path] | None = None,
     ) -> Path:
-        """Return the folder of a cache mount. The folder counts as in use until `stack` is closed.
+        """Return the directory of a cache mount. It counts as in use until `stack` is closed.
 
         Each RUN has its own `stack`. With `sharing=private` or `sharing=locked`, no other RUN can
-        use the folder at the same time. `content`: a function that returns the first files for a
-        new folder.
+        use the directory at the same time. `content`: a function that returns the first files for a
+        new directory.
         """
         options = mount.options
-        name = folder_name(mount)
-        users = self._users.setdefault(name, _FolderUsers())
-        # Keep a reference to `users` in `stack`. As long as `users` exists, the folder counts as in
-        # use.
+        name = directory_name(mount)
+        users = self._users.setdefault(name, _DirectoryUsers())
+        # Keep a reference to `users` in `stack`. As long as `users` exists, the directory counts as
+        # in use.
         stack.callback(lambda _: None, users)
         await stack.enter_async_context(users.use(stack, alone=_is_locked(mount)))
         async with self._making:
-            await run_in_thread_shielded(_make, self._folder / name, options, content)
-        return self._folder / name
+            await run_in_thread_shielded(_make, self._directory / name, options, content)
+        return self._directory / name
 
     def in_use(self) -> set[str]:
-        """Return the names of the folders that are in use."""
+        """Return the names of the directories that are in use."""
         return set(self._users)
 
 
@@ -108,10 +108,10 @@ def _is_locked(mount: Mount) -> bool:
     return mount.options.get("sharing", "shared") != "shared"
 
 
-def folder_name(mount: Mount) -> str:
-    """Return a readable name for the folder of a cache mount, at most `_LONGEST` long.
+def directory_name(mount: Mount) -> str:
+    """Return a readable name for the directory of a cache mount, at most `_LONGEST` long.
 
-    As in BuildKit, mounts with the same id but another owner or mode have separate folders.
+    As in BuildKit, mounts with the same id but another owner or mode have separate directories.
     """
     options = mount.options
     name = f"mount-{quote(options.get('id') or options['target'], safe='')}"
@@ -125,12 +125,12 @@ def folder_name(mount: Mount) -> str:
 
 
 def _make(path: Path, options: dict[str, str], content: Callable[[], Path] | None) -> None:
-    """Create the folder of a cache mount if it does not exist. Raises Invalid."""
+    """Create the directory of a cache mount if it does not exist. Raises Invalid."""
     if path.exists():
         os.utime(path)  # the modification time shows the last use
         return
     new = path.with_name(_NEW)
-    shutil.rmtree(new, ignore_errors=True)  # a crash may have left this folder
+    shutil.rmtree(new, ignore_errors=True)  # a crash may have left this directory
     if content is None:
         new.mkdir(parents=True)
         options = _DEFAULTS | {name: value for name, value in options.items() if value}
@@ -157,21 +157,21 @@ class RunMounts:
         workspace: Workspace,
         caches: Caches,
         host: HostConfig,
-        folders: Mapping[int, Path],
+        directories: Mapping[int, Path],
         namespace: str = "",
     ) -> None:
         """Create an empty list of mounts; `read` fills it.
 
-        `folders`: the paths of the build context's folders, by descriptor. `namespace`: only builds
-        with the same value share the folders of cache mounts.
+        `directories`: the paths of the build context's directories, by descriptor. `namespace`:
+        only builds with the same value share the directories of cache mounts.
         """
         self._namespace = namespace
-        self._folders = folders
+        self._directories = directories
         self._workspace = workspace
         self._caches = caches
         self._host = host
-        # Each mount with the descriptor of a folder (-1 for none) and the path of its source in
-        # that folder.
+        # Each mount with the descriptor of a directory (-1 for none) and the path of its source in
+        # that directory.
         self._mounts: list[tuple[Mount, int, str]] = []
         self.secrets: list[Mount] = []
         self.agents: list[Mount] = []
@@ -218,11 +218,11 @@ class RunMounts:
         which the container gets at the path SCRIPT.
         """
         bound, memory = [], {}
-        # Every RUN takes its cache folders in the same order. If a RUN has both a locked and a
-        # shared mount of a folder, it takes the locked one first. Otherwise, two RUNs could wait
+        # Every RUN takes its cache directories in the same order. If a RUN has both a locked and a
+        # shared mount of a directory, it takes the locked one first. Otherwise, two RUNs could wait
         # for each other forever.
         for mount, fd, source in sorted(
-            self._mounts, key=lambda one: (folder_name(one[0]), not _is_locked(one[0]))
+            self._mounts, key=lambda one: (directory_name(one[0]), not _is_locked(one[0]))
         ):
             target, read_only = mount.options["target"], mount.is_read_only
             if mount.kind == "tmpfs":
@@ -246,21 +246,21 @@ class RunMounts:
         Files of the main build context are mounted directly if the mount is read-only. All other
         files are copied first.
         """
-        if root in self._folders and not writable:
+        if root in self._directories and not writable:
             with opened(root, source) as found:
-                return self._folders[root] / inner_path(root, found.fd)
+                return self._directories[root] / inner_path(root, found.fd)
         return self._copied(root, source)
 
     def _copied(self, root: int, source: str) -> Path:
-        folder = self._workspace.new()
-        with (folder / "packed").open("w+b") as file:
+        directory = self._workspace.new()
+        with (directory / "packed").open("w+b") as file:
             tar_writer.pack(root, source, file, frozenset())
             file.seek(0)
-            (folder / "files").mkdir()
-            target = os.open(folder / "files", os.O_RDONLY | os.O_DIRECTORY)
+            (directory / "files").mkdir()
+            target = os.open(directory / "files", os.O_RDONLY | os.O_DIRECTORY)
             tar_extractor.unpack(target, "/", file, False, None)
-        (folder / "packed").unlink()
-        return folder / "files" / tar_writer.base_name(tar_writer.plain(source)).strip("/")
+        (directory / "packed").unlink()
+        return directory / "files" / tar_writer.base_name(tar_writer.plain(source)).strip("/")
 
 
 def _digest(root: int, source: str) -> str:

@@ -20,10 +20,10 @@ _TARGET = "/run/buildkit/ssh_agent"
 class SshAgents:
     """The SSH agent sockets of one command. `variables` has SSH_AUTH_SOCK for the first of them."""
 
-    def __init__(self, client: BuildSession, folder: Path) -> None:
-        """Prepare sockets for the SSH agents of `client`. `folder`: an empty folder for them."""
+    def __init__(self, client: BuildSession, directory: Path) -> None:
+        """Prepare sockets for the SSH agents of `client`. `directory` must be empty."""
         self._client = client
-        self._folder = folder
+        self._directory = directory
         self.variables: dict[str, str] = {}
 
     async def with_sockets(
@@ -43,7 +43,10 @@ class SshAgents:
                 if options.get("required", "false") != "false":
                     raise Invalid(f"no SSH agent {id!r} is given: build with --ssh {id}")
                 continue
-            path, target = self._folder / str(number), options.get("target", f"{_TARGET}.{number}")
+            path, target = (
+                self._directory / str(number),
+                options.get("target", f"{_TARGET}.{number}"),
+            )
             await stack.enter_async_context(self._serving(path, id))
             os.chown(path, int(options.get("uid") or "0"), int(options.get("gid") or "0"))
             path.chmod(int(options.get("mode") or "0600", 8) & 0o777)

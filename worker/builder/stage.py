@@ -196,19 +196,19 @@ class StageBuilder:
             self._own_command = True
             after["ArgsEscaped"] = True
         elif name == "WORKDIR":
-            work = partial(self._make_folder, after["WorkingDir"], after.get("User") or "")
+            work = partial(self._make_directory, after["WorkingDir"], after.get("User") or "")
             depends = [after.get("User")]
         elif isinstance(step.do, Label) and step.do.plain:
             shown = ""
         space = "" if name == "WORKDIR" else " "
         await self._commit(f"{_NOTHING}{space}{told}", shown, after, work, depends=depends)
 
-    async def _make_folder(self, folder: str, owner: str) -> Layer | None:
-        """Return the layer of a WORKDIR, or None if the image already has the folder."""
+    async def _make_directory(self, directory: str, owner: str) -> Layer | None:
+        """Return the layer of a WORKDIR, or None if the image already has the directory."""
         now = self._now
         with self._shared.images.incoming.temporary(1) as (path,):
             await self._with_root(
-                lambda image: copy_instruction.folders(path, image, [folder], owner, now)
+                lambda image: copy_instruction.directories(path, image, [directory], owner, now)
             )
             return await self._store_layer(path)
 
@@ -255,15 +255,15 @@ class StageBuilder:
     ) -> list[copy_sources.Source]:
         found, proxies = [], self._shared.images.proxies
         for url in filter(is_url, do.sources if do.add else ()):
-            folder, name = self._shared.workspace.new(), ""
+            directory, name = self._shared.workspace.new(), ""
             if (wanted := repository(url)) is not None:
                 wanted = wanted.with_flags(do.checksum, do.keep_git)
                 client = self._shared.request.client
-                folder = await check_out(wanted, folder, client, proxies)
+                directory = await check_out(wanted, directory, client, proxies)
             else:
                 login = await web_login(url, self._shared.request.client)
-                name = await download(url, folder, do.checksum, target, proxies, login)
-            root = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+                name = await download(url, directory, do.checksum, target, proxies, login)
+            root = os.open(directory, os.O_PATH | os.O_DIRECTORY)
             stack.callback(os.close, root)
             found.append(copy_sources.Source(root=root, path=name, packed=do.unpack is True))
         return found
@@ -271,24 +271,26 @@ class StageBuilder:
     async def _root(
         self, source: str, paths: Sequence[str], stack: contextlib.AsyncExitStack
     ) -> int:
-        """Return the descriptor of a folder with the files of `source`.
+        """Return the descriptor of a directory with the files of `source`.
 
         `source` is the name of a stage, an image or a --build-context. "" means the main build
-        context; its folder has at least the files at `paths`.
+        context; its directory has at least the files at `paths`.
         """
-        context = self._shared.folders.get(source.lower()) if source else self._shared.context
+        context = self._shared.directories.get(source.lower()) if source else self._shared.context
         if context is not None:
             return await context.root(paths, self._output.say, partial(self._used, source))
         state = await self._other(source)
-        folders = self._shared.images.folders(state.layers)
-        root = await run_in_thread(lambda: open_image(folders))
+        directories = self._shared.images.directories(state.layers)
+        root = await run_in_thread(lambda: open_image(directories))
         stack.callback(os.close, root)
         return root
 
     def _used(self, source: str) -> list[str]:
         """Return the paths that the whole build reads in `source`; "." for all, or if unknown."""
         shared, name = self._shared, source.lower()
-        is_local = callable(shared.request.folders.get(name)) if name else not shared.request.remote
+        is_local = (
+            callable(shared.request.directories.get(name)) if name else not shared.request.remote
+        )
         if not is_local or self._has_triggers:
             return ["."]
         steps = (step.do for stage in shared.dockerfile.stages for step in stage.steps)
@@ -321,11 +323,11 @@ class StageBuilder:
         return await self._shared.images.incoming.add_layer(path)
 
     async def _with_root(self, work: Callable[[int], Any]) -> Any:
-        """Call the blocking function `work` with the root folder of the unfinished image."""
-        folders = self._shared.images.folders(self._state.layers)
+        """Call the blocking function `work` with the root directory of the unfinished image."""
+        directories = self._shared.images.directories(self._state.layers)
 
         def work_on_root() -> Any:
-            image = open_image(folders)
+            image = open_image(directories)
             try:
                 return work(image)
             finally:
@@ -376,11 +378,11 @@ class StageBuilder:
         """Return a layer with the changes of a container; None if nothing has changed."""
         incoming = self._shared.images.incoming
         with incoming.temporary(1) as (path,):
-            async with incoming.folder() as folder:
-                size = await self._shared.engine.files.take_layer(ref, path, folder / "fs")
+            async with incoming.directory() as directory:
+                size = await self._shared.engine.files.take_layer(ref, path, directory / "fs")
                 if await asyncio.to_thread(_is_empty, path):
                     return None
-                return await incoming.add_unpacked_layer(path, folder, size)
+                return await incoming.add_unpacked_layer(path, directory, size)
 
     async def _commit(
         self,

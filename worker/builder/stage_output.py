@@ -14,9 +14,9 @@ Report = Callable[[dict[str, Any]], Awaitable[None]]  # gets messages in Docker'
 class StageOutput:
     """Buffers the output of one stage in a temporary file until it is the stage's turn."""
 
-    def __init__(self, report: Report, folder: Path) -> None:
+    def __init__(self, report: Report, directory: Path) -> None:
         self._report = report
-        self._buffer = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115  closed in `close`
+        self._buffer = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  closed in `close`
         self._lock = asyncio.Lock()
         self._is_printing = False
 

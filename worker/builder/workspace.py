@@ -1,4 +1,4 @@
-"""Creates the folder for the temporary files of one build."""
+"""Creates the directory for the temporary files of one build."""
 
 import tempfile
 from pathlib import Path
@@ -7,17 +7,17 @@ from common.disk.remove_tree import remove_tree
 
 
 class Workspace:
-    """A folder for the temporary files of one build, created in the folder `parent`.
+    """A directory for the temporary files of one build, created in the directory `parent`.
 
-    If the daemon is killed during the build, the next daemon removes the folder.
+    If the daemon is killed during the build, the next daemon removes the directory.
     """
 
     def __init__(self, parent: Path) -> None:
-        self.folder = Path(tempfile.mkdtemp(dir=parent))
+        self.directory = Path(tempfile.mkdtemp(dir=parent))
 
     def new(self) -> Path:
-        """Return a new folder."""
-        return Path(tempfile.mkdtemp(dir=self.folder))
+        """Return a new directory."""
+        return Path(tempfile.mkdtemp(dir=self.directory))
 
     def file(self, text: str) -> Path:
         """Return the path of a new executable file with this text."""
@@ -27,4 +27,4 @@ class Workspace:
         return path
 
     def remove(self) -> None:
-        remove_tree(self.folder)
+        remove_tree(self.directory)

@@ -76,7 +76,7 @@ class Copy(msgspec.Struct, frozen=True, tag=True):
     exclude: tuple[str, ...] = ()
     parents: bool = False
     checksum: str = ""
-    keep_git: bool = False  # whether to keep the folder .git of a repository
+    keep_git: bool = False  # whether to keep the directory .git of a repository
     unpack: bool | None = None
 
 

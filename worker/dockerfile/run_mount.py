@@ -68,7 +68,7 @@ def read_mount(text: str) -> Mount:
 
 
 def _anywhere(path: str) -> str:
-    """Return `path` as an absolute path below a made-up folder.
+    """Return `path` as an absolute path below a made-up directory.
 
     The result is only used to check the path, because the real working directory is not known yet.
     """

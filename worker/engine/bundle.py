@@ -88,13 +88,13 @@ class Bundles:
         layers: dict[str, tuple[Path, ...]],
         donors: dict[str, oci_spec.Donor],
     ) -> None:
-        folder, sandbox = self._disk.folder(container.id), container.sandbox
+        directory, sandbox = self._disk.directory(container.id), container.sandbox
         if self._memory.missing(container.id, container.record.files):
             raise Conflict(f"the secrets and configs of {container.name} are not on this node yet")
         if sandbox is not None:
-            etc_files.write(folder, container, sandbox)
+            etc_files.write(directory, container, sandbox)
         configuration = self.configuration(container, layers, donors)
-        replace(folder / CONFIG, msgspec.json.encode(configuration), sync=False)
+        replace(directory / CONFIG, msgspec.json.encode(configuration), sync=False)
 
     def configuration(
         self,
@@ -102,17 +102,17 @@ class Bundles:
         layers: dict[str, tuple[Path, ...]],
         donors: dict[str, oci_spec.Donor],
     ) -> dict[str, Any]:
-        folder, sandbox = self._disk.folder(container.id), container.sandbox
+        directory, sandbox = self._disk.directory(container.id), container.sandbox
         around = oci_spec.Surroundings(
-            folder=folder,
+            directory=directory,
             lower=layers[container.image_id],
             images=layers,
             netns=sandbox.netns if sandbox is not None else "",
             cgroup=self.cgroup(container),
             seccomp=self.seccomp(container),
             device_filter=self.device_filter,
-            files=self._disk.folder(self._files_of(container, donors)),
-            memory=self._memory.folder(container.id),
+            files=self._disk.directory(self._files_of(container, donors)),
+            memory=self._memory.directory(container.id),
             devices=devices.find(container.host_config),
             donors=donors,
             userns=self.userns(container),

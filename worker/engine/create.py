@@ -269,7 +269,7 @@ class Creation:
     async def _resolve(
         self, request: mount_points.MountRequest, image: str, in_use: ResourcesInUse
     ) -> MountPoint:
-        """Return the mount for `request`, and create its folder or volume if it does not exist.
+        """Return the mount for `request`, and create its directory or volume if it does not exist.
 
         If `request.copy` is set, an empty volume gets the files that the container's `image` has at
         the mount's path.
@@ -355,8 +355,8 @@ def _mount_requests(
 def _check_source(point: MountPoint, make: bool) -> None:
     """Check the source of a bind mount. Raises Invalid.
 
-    If the source is missing and `make` is set, it is created as a folder. A folder that replaces
-    /dev must contain devices.
+    If the source is missing and `make` is set, it is created as a directory. A directory that
+    replaces /dev must contain devices.
     """
     source = Path(point.source)
     try:

@@ -2,10 +2,10 @@
 
 Containers outlive the daemon, and requests for the same container arrive at once, from clients that
 may disconnect at any moment. So the engine keeps one list of containers, rebuilds it from the disk
-and the keeper's reports in `open`, and runs creations, updates and removals to their end even if
+and the shim's reports in `open`, and runs creations, updates and removals to their end even if
 the caller is cancelled.
 
-`Engine` connects the parts, and passes the keeper's events to them. Callers use some parts
+`Engine` connects the parts, and passes the shim's events to them. Callers use some parts
 directly: `execs`, `files`, `limits`, `references`, `statistics`, `streams` and `volumes`.
 """
 
@@ -68,7 +68,7 @@ from worker.engine.statistics import Statistics
 from worker.engine.streams import Streams
 from worker.network.model import Attachment, HostPort
 from worker.runtime import capabilities, cgroups
-from worker.runtime.shim_client import KeeperClient
+from worker.runtime.shim_client import ShimClient
 from worker.volumes.disk_errors import disk_errors
 from worker.volumes.driver_registry import DriverRegistry
 from worker.volumes.volume_service import Volumes
@@ -116,12 +116,12 @@ class Engine:
             raise Invalid(f"cgroup_root: {error.strerror}") from error
         ids = Ids(rng)
         self._names = Names(rng)
-        self._keeper = KeeperClient(
+        self._shim = ShimClient(
             config.run_dir,
             self._disk.root,
             config.cgroup_root,
             self._on_event,
-            self._on_keeper_lost,
+            self._on_shim_lost,
             config.container_open_files,
         )
         self.events = EventBus(clock)
@@ -146,7 +146,7 @@ class Engine:
         self._lifecycle = Lifecycle(
             config=config,
             disk=self._disk,
-            keeper=self._keeper,
+            shim=self._shim,
             images=images,
             networks=networks,
             events=self.events,
@@ -200,7 +200,7 @@ class Engine:
             id_mapping=self._bundles.id_mapping,
         )
         self.execs = Execs(
-            keeper=self._keeper, lifecycle=self._lifecycle, bundles=self._bundles, ids=ids
+            shim=self._shim, lifecycle=self._lifecycle, bundles=self._bundles, ids=ids
         )
         self._monitors = Monitors(
             execs=self.execs,
@@ -208,12 +208,12 @@ class Engine:
             background=self._background,
             publish=self._lifecycle.publish,
         )
-        self._logs = Logs(folder=self._disk.folder, clock=clock, follow=self._follow)
+        self._logs = Logs(directory=self._disk.directory, clock=clock, follow=self._follow)
         self.streams = Streams(
-            find=self.find, keeper=self._keeper, logs=self._logs, lifecycle=self._lifecycle
+            find=self.find, shim=self._shim, logs=self._logs, lifecycle=self._lifecycle
         )
         self._forwarding = Forwarding(
-            folder=self._disk.folder,
+            directory=self._disk.directory,
             logs=self._logs,
             background=self._background,
             hostname=config.hostname,
@@ -222,7 +222,7 @@ class Engine:
         self._lifecycle.on_ended = self._on_ended
         self._recovery = Recovery(
             containers=self._containers,
-            keeper=self._keeper,
+            shim=self._shim,
             lifecycle=self._lifecycle,
             monitors=self._monitors,
             logs=self._logs,
@@ -250,7 +250,7 @@ class Engine:
         stopped, its end is recorded, and its restart policy or `--rm` is applied. Secrets and
         configs that belong to no container are deleted.
 
-        Raises Unavailable if the keeper (the process that starts containers and outlives the
+        Raises Unavailable if the shim (the process that starts containers and outlives the
         daemon) does not answer, Invalid if `userns_remap` does not work here, and OSError.
         """
         await asyncio.to_thread(self._bundles.apparmor.load)
@@ -296,7 +296,7 @@ class Engine:
         return container
 
     async def _add_lost(self, container_id: str) -> Container:
-        """Add a container that runs, although its folder is missing, to the list of containers."""
+        """List a container that runs although its directory is missing."""
         return self._add(await asyncio.to_thread(self._disk.lost, container_id), State())
 
     @property
@@ -315,13 +315,13 @@ class Engine:
         """Close all connections and end background work. The containers continue to run."""
         self._closing = True
         await self._background.close()
-        await self._keeper.close()
+        await self._shim.close()
         await asyncio.to_thread(self._hierarchy.discard_empty, self._bundles.parent)
 
     @property
-    def keeper_pid(self) -> int:
-        """The process id of the keeper, which is the parent process of all containers."""
-        return self._keeper.keeper_pid
+    def shim_pid(self) -> int:
+        """The process id of the shim, which is the parent process of all containers."""
+        return self._shim.shim_pid
 
     # --- find containers
 
@@ -350,7 +350,9 @@ class Engine:
     def inspect(self, ref: str) -> dict[str, Any]:
         """Return the container in the JSON format of `docker inspect`."""
         container = self.find(ref)
-        shown = inspect.inspect(container, self._disk.folder(container.id), self.runtimes.default)
+        shown = inspect.inspect(
+            container, self._disk.directory(container.id), self.runtimes.default
+        )
         self._name_networks(shown)
         return shown | {"AppArmorProfile": self._bundles.apparmor.profile(container.host_config)}
 
@@ -637,7 +639,7 @@ class Engine:
         """How many health checks have ended and how many have failed since this daemon started."""
         return self._monitors.counts
 
-    # --- messages of the keeper process
+    # --- messages of the shim process
 
     def _on_event(self, event: dict[str, Any]) -> None:
         container_id = event["container"]
@@ -660,14 +662,14 @@ class Engine:
 
     async def _follow(self, container: Container, on: bool) -> None:
         if not container.removed and not self._closing:
-            # If the keeper process is lost, `Recovery` repeats this request to the next one.
+            # If the shim process is lost, `Recovery` repeats this request to the next one.
             with contextlib.suppress(Unavailable):
-                await self._keeper.request("follow", container=container.id, on=on)
+                await self._shim.request("follow", container=container.id, on=on)
 
     def _on_started(self, container: Container) -> None:
         self._monitors.begin(container)
         self._forwarding.begin(container)
-        # If a client already followed the log before this start, tell the keeper process.
+        # If a client already followed the log before this start, tell the shim process.
         if container.id in self._logs.followed():
             work = self._logs.follow_again(container)
             self._background.start(work, f"follow {container.name}")
@@ -677,7 +679,7 @@ class Engine:
         self.execs.container_ended(container)
         self._logs.grown(container.id)
 
-    def _on_keeper_lost(self) -> None:
+    def _on_shim_lost(self) -> None:
         if not self._closing:
             self._background.start(self._recovery.after_loss(), "shim recovery")
             for entry in self.execs.running():

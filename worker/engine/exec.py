@@ -18,7 +18,7 @@ from worker.engine.lifecycle import Lifecycle
 from worker.engine.model.container import Container
 from worker.engine.stdio import Pipes
 from worker.runtime import syscalls
-from worker.runtime.shim_client import KeeperClient, KeeperError
+from worker.runtime.shim_client import ShimClient, ShimError
 
 _KEPT = 200  # number of ended processes that can still be inspected
 # Exit codes as in Docker: the program was not found, or there was another error.
@@ -68,9 +68,9 @@ class Exec:
 
 class Execs:
     def __init__(
-        self, *, keeper: KeeperClient, lifecycle: Lifecycle, bundles: Bundles, ids: Ids
+        self, *, shim: ShimClient, lifecycle: Lifecycle, bundles: Bundles, ids: Ids
     ) -> None:
-        self._keeper = keeper
+        self._shim = shim
         self._lifecycle = lifecycle
         self._bundles = bundles
         self._ids = ids
@@ -129,7 +129,7 @@ class Execs:
                 entry.pipes = await self._start_terminal(entry)
             else:
                 entry.pipes = await self._start_pipes(entry, detach)
-        except KeeperError as error:
+        except ShimError as error:
             self._failed(entry, _NOT_FOUND if error.code == _NOT_FOUND else _NOT_STARTED)
             raise ExecFailed(f"exec failed: {error}") from error
         except BaseException:
@@ -180,7 +180,7 @@ class Execs:
     async def _start_terminal(self, entry: Exec) -> Pipes:
         """Start the process on a terminal, and return the terminal.
 
-        The keeper process, which started the container, opens a terminal in the container's own
+        The shim process, which started the container, opens a terminal in the container's own
         /dev/pts, and sends back the master end.
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -197,7 +197,7 @@ class Execs:
         own = msgspec.structs.replace(container.config, user=config.user or container.config.user)
         # Call `seccomp` in a thread, because it may write the filter to a file.
         seccomp = await asyncio.to_thread(self._bundles.seccomp, container, config.privileged)
-        answer = await self._keeper.request(
+        answer = await self._shim.request(
             "exec",
             fds,
             container=container.id,
@@ -246,7 +246,7 @@ class Execs:
         return [entry for entry in self._execs.values() if entry.running and entry.pid]
 
     async def watch_orphan(self, entry: Exec) -> None:
-        """Record the end of a process whose parent, the keeper process, has died."""
+        """Record the end of a process whose parent, the shim process, has died."""
         status = None
         with contextlib.suppress(ProcessLookupError):
             pidfd = syscalls.pidfd_open(entry.pid)
@@ -303,10 +303,8 @@ class Execs:
     async def _kill(self, exec_id: str) -> None:
         entry = self.find(exec_id)
         try:
-            await self._keeper.request(
-                "signal", container=entry.container.id, exec=exec_id, signal=9
-            )
-        except KeeperError:
+            await self._shim.request("signal", container=entry.container.id, exec=exec_id, signal=9)
+        except ShimError:
             return
 
     def resize(self, exec_id: str, rows: int, columns: int) -> None:

@@ -40,12 +40,12 @@ _HOST_DEFAULTS |= dict.fromkeys(
 ) | {"Cgroup": ""}
 
 
-def inspect(container: Container, folder: Path, runtime: str = BUILT_IN) -> dict[str, Any]:
+def inspect(container: Container, directory: Path, runtime: str = BUILT_IN) -> dict[str, Any]:
     """Return a container for GET /containers/{id}/json.
 
     `runtime` is shown as the runtime if the container does not choose one.
     """
-    record, at = container.record, str(folder)
+    record, at = container.record, str(directory)
     exposed: dict[str, dict[str, str]] = {
         port: {} for port in single_ports(record.config.exposed_ports)
     }

@@ -37,10 +37,10 @@ from worker.engine.model.container_store import Disk
 from worker.engine.model.interfaces import Images, Networks
 from worker.network.model import Sandbox, SandboxSpec
 from worker.runtime.cgroups import Hierarchy
-from worker.runtime.shim_client import KeeperClient, KeeperError
+from worker.runtime.shim_client import ShimClient, ShimError
 from worker.volumes.volume_service import Volumes
 
-# The keeper (the process that starts containers and outlives the daemon) may take this many seconds
+# The shim (the process that starts containers and outlives the daemon) may take this many seconds
 # for a start. A shorter timeout would make a busy machine even busier, because the container would
 # be killed and started again.
 _START_S = 60.0
@@ -64,7 +64,7 @@ class Lifecycle:
         *,
         config: DaemonConfig,
         disk: Disk,
-        keeper: KeeperClient,
+        shim: ShimClient,
         images: Images,
         networks: Networks,
         events: EventBus,
@@ -79,7 +79,7 @@ class Lifecycle:
         self._volumes = volumes
         self._config = config
         self._disk = disk
-        self._keeper = keeper
+        self._shim = shim
         self._images = images
         self._networks = networks
         self._events = events
@@ -107,7 +107,7 @@ class Lifecycle:
         """Start a container, and return when its process runs.
 
         At this moment, the container's new state is perhaps not on disk yet. After a crash of the
-        daemon, the keeper process reports the state again.
+        daemon, the shim process reports the state again.
 
         Raises ShoalError. If the command cannot be executed, the error is Invalid, and the
         container's `exit_code` is 127 or 126. If a later start may succeed, it is Unavailable.
@@ -198,7 +198,7 @@ class Lifecycle:
         waiting: int = -1,
         asked: Callable[[], None] = lambda: None,
     ) -> dict[str, Any]:
-        """Ask the keeper process to start the container, and return the answer.
+        """Ask the shim process to start the container, and return the answer.
 
         `asked` is called just before the request is sent. If the network is still being connected,
         the new process waits at the pipe `waiting`.
@@ -208,13 +208,13 @@ class Lifecycle:
         await asyncio.to_thread(self._bundles.write_files, container, layers, donors)
         asked()
         fds = (waiting,) if waiting >= 0 else ()
-        return await self._keeper.request("start", fds, _START_S, container=container.id)
+        return await self._shim.request("start", fds, _START_S, container=container.id)
 
     async def _start_failed(self, container: Container, error: Exception) -> None:
-        # An error without an exit code means that the keeper process has refused the request. The
+        # An error without an exit code means that the shim process has refused the request. The
         # container may still run from an earlier start.
-        refused = isinstance(error, KeeperError) and not error.code
-        if (refused or isinstance(error, Unavailable)) and self._keeper.connected:
+        refused = isinstance(error, ShimError) and not error.code
+        if (refused or isinstance(error, Unavailable)) and self._shim.connected:
             await self.end_late_start(container)
         await self._release_resources(container)
         current = container.current
@@ -227,7 +227,7 @@ class Lifecycle:
         container.wake_waiters()
         if container.host_config.auto_remove and container.state in ("created", "exited"):
             self._background.start(self.auto_remove(container), f"remove {container.name}")
-        if isinstance(error, KeeperError):
+        if isinstance(error, ShimError):
             text = f"failed to start container {container.name}: {error}"
             if refused:
                 raise Unavailable(text) from error
@@ -237,19 +237,19 @@ class Lifecycle:
             raise kind(f"failed to start container {container.name}: {error}") from error
 
     async def end_late_start(self, container: Container) -> None:
-        """End a container that the keeper process may have started, although the start has failed.
+        """End a container that the shim process may have started, although the start has failed.
 
         Wait until the container's process has ended, because another start would fail until then.
         But wait at most `_KILL_S` seconds.
         """
-        # After an error, the container does not run any more, or the keeper process is lost.
-        with contextlib.suppress(KeeperError, Unavailable):
+        # After an error, the container does not run any more, or the shim process is lost.
+        with contextlib.suppress(ShimError, Unavailable):
             for _ in range(round(_KILL_S / _KILL_CHECK_S)):
-                await self._keeper.request("signal", container=container.id, signal=9)
+                await self._shim.request("signal", container=container.id, signal=9)
                 await asyncio.sleep(_KILL_CHECK_S)
 
     def record_start(self, container: Container, answer: dict[str, Any]) -> None:
-        """Record that a container runs, as the keeper process has reported."""
+        """Record that a container runs, as the shim process has reported."""
         current = container.current
         current.status, current.pid = "running", answer["pid"]
         current.started_at = moment(answer["started_ns"]) or self._clock.now()
@@ -259,7 +259,7 @@ class Lifecycle:
     # --- handling the end
 
     def ended(self, container: Container, event: dict[str, Any]) -> None:
-        """Handle the end of a container's first process, as reported by the keeper process."""
+        """Handle the end of a container's first process, as reported by the shim process."""
         self._background.start(self._ended(container, event), f"end of {container.name}")
 
     async def _ended(self, container: Container, event: dict[str, Any]) -> None:
@@ -296,8 +296,8 @@ class Lifecycle:
         self.on_ended(container)
         self.publish(container, "die", {"exitCode": str(current.exit_code)})
         await self.save(container)
-        with contextlib.suppress(Unavailable, KeeperError):
-            await self._keeper.request("forget", container=container.id)
+        with contextlib.suppress(Unavailable, ShimError):
+            await self._shim.request("forget", container=container.id)
         container.exits += 1
         container.wake_waiters()
         await self._release_resources(container)
@@ -482,20 +482,20 @@ class Lifecycle:
 
     async def _signal(self, container: Container, number: int) -> None:
         try:
-            await self._keeper.request("signal", container=container.id, signal=number)
-        except KeeperError:  # the container has just ended
+            await self._shim.request("signal", container=container.id, signal=number)
+        except ShimError:  # the container has just ended
             return
         self.publish(container, "kill", {"signal": str(number)})
 
     # --- removal
 
     async def begin_removal(self, container: Container) -> None:
-        """Tell the keeper process that a container is being removed, and close its network.
+        """Tell the shim process that a container is being removed, and close its network.
 
         The caller holds the container's lock.
         """
-        with contextlib.suppress(KeeperError):
-            await self._keeper.request("forget", container=container.id, removed=True)
+        with contextlib.suppress(ShimError):
+            await self._shim.request("forget", container=container.id, removed=True)
         await self._networks.close_sandbox(container.id)
         container.sandbox = None
         self._delays.pop(container.id, None)

@@ -187,8 +187,8 @@ class Connections:
             raise
         container.record = record
         if container.live and container.sandbox is not None:
-            folder = self._disk.folder(container.id)
-            await asyncio.to_thread(etc_files.write_hosts, folder, container, container.sandbox)
+            directory = self._disk.directory(container.id)
+            await asyncio.to_thread(etc_files.write_hosts, directory, container, container.sandbox)
             await resolv_files.renew(self._networks, self._disk, container)
 
     async def renew_resolv_confs(self, containers: list[Container]) -> None:

@@ -114,7 +114,7 @@ class Removal:
             before = "exited" if is_restarting else container.current.status
             container.current.status = "removing"
             try:
-                await self._remove_folder(container, volumes)
+                await self._remove_directory(container, volumes)
             except BaseException:
                 container.current.status = before
                 self._forwarding.begin(container)
@@ -134,8 +134,8 @@ class Removal:
             self._logs.grown(container.id)
             container.wake_waiters()
 
-    async def _remove_folder(self, container: Container, volumes: bool) -> None:
-        """Remove a container's folder. After an error, the container still has all files.
+    async def _remove_directory(self, container: Container, volumes: bool) -> None:
+        """Remove a container's directory. After an error, the container still has all files.
 
         With `volumes`, first mark the volumes that have to be removed with the container.
         """

@@ -16,7 +16,7 @@ log = logging.getLogger(__name__)
 async def renew(networks: Networks, disk: Disk, container: Container) -> None:
     """Renew the file of a container whose lock the caller holds. Errors are only logged."""
     if container.live and container.sandbox is not None:
-        write = functools.partial(rewrite, disk.folder(container.id) / "resolv.conf")
+        write = functools.partial(rewrite, disk.directory(container.id) / "resolv.conf")
         try:
             await networks.renew_resolv_conf(container.id, write)
         except (OSError, ShoalError) as error:

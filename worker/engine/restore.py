@@ -1,6 +1,6 @@
-"""Restores the containers after a restart of the daemon or the keeper.
+"""Restores the containers after a restart of the daemon or the shim.
 
-The keeper is the process that starts containers. It outlives the daemon.
+The shim is the process that starts containers. It outlives the daemon.
 
 Running containers continue. If a container has ended meanwhile, its end is recorded.
 """
@@ -22,7 +22,7 @@ from worker.engine.model.container import Container
 from worker.engine.model.interfaces import Networks
 from worker.engine.network_connections import note_networks
 from worker.engine.slots import Slots
-from worker.runtime.shim_client import KeeperClient, KeeperError
+from worker.runtime.shim_client import ShimClient, ShimError
 
 _RETRY_S = 0.2
 # When many containers start, a slow one delays the others for at most this many seconds.
@@ -31,13 +31,13 @@ _log = logging.getLogger(__name__)
 
 
 class Recovery:
-    """Makes the engine's list of containers match the list of the keeper process."""
+    """Makes the engine's list of containers match the list of the shim process."""
 
     def __init__(
         self,
         *,
         containers: dict[str, Container],
-        keeper: KeeperClient,
+        shim: ShimClient,
         lifecycle: Lifecycle,
         monitors: Monitors,
         logs: Logs,
@@ -50,7 +50,7 @@ class Recovery:
         `add_lost` adds a container that runs, but is missing in `containers`.
         """
         self._containers = containers
-        self._keeper = keeper
+        self._shim = shim
         self._lifecycle = lifecycle
         self._monitors = monitors
         self._logs = logs
@@ -58,9 +58,9 @@ class Recovery:
         self._background = background
         self._add_lost = add_lost
         self._found: dict[str, dict[str, Any]] = {}
-        # Ids of containers whose end was reported after the keeper process was asked for its list.
+        # Ids of containers whose end was reported after the shim process was asked for its list.
         self._ended: set[str] = set()
-        # Ids of containers whose removal has begun since the keeper process last sent its list.
+        # Ids of containers whose removal has begun since the shim process last sent its list.
         self._removed: set[str] = set()
         self._recovering = False
         # Limits simultaneous starts, because hundreds of containers may start after a power cut.
@@ -69,15 +69,15 @@ class Recovery:
         self._starting: dict[str, asyncio.Task[None]] = {}
 
     def ended(self, container_id: str) -> None:
-        """Record that a container has ended. The keeper process may still list it as running."""
+        """Record that a container has ended. The shim process may still list it as running."""
         self._ended.add(container_id)
 
     def removed(self, container_id: str) -> None:
-        """Record that a container is being removed. The keeper process may still list it."""
+        """Record that a container is being removed. The shim process may still list it."""
         self._removed.add(container_id)
 
     def found(self, event: dict[str, Any]) -> None:
-        """Store one entry of the list of containers that the keeper process sends."""
+        """Store one entry of the list of containers that the shim process sends."""
         self._found[event["container"]] = event
 
     async def at_start(self) -> list[Container]:
@@ -85,7 +85,7 @@ class Recovery:
 
         Returns the ended containers that have `--rm`, which the caller removes.
         """
-        await self._keeper.open()
+        await self._shim.open()
         await self._sync()
         await self._lifecycle.freezer.thaw(
             c for c in self._containers.values() if c.state == "running"
@@ -129,9 +129,9 @@ class Recovery:
             await self._lifecycle.start_at_boot(container)
 
     async def after_loss(self) -> None:
-        """Start a new keeper process after the old one has died, and update all containers."""
+        """Start a new shim process after the old one has died, and update all containers."""
         if self._recovering:
-            return  # the new keeper process was lost, too; the running recovery tries again
+            return  # the new shim process was lost, too; the running recovery tries again
         self._recovering = True
         try:
             await self._recover()
@@ -142,14 +142,14 @@ class Recovery:
         _log.warning("the container shim ended; starting another")
         while True:
             try:
-                await self._keeper.open()
+                await self._shim.open()
                 await self._sync()
-            except (Unavailable, KeeperError) as error:
+            except (Unavailable, ShimError) as error:
                 _log.error("%s", error)
                 await asyncio.sleep(_RETRY_S)
             else:
-                # The keeper process may have been lost since its last answer.
-                if self._keeper.connected:
+                # The shim process may have been lost since its last answer.
+                if self._shim.connected:
                     break
         for container in self._containers.values():
             if container.host_config.auto_remove and container.state == "exited":
@@ -160,7 +160,7 @@ class Recovery:
     async def _sync(self) -> None:
         self._found, self._ended = {}, set()
         pids = {container.id: container.pid for container in self._containers.values()}
-        await self._keeper.request("list")
+        await self._shim.request("list")
         found = self._found
         sandboxes = self._networks.sandboxes()
         known = dict(self._containers)
@@ -185,7 +185,7 @@ class Recovery:
                 report = found.get(container.id)
                 is_known = self._recovering and container.id in pids
                 if is_known and not container.live and report is not None and report["running"]:
-                    # The start has failed, because the old keeper process died during it. So the
+                    # The start has failed, because the old shim process died during it. So the
                     # container's network and volumes are already released.
                     await self._lifecycle.end_late_start(container)
                     continue
@@ -210,15 +210,15 @@ class Recovery:
             except ShoalError as error:
                 _log.warning("cannot resume container %s: %s", container.name, error)
         if container.id in self._logs.followed():
-            await self._keeper.request("follow", container=container.id, on=True)
+            await self._shim.request("follow", container=container.id, on=True)
             self._logs.grown(container.id)
         if not container.health:
             self._monitors.begin(container)
 
     async def _forget(self, container_id: str, report: dict[str, Any]) -> None:
-        """Make the keeper process forget a removed container. If it still runs, kill it first."""
-        with contextlib.suppress(KeeperError):
+        """Make the shim process forget a removed container. If it still runs, kill it first."""
+        with contextlib.suppress(ShimError):
             if report["running"]:
                 _log.warning("container %s was being removed; ending it", container_id[:12])
-                await self._keeper.request("signal", container=container_id, signal=9)
-            await self._keeper.request("forget", container=container_id)
+                await self._shim.request("signal", container=container_id, signal=9)
+            await self._shim.request("forget", container=container_id)

@@ -15,7 +15,7 @@ from worker.engine.model.container import (
 )
 from worker.engine.stdio import Attachment as Attached
 from worker.engine.stdio import NullStdio
-from worker.runtime.shim_client import KeeperClient, KeeperError
+from worker.runtime.shim_client import ShimClient, ShimError
 
 # After a container's last output, wait at most this many seconds until its end is recorded.
 _END_S = 2.0
@@ -28,12 +28,12 @@ class Streams:
         self,
         *,
         find: Callable[[str], Container],
-        keeper: KeeperClient,
+        shim: ShimClient,
         logs: Logs,
         lifecycle: Lifecycle,
     ) -> None:
         self._find = find
-        self._keeper = keeper
+        self._shim = shim
         self._logs = logs
         self._lifecycle = lifecycle
 
@@ -74,7 +74,7 @@ class Streams:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with theirs:
-                await self._keeper.request(
+                await self._shim.request(
                     "attach",
                     (theirs.fileno(),),
                     container=container.id,
@@ -91,7 +91,7 @@ class Streams:
         """Wait until the end of a container is recorded, and its networks can be removed.
 
         This is for clients that ask for the exit code right after the output has ended. The output
-        also ends if the keeper process is lost. So wait for `_END_S` seconds at most.
+        also ends if the shim process is lost. So wait for `_END_S` seconds at most.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_END_S):
@@ -104,6 +104,6 @@ class Streams:
         if not container.live:
             raise Conflict(f"container {container.name} is not running")
         try:
-            await self._keeper.request("resize", container=container.id, rows=rows, columns=columns)
-        except KeeperError:  # the container has just ended
+            await self._shim.request("resize", container=container.id, rows=rows, columns=columns)
+        except ShimError:  # the container has just ended
             return

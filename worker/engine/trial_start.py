@@ -48,8 +48,9 @@ def _service(container: Container) -> str:
 def unknown_targets(container: Container, unmounted: set[str], *, remapped: bool) -> list[str]:
     """Return the targets of the mounts that a trial has to do without.
 
-    In a user namespace, these include binds: a trial would create folders there with wrong owners.
-    Nor may a trial create mount points within volumes and binds, which the old task still uses.
+    In a user namespace, these include binds: a trial would create directories there with wrong
+    owners. Nor may a trial create mount points within volumes and binds, which the old task still
+    uses.
     """
     mounts = container.record.mounts
     live = tuple(f"{one.destination}/" for one in mounts if one.type in ("volume", "bind"))

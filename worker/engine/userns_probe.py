@@ -11,12 +11,12 @@ from worker.runtime.userns import UserNamespaces
 _SINCE = (5, 19)  # first Linux version in which overlayfs accepts layers with mapped ids
 
 
-def check(folder: str, uids: Ids, gids: Ids) -> None:
-    """Mount an overlay below `folder` with mapped ids, as a test. Call this in a separate process.
+def check(directory: str, uids: Ids, gids: Ids) -> None:
+    """Mount an overlay below `directory` with mapped ids, as a test. Needs its own process.
 
     If the mount fails, raises Invalid with the reason.
     """
-    with tempfile.TemporaryDirectory(dir=folder, prefix=".userns-") as place:
+    with tempfile.TemporaryDirectory(dir=directory, prefix=".userns-") as place:
         lower, upper, work = (f"{place}/{name}" for name in ("lower", "upper", "work"))
         for path in (lower, upper, work):
             os.mkdir(path)
@@ -24,11 +24,11 @@ def check(folder: str, uids: Ids, gids: Ids) -> None:
             users = UserNamespaces().get(Mapping(uids, gids))
             os.close(mounts.overlay_for_users((lower,), upper, work, 0, users))
         except OSError as error:
-            text = reason(os.uname().release, folder, error.strerror or str(error))
+            text = reason(os.uname().release, directory, error.strerror or str(error))
             raise Invalid(text) from error
 
 
-def reason(release: str, folder: str, error: str) -> str:
+def reason(release: str, directory: str, error: str) -> str:
     """Return the text that tells the user why the test failed with `error`, and what to do."""
     if tuple(int(part) for part in release.split("-")[0].split(".")[:2]) < _SINCE:
         return (
@@ -37,6 +37,6 @@ def reason(release: str, folder: str, error: str) -> str:
             "linux-generic-hwe-22.04), or remove the setting"
         )
     return (
-        f"userns_remap does not work with state_dir on the file system of {folder}: {error}; "
+        f"userns_remap does not work with state_dir on the file system of {directory}: {error}; "
         "use ext4, xfs or btrfs, or remove the setting"
     )

@@ -39,7 +39,7 @@ class ImageCleaner:
         self._is_building = is_building
         self._rules = rules
         self._clock = clock
-        self._last_use = LastUse(images.folder / "last-use.json")
+        self._last_use = LastUse(images.directory / "last-use.json")
         self._wanted = asyncio.Event()
         self._missing = 0  # approximate number of bytes to free for a pull that found the disk full
         images.on_use = lambda image_id: self._last_use.note(image_id, self._now())
@@ -68,7 +68,7 @@ class ImageCleaner:
         Raises OSError, Unavailable.
         """
         missing, self._missing = self._missing, 0
-        room = await asyncio.to_thread(read_room, self._images.folder)
+        room = await asyncio.to_thread(read_room, self._images.directory)
         excess = max(old_images.excess(room, self._rules), missing)
         if self._rules.disk_percent == 100:
             excess = 0
@@ -84,7 +84,7 @@ class ImageCleaner:
                 gone.append(image_id)
         await asyncio.to_thread(self._last_use.save)
         if gone:
-            after = await asyncio.to_thread(read_room, self._images.folder)
+            after = await asyncio.to_thread(read_room, self._images.directory)
             log.info(
                 "removed images that were not used for long",
                 extra={

@@ -46,7 +46,7 @@ Rows = list[dict[str, str]]
 History = list[dict[str, Any]]
 Names = list[str]
 Hits = list[SearchResult]
-_EMPTY = "empty"  # folder that serves as the only layer of an image without layers
+_EMPTY = "empty"  # directory that serves as the only layer of an image without layers
 _AGAIN = "pull or load it again, or build it with --no-cache"
 
 log = logging.getLogger(__name__)
@@ -72,7 +72,7 @@ class Images:
         self._pusher = Pusher(self._store)
         self._resolver = Resolver()
         self.incoming = ImageIngest(self._store, self._layers)
-        self.build_cache = BuildCache(self._store.folder / "steps", self._store.sync)
+        self.build_cache = BuildCache(self._store.directory / "steps", self._store.sync)
         self._store.others = lambda: self.build_cache.needed
         self._details: dict[str, Details] = {}
         self._unread: set[str] = set()  # ids of images whose configuration is lost
@@ -103,9 +103,9 @@ class Images:
         return self._registries.proxies
 
     @property
-    def folder(self) -> Path:
-        """The folder with the images of this node."""
-        return self._store.folder
+    def directory(self) -> Path:
+        """The directory with the images of this node."""
+        return self._store.directory
 
     def records(self) -> dict[str, Record]:
         """Return the store's records of all images, by id."""
@@ -178,24 +178,24 @@ class Images:
         return self._store.layer_size(layer.diff_id)
 
     def lower_dirs(self, image_id: str) -> tuple[Path, ...]:
-        """Return the folders of an image's unpacked layers, topmost first, for overlayfs.
+        """Return the directories of an image's unpacked layers, topmost first, for overlayfs.
 
         Raises NotFound.
         """
         record = self.record(image_id)
         if lost := self._store.lacks(record):
             raise NotFound(f"image {self._name(record)} has lost its layer {lost[7:19]}; {_AGAIN}")
-        return self.folders(record.layers)
+        return self.directories(record.layers)
 
-    def folders(self, layers: Sequence[Layer]) -> tuple[Path, ...]:
-        """Return the folders of the unpacked `layers`, topmost first.
+    def directories(self, layers: Sequence[Layer]) -> tuple[Path, ...]:
+        """Return the directories of the unpacked `layers`, topmost first.
 
         In `layers`, the lowest layer is the first.
         """
         # overlayfs refuses a layer that occurs twice; the upper copy hides the lower one anyway
         ids = dict.fromkeys(layer.diff_id for layer in reversed(layers))
         found = tuple(self._store.layer(diff_id) / "fs" for diff_id in ids)
-        return found or (self._store.folder / _EMPTY,)
+        return found or (self._store.directory / _EMPTY,)
 
     async def pull(
         self,
@@ -389,7 +389,7 @@ class Images:
         loaded: Names = []
         with self.incoming.temporary(2) as (path, expanded):
             await self.incoming.receive(stream, path)
-            with full_disk(self._store.folder):
+            with full_disk(self._store.directory):
                 plain = await asyncio.to_thread(archives.expand, path, expanded)
             archive = await asyncio.to_thread(archives.Archive, plain, manifests.platform())
             with archive:
@@ -568,7 +568,7 @@ class Images:
             self._store.keep_all()
         self._store.collect()
         self._store.empty_trash()
-        (self._store.folder / _EMPTY).mkdir(exist_ok=True)
+        (self._store.directory / _EMPTY).mkdir(exist_ok=True)
         self._details = {id: self._read(record) for id, record in self._store.index.images.items()}
 
     def _read(self, record: Record) -> Details:
@@ -653,7 +653,7 @@ class Images:
         if known is not None:
             return known
         with self.incoming.temporary(1) as (path,):
-            with full_disk(self._store.folder):
+            with full_disk(self._store.directory):
                 await asyncio.to_thread(archive.extract, member, path)
             return await self.incoming.add_layer(path, diff_id)
 

@@ -39,8 +39,8 @@ class SharedStore:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._folder = store.folder / "shared"
-        self._blobs, self._kept = self._folder / "blobs", self._folder / "kept"
+        self._directory = store.directory / "shared"
+        self._blobs, self._kept = self._directory / "blobs", self._directory / "kept"
         self._digests: dict[tuple[int, int, int, int], str] = {}  # by device, inode, size and time
         self._digests_since = 0.0
         self._flights: SingleFlight[None] = SingleFlight()
@@ -67,7 +67,7 @@ class SharedStore:
         Raises DiskFull, Invalid, NotFound, Unavailable, OSError.
         """
         async with self._no_sweep():
-            await asyncio.to_thread(self._create_folders)
+            await asyncio.to_thread(self._create_directories)
             parts = await _parts(name, source)
             for part in parts:
                 await self._flights.run(part.digest, partial(self._fetch, source, part), _silent)
@@ -90,7 +90,7 @@ class SharedStore:
     async def clear(self) -> None:
         """Remove all copies, because the node has left its cluster."""
         await self._flights.close()
-        await asyncio.to_thread(remove_tree, self._folder)
+        await asyncio.to_thread(remove_tree, self._directory)
 
     @contextlib.asynccontextmanager
     async def _no_sweep(self) -> AsyncIterator[None]:
@@ -104,12 +104,12 @@ class SharedStore:
         finally:
             self._holding -= 1
 
-    def _create_folders(self) -> None:
-        for folder in (self._folder, self._blobs, self._kept):
-            if not folder.is_dir():
-                with full_disk(self._folder):
-                    folder.mkdir(exist_ok=True)
-                files.sync_folder(folder.parent)
+    def _create_directories(self) -> None:
+        for directory in (self._directory, self._blobs, self._kept):
+            if not directory.is_dir():
+                with full_disk(self._directory):
+                    directory.mkdir(exist_ok=True)
+                files.sync_directory(directory.parent)
 
     def _is_sound(self, path: Path, digest: str) -> bool:
         try:
@@ -130,8 +130,8 @@ class SharedStore:
         free = (await asyncio.to_thread(read_room, self._blobs)).free
         if own is None and free < part.size + RESERVE:
             raise DiskFull(
-                f"no space left on the disk of {self._folder}: {free / 1e6:.0f} MB are free, and "
-                f"{(part.size + RESERVE) / 1e6:.0f} MB are needed: remove images or other files"
+                f"no space left on the disk of {self._directory}: {free / 1e6:.0f} MB are free, "
+                f"and {(part.size + RESERVE) / 1e6:.0f} MB are needed: remove images or other files"
             )
         new = path.with_suffix(".new")
         await asyncio.to_thread(new.unlink, missing_ok=True)
@@ -139,15 +139,15 @@ class SharedStore:
         await run_in_thread_shielded(self._adopt, new, path)
 
     def _adopt(self, new: Path, path: Path) -> None:
-        with full_disk(self._folder), new.open("rb") as file:
+        with full_disk(self._directory), new.open("rb") as file:
             os.fsync(file.fileno())
             new.replace(path)
-            files.sync_folder(self._blobs)
+            files.sync_directory(self._blobs)
 
     def _note(self, digest: str, parts: list[Descriptor], now: float) -> None:
         path, text = self._kept / _hex(digest), " ".join(_hex(one.digest) for one in parts).encode()
         if not path.exists() or path.read_bytes() != text:
-            with full_disk(self._folder):
+            with full_disk(self._directory):
                 files.replace(path, text)
         os.utime(path, (now, now))
 
@@ -161,7 +161,7 @@ class SharedStore:
                 path.unlink()
                 gone.append(digest)
         if gone or self._may_have_leftovers:
-            files.sync_folder(self._kept)
+            files.sync_directory(self._kept)
             lists = (path.read_text(errors="replace") for path in self._kept.iterdir())
             listed = {name for text in lists for name in text.split()}
             for name in set(os.listdir(self._blobs)) - listed:

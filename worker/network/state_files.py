@@ -41,7 +41,7 @@ _REMEDIES = {
 
 
 class Journal:
-    """A folder of records: DIRECTORY/KIND/ID.json."""
+    """A directory of records: DIRECTORY/KIND/ID.json."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -90,7 +90,7 @@ class Journal:
         stored.remove(place)
         self._mark(kind, name).unlink(missing_ok=True)
         if sync:
-            files.sync_folder(place.parent)
+            files.sync_directory(place.parent)
 
     def discard(self, kind: str, name: str) -> None:
         """Remove a record whose kernel state is gone. If the disk refuses, only log a warning.
@@ -157,7 +157,7 @@ class Journal:
         return {name.removesuffix(end) for end in ends for name in files if name.endswith(end)}
 
     def _files(self, kind: str) -> list[str]:
-        """Return the names of all files in the folder of `kind`, except unfinished ones."""
+        """Return the names of all files in the directory of `kind`, except unfinished ones."""
         try:
             return [name for name in os.listdir(self._directory / kind) if name[0] != "."]
         except FileNotFoundError:

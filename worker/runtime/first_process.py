@@ -1,7 +1,7 @@
 """Finds the first process of a container among those in its cgroup.
 
-The keeper (the process that starts containers and outlives the daemon) stores a record of each
-container. With this module, a new keeper finds the process even if that record is damaged or
+The shim (the process that starts containers and outlives the daemon) stores a record of each
+container. With this module, a new shim finds the process even if that record is damaged or
 missing.
 """
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from worker.runtime import state_file
 
-_KEEPER = "shoal-keeper"  # name of a container's first process until it executes its program
+_SHIM = "shoal-keeper"  # name of a container's first process until it executes its program
 
 
 class Process(NamedTuple):
@@ -46,7 +46,7 @@ def first(
     `kept` is the last stored record. Its pid or start time may have one wrong digit. Without a
     record (None), the oldest process whose parent is not in the cgroup counts.
 
-    `missing`: whether the record's file does not exist. The keeper process may then have died
+    `missing`: whether the record's file does not exist. The shim process may then have died
     while it started the container. So a process that has not executed the container's command yet
     does not count.
     """
@@ -63,7 +63,7 @@ def first(
         key=lambda process: (process.start_time, process.pid),
         default=None,
     )
-    has_begun = eldest is not None and eldest.name != _KEEPER
+    has_begun = eldest is not None and eldest.name != _SHIM
     return eldest if has_begun or not missing else None
 
 

@@ -1,10 +1,10 @@
-"""Lets a keeper of release 0.1.0 start containers through another OCI runtime (`--runtime crun`).
+"""Lets a shim of release 0.1.0 start containers through another OCI runtime (`--runtime crun`).
 
-The keeper is the process that starts containers and outlives the daemon. After the upgrade of a
-node, a keeper of release 0.1.0 continues until its last container has ended. Such a keeper loads
+The shim is the process that starts containers and outlives the daemon. After the upgrade of a
+node, a shim of release 0.1.0 continues until its last container has ended. Such a shim loads
 this module when it starts its first container with another runtime, perhaps after the upgrade. So
-this module has the code of release 0.1.0. It uses other modules that the keeper has in memory,
-because the files of these modules have changed or no longer exist. Today's keeper uses
+this module has the code of release 0.1.0. It uses other modules that the shim has in memory,
+because the files of these modules have changed or no longer exist. Today's shim uses
 `shim/external_runtime.py`. Delete this module when no node is upgraded from 0.1.0 any more.
 """
 
@@ -22,7 +22,7 @@ from typing import Any
 
 
 def _loaded(name: str) -> Any:
-    """Return a module that the keeper process has loaded. Raises KeyError if there is none."""
+    """Return a module that the shim process has loaded. Raises KeyError if there is none."""
     return sys.modules[f"worker.runtime.{name}"]
 
 
@@ -30,7 +30,7 @@ execution, held, interior = _loaded("execution"), _loaded("held"), _loaded("inte
 mounts, plan, record = _loaded("mounts"), _loaded("plan"), _loaded("record")
 sc = _loaded("syscalls")
 
-FOLDER = "oci"  # folder in the container's folder, for the bundle and the runtime's files
+FOLDER = "oci"  # in the container's directory, for the bundle and the runtime's files
 _PID, _LOG, _CONFIG = "pid", "log", "config.json"
 _STRAYS_S = 5.0
 _VERSION = "1.0.2"
@@ -47,7 +47,7 @@ def configuration(
 
     Shoal's annotations are removed. The user becomes a number. Capabilities that the machine lacks
     are left out. If there is no limit of open files, the default limit is added, because the
-    container would otherwise get the higher limit of the keeper process.
+    container would otherwise get the higher limit of the shim process.
     """
     for mount in config.get("mounts") or ():
         if mount.get("type") == "shm-of":
@@ -135,7 +135,7 @@ class Foreign:
         """Execute the runtime when the container's network is ready.
 
         `connected` is a pipe, in which a byte means that the network is ready. -1 means that it is
-        ready already. When the runtime has ended, the keeper process answers the request `number`.
+        ready already. When the runtime has ended, the shim process answers the request `number`.
         """
         folder = f"{container.folder}/{FOLDER}"
         shutil.rmtree(folder, ignore_errors=True)
@@ -159,7 +159,7 @@ class Foreign:
         container.process = starter
         self._reactor.watch(pidfd, select.EPOLLIN, lambda _: self._done(container, steps))
         begun = record.Record(pid, record.start_time(pid), record.boot_id(), time.time_ns())
-        # If this keeper process is killed, the next one uses this record to look for the container.
+        # If this shim process is killed, the next one uses this record to look for the container.
         try:
             record.save(container.folder, begun)
         except OSError as error:
@@ -271,7 +271,7 @@ class Foreign:
     def _delete_state(self, identity: str, runtime: str) -> None:
         """Delete what the runtime has stored about an earlier start of the container.
 
-        Such data remains if the keeper process was killed.
+        Such data remains if the shim process was killed.
         """
         left = f"{self._root(runtime)}/{identity}"
         if os.path.isdir(left):
@@ -308,7 +308,7 @@ class Foreign:
             os.close(null)
 
     def _reap_strays(self) -> None:
-        """Reap orphans every 5 seconds. As a subreaper, the keeper process becomes their parent."""
+        """Reap orphans every 5 seconds. As a subreaper, the shim process becomes their parent."""
         known = set(self._tools)
         for container in self._supervisor.containers.values():
             processes = [container.process, *container.execs.values()]
@@ -331,8 +331,8 @@ def _become(
 ) -> None:
     """Mount the container's root where only the runtime sees it, and execute the runtime.
 
-    This runs in a child of the keeper process. The runtime is killed together with the keeper
-    process. Otherwise, it could start a container that the next keeper process does not know.
+    This runs in a child of the shim process. The runtime is killed together with the shim
+    process. Otherwise, it could start a container that the next shim process does not know.
     """
     sc.prctl(sc.PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != keeper:
@@ -364,7 +364,7 @@ def _become(
 def _open(text: str) -> Any:
     """Return the process whose id is in `text`, the content of a pid file.
 
-    Return None if there is no such process. The process is a child of the keeper process by now,
+    Return None if there is no such process. The process is a child of the shim process by now,
     and may have ended.
     """
     with contextlib.suppress(ValueError, OSError):

@@ -1,6 +1,6 @@
-"""Exchanges messages between the daemon and the keeper: JSON and descriptors over a Unix socket.
+"""Exchanges messages between the daemon and the shim: JSON and descriptors over a Unix socket.
 
-The keeper is the process that starts containers and outlives the daemon.
+The shim is the process that starts containers and outlives the daemon.
 """
 
 import array
@@ -12,7 +12,7 @@ import socket
 import struct
 from typing import Any
 
-SOCKET = "keeper.sock"  # name of the socket in the run folder
+SOCKET = "keeper.sock"  # name of the socket in the run directory
 LARGEST = 1 << 20
 _MOST_FDS = 4
 _CONNECT_S = 30
@@ -24,7 +24,7 @@ _encode = json.JSONEncoder(separators=(",", ":")).encode
 def listen(directory: str, name: str) -> socket.socket:
     """Return a listening socket that only root can use.
 
-    A socket that a dead keeper process has left is replaced.
+    A socket that a dead shim process has left is replaced.
     """
     server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
     with _ShortPath(directory) as base:
@@ -40,10 +40,10 @@ def listen(directory: str, name: str) -> socket.socket:
 
 
 def connect(directory: str, name: str) -> socket.socket:
-    """Connect to the keeper process.
+    """Connect to the shim process.
 
-    Raises FileNotFoundError or ConnectionRefusedError if no keeper process listens, and
-    TimeoutError if the keeper process hangs.
+    Raises FileNotFoundError or ConnectionRefusedError if no shim process listens, and
+    TimeoutError if the shim process hangs.
     """
     client = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", _CONNECT_S, 0))
@@ -116,11 +116,11 @@ def _decode(data: bytes) -> dict[str, Any]:
             isinstance(message[name], kind) for name, kind in _MEMBERS if name in message
         ):
             return message
-    raise OSError(errno.EBADMSG, f"not a message of the daemon or the keeper: {data[:80]!r}")
+    raise OSError(errno.EBADMSG, f"not a message of the daemon or the shim: {data[:80]!r}")
 
 
 class _ShortPath:
-    """Gives a folder a short path within this context.
+    """Gives a directory a short path within this context.
 
     This is needed because the path of a socket has at most 107 bytes.
     """

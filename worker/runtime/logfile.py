@@ -1,6 +1,6 @@
 """Writes and reads the log files of containers.
 
-A log is a series of frames: time, stream, length, and the output. The keeper (the process that
+A log is a series of frames: time, stream, length, and the output. The shim (the process that
 starts containers and outlives the daemon) writes a frame for each piece of output that it reads,
 not for each line; readers of the log find the lines. A piece is split into several frames only if
 it is larger than the maximum size of a log file.
@@ -27,11 +27,11 @@ _LARGEST = 1 << 20
 _SIGNS = re.compile(rb"LS[\x01\x02]\0")  # the end of a frame's header: mark and stream
 _PAGE = 1 << 12  # if the disk cannot read a file at an offset, go on at the next multiple of this
 _CHUNK = 1 << 16  # after a damaged place, search for the next frame in steps of this many bytes
-# The keeper process reads at most 64 KiB at once. So frames that follow each other without a gap
+# The shim process reads at most 64 KiB at once. So frames that follow each other without a gap
 # for more than this many bytes are no output that only looks like frames.
 _SPAN = (1 << 16) + HEADER_SIZE
 _LEAST = 1 << 12  # output of up to this many bytes is never split, even if `max_size` is smaller
-# Search for the last frame in this many bytes at the end of a file. When the keeper process starts,
+# Search for the last frame in this many bytes at the end of a file. When the shim process starts,
 # it has no time to read the whole files of all containers.
 _TAIL = 1 << 18
 # The header of a gzip file. No frame begins like this, because its time would be in 1970.

@@ -2,10 +2,10 @@
 
 Settings for which OCI has no field are annotations:
 
-    org.shoal.overlay.lower   layer folders, topmost first, as a JSON list. Their overlay is mounted
+    org.shoal.overlay.lower   the layers, topmost first, as a JSON list. Their overlay is mounted
                               at root.path, inside the container's mount namespace only
-    org.shoal.overlay.upper   folder for the container's changes
-    org.shoal.overlay.work    folder that the kernel needs for an overlay with changes
+    org.shoal.overlay.upper   directory for the container's changes
+    org.shoal.overlay.work    directory that the kernel needs for an overlay with changes
     org.shoal.overlay.nodev   "true": no device file in the root works
     org.shoal.user            "user[:group]", resolved in the image's own passwd and group files
     org.shoal.groups          more groups, names or numbers, as a JSON list

@@ -10,9 +10,9 @@ from worker.runtime import syscalls as sc
 
 _LONGEST = 255  # maximum length of an option in bytes, in the system call fsconfig
 _DESCRIPTORS = "/proc/self/fd"
-# Without these options, the upper folder may not have everything that a container has changed. Some
-# kernels would store only the new name of a renamed folder, or only the new owner of a file. Then
-# commit, build and diff would miss the rest.
+# Without these options, the upper directory may not have everything that a container has changed.
+# Some kernels would store only the new name of a renamed directory, or only the new owner of a
+# file. Then commit, build and diff would miss the rest.
 _WHOLE = (("redirect_dir", "off"), ("metacopy", "off"))
 
 

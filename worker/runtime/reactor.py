@@ -1,6 +1,6 @@
-"""The event loop of the keeper process, with epoll and timers.
+"""The event loop of the shim process, with epoll and timers.
 
-The keeper starts containers and outlives the daemon. It does not use asyncio, so that it needs
+The shim starts containers and outlives the daemon. It does not use asyncio, so that it needs
 little memory and can fork.
 """
 

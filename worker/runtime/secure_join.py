@@ -1,4 +1,4 @@
-"""Opens and creates the targets of mounts inside a container's root folder.
+"""Opens and creates the targets of mounts inside a container's root directory.
 
 An attacker may control the files there. So all paths are resolved inside the root (openat2), and no
 symbolic link can lead out.
@@ -41,19 +41,19 @@ def _make_last(root: int, path: str, directory: bool) -> bool:
     if name in ("", ".", ".."):
         return False
     try:
-        folder = sc.openat2(root, parent or "/", DIRECTORY, INSIDE)
+        parent_fd = sc.openat2(root, parent or "/", DIRECTORY, INSIDE)
     except FileNotFoundError:
         return False
     try:
         if directory:
-            os.mkdir(name, 0o755, dir_fd=folder)
+            os.mkdir(name, 0o755, dir_fd=parent_fd)
         else:
             flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC
-            os.close(os.open(name, flags, 0o644, dir_fd=folder))
+            os.close(os.open(name, flags, 0o644, dir_fd=parent_fd))
     except FileExistsError:
         return False
     finally:
-        os.close(folder)
+        os.close(parent_fd)
     return True
 
 
@@ -66,12 +66,17 @@ def _make(root: int, path: str, directory: bool, depth: int = 0) -> None:
         raise OSError(errno.ELOOP, f"too many symbolic links: {path}")
     parts, here = [part for part in path.split("/") if part], "/"
     for index, part in enumerate(parts):
-        folder = directory or index + 1 < len(parts)
+        is_directory = directory or index + 1 < len(parts)
         target = f"{here.rstrip('/')}/{part}"
         if not _exists(root, target):
-            link = _make_one(root, here, part, folder)
+            link = _make_one(root, here, part, is_directory)
             if link:
-                _make(root, link if link.startswith("/") else f"{here}/{link}", folder, depth + 1)
+                _make(
+                    root,
+                    link if link.startswith("/") else f"{here}/{link}",
+                    is_directory,
+                    depth + 1,
+                )
         here = target
 
 
@@ -84,20 +89,20 @@ def _exists(root: int, path: str) -> bool:
 
 
 def _make_one(root: int, parent: str, name: str, directory: bool) -> str:
-    """Create `name` in the folder `parent`, and return "".
+    """Create `name` in the directory `parent`, and return "".
 
     If `name` is already a symbolic link, create nothing, and return the link's target.
     """
-    folder = sc.openat2(root, parent, os.O_PATH | os.O_DIRECTORY, INSIDE)
+    parent_fd = sc.openat2(root, parent, os.O_PATH | os.O_DIRECTORY, INSIDE)
     try:
         with contextlib.suppress(OSError):
-            return os.readlink(name, dir_fd=folder)
+            return os.readlink(name, dir_fd=parent_fd)
         if directory:
             with contextlib.suppress(FileExistsError):
-                os.mkdir(name, 0o755, dir_fd=folder)
+                os.mkdir(name, 0o755, dir_fd=parent_fd)
         else:
             flags = os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC
-            os.close(os.open(name, flags, 0o644, dir_fd=folder))
+            os.close(os.open(name, flags, 0o644, dir_fd=parent_fd))
     finally:
-        os.close(folder)
+        os.close(parent_fd)
     return ""

@@ -1,9 +1,9 @@
-"""Connects the daemon to the keeper, and starts a keeper if there is none.
+"""Connects the daemon to the shim, and starts a shim if there is none.
 
-The keeper is the process that starts containers and outlives the daemon. A running keeper may have
-other code than the installed one. If this code is not of a later release, the keeper changes to the
-installed code when the daemon connects. If that fails, a new keeper replaces the old one as soon as
-no container runs. `keeper_states.py` has the protocol and its states.
+The shim is the process that starts containers and outlives the daemon. A running shim may have
+other code than the installed one. If this code is not of a later release, the shim changes to the
+installed code when the daemon connects. If that fails, a new shim replaces the old one as soon as
+no container runs. `shim_states.py` has the protocol and its states.
 """
 
 import asyncio
@@ -21,23 +21,23 @@ from typing import Any
 from common.errors import ShoalError, Unavailable
 from worker.runtime import ipc, shim_version
 from worker.runtime import syscalls as sc
-from worker.runtime.keeper_states import SENDING, WAITING, Event, State, step
+from worker.runtime.shim_states import SENDING, WAITING, Event, State, step
 
-_KEEPER = Path(__file__).with_name("shim") / "run.py"
-# Timeout in seconds for the start of a keeper process, which is slow while the machine boots.
+_SHIM = Path(__file__).with_name("shim") / "run.py"
+# Timeout in seconds for the start of a shim process, which is slow while the machine boots.
 _START_S = 60.0
 _REQUEST_S = 30.0
 _OPEN_ATTEMPTS = 3
 _AT_ONCE = 64  # read at most this many messages before the event loop does other work
-# Wait this many seconds until a keeper process without containers exits. If it does not exit, it is
+# Wait this many seconds until a shim process without containers exits. If it does not exit, it is
 # used again.
 _END_S = 5.0
 _GONE = "the container shim is gone; it is being started again"
 _log = logging.getLogger(__name__)
 
 
-class KeeperError(ShoalError):
-    """Raised if the keeper process reports an error.
+class ShimError(ShoalError):
+    """Raised if the shim process reports an error.
 
     If a process could not be started, `code` is its exit code: 126, 127 or 128.
     """
@@ -47,11 +47,11 @@ class KeeperError(ShoalError):
         self.code = code
 
 
-class KeeperClient:
-    """A connection to the keeper.
+class ShimClient:
+    """A connection to the shim.
 
     `on_event` is called for each event, in order. `on_lost` is called when the connection to the
-    keeper process is lost.
+    shim process is lost.
     """
 
     def __init__(
@@ -77,12 +77,12 @@ class KeeperClient:
         self._connection: socket.socket | None = None
         self._pending: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._number = 0
-        # Set when the keeper process accepts messages again, or when it is lost.
+        # Set when the shim process accepts messages again, or when it is lost.
         self._writable = asyncio.Event()
         self._state = State.DOWN
         self._changed = asyncio.Event()  # set when the state changes, or a request ends
-        self.keeper_pid = 0
-        # Version of the installed code for keepers. If it is unknown (""), no keeper is renewed.
+        self.shim_pid = 0
+        # Version of the installed code for shims. If it is unknown (""), no shim is renewed.
         self._code = ""
         # Whether `_replace` has to check again for running containers.
         self._must_check = False
@@ -91,11 +91,11 @@ class KeeperClient:
         # Containers to which clients have attached. The next request `start` or `forget` for a
         # container removes it from this set.
         self._attached_early: set[str] = set()
-        self._is_busy = False  # whether the keeper has listed a running container while CHECKING
+        self._is_busy = False  # whether the shim has listed a running container while CHECKING
 
     @property
     def connected(self) -> bool:
-        """Whether requests are served, now or after the keeper's replacement."""
+        """Whether requests are served, now or after the shim's replacement."""
         return self._state in (*SENDING, *WAITING)
 
     def _on(self, event: Event) -> None:
@@ -111,9 +111,9 @@ class KeeperClient:
             await self._changed.wait()
 
     async def open(self) -> None:
-        """Connect to the keeper process, and start one if none listens. Raises Unavailable.
+        """Connect to the shim process, and start one if none listens. Raises Unavailable.
 
-        If possible, a keeper with older code changes to the installed code.
+        If possible, a shim with older code changes to the installed code.
         """
         await self._until(lambda: self._state not in (State.OPENING, *WAITING))
         self._on(Event.OPEN)
@@ -131,7 +131,7 @@ class KeeperClient:
 
     async def _meet_in_attempts(self) -> Event:
         for _ in range(_OPEN_ATTEMPTS - 1):
-            # Try again after an error, because a keeper process without containers may just be
+            # Try again after an error, because a shim process without containers may just be
             # exiting.
             with contextlib.suppress(Unavailable):
                 return await self._meet()
@@ -146,15 +146,15 @@ class KeeperClient:
             _log.info("the container shim now runs the installed code: %s", hello.get("code"))
         if self._connection is None:
             raise Unavailable("the container shim ended right after its start; try again")
-        self.keeper_pid = hello["pid"]
+        self.shim_pid = hello["pid"]
         return Event.CURRENT if plan is shim_version.Plan.KEEP else Event.OLD
 
     async def _greet(self) -> dict[str, Any]:
-        """Connect to the keeper process, and return its description of itself.
+        """Connect to the shim process, and return its description of itself.
 
-        If no keeper process listens, one is started.
+        If no shim process listens, one is started.
         """
-        if self._connection is not None:  # the keeper process serves only the newest connection
+        if self._connection is not None:  # the shim process serves only the newest connection
             self._disconnect()
         loop = asyncio.get_running_loop()
         connecting = loop.run_in_executor(None, self._connect)
@@ -169,17 +169,17 @@ class KeeperClient:
         return await self._ask("hello")
 
     async def _renew(self) -> bool:
-        """Make the keeper process continue with the installed code.
+        """Make the shim process continue with the installed code.
 
-        Return True if the connection has closed. The keeper process then runs the installed code,
+        Return True if the connection has closed. The shim process then runs the installed code,
         or has ended.
         """
         binary = _interpreter()
-        program = [sys.executable, "-I", "-S", str(_KEEPER), self._code]
+        program = [sys.executable, "-I", "-S", str(_SHIM), self._code]
         reason = "it did not say why"
         try:
             await self._ask("renew", (binary,), program=program)
-        except (KeeperError, Unavailable) as error:
+        except (ShimError, Unavailable) as error:
             if self._connection is None:
                 return True
             reason = str(error)
@@ -191,7 +191,7 @@ class KeeperClient:
         return False
 
     def _replace_soon(self) -> None:
-        """Begin to replace an outdated keeper process, if no container runs.
+        """Begin to replace an outdated shim process, if no container runs.
 
         Call this again after the end of each container.
         """
@@ -206,7 +206,7 @@ class KeeperClient:
             if self._state is State.OUTDATED and not self._attached_early:
                 try:
                     await self._replace_if_empty()
-                except (KeeperError, Unavailable) as error:
+                except (ShimError, Unavailable) as error:
                     _log.warning("cannot replace the container shim: %s", error)
 
     async def _replace_if_empty(self) -> None:
@@ -216,16 +216,16 @@ class KeeperClient:
             await self._ask("list")
             found = Event.BUSY if self._is_busy else Event.EMPTY
         finally:
-            if self._state is State.CHECKING:  # or the keeper was lost, perhaps after its answer
+            if self._state is State.CHECKING:  # or the shim was lost, perhaps after its answer
                 self._on(found)
         if self._state is State.REPLACING:
-            await self._end_keeper()
+            await self._end_shim()
             await self._open()
 
-    async def _end_keeper(self) -> None:
-        """Ask the keeper process to exit, and wait for that, but at most `_END_S` seconds."""
+    async def _end_shim(self) -> None:
+        """Ask the shim process to exit, and wait for that, but at most `_END_S` seconds."""
         connection = self._connection
-        with contextlib.suppress(Unavailable, KeeperError):  # it may exit without an answer
+        with contextlib.suppress(Unavailable, ShimError):  # it may exit without an answer
             await self._ask("bye")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_END_S):
@@ -238,7 +238,7 @@ class KeeperClient:
     def _connect(self) -> socket.socket:
         self._run_dir.mkdir(parents=True, exist_ok=True)
         self._containers.mkdir(parents=True, exist_ok=True)
-        # Files of the code may be missing during an installation. Ignore this, because a keeper
+        # Files of the code may be missing during an installation. Ignore this, because a shim
         # process may still run.
         with contextlib.suppress(OSError):
             self._code = shim_version.installed()
@@ -249,14 +249,14 @@ class KeeperClient:
         return ipc.connect(str(self._run_dir), ipc.SOCKET)
 
     def _spawn(self) -> None:
-        """Start a keeper process, if possible with a read-only copy of the Python interpreter.
+        """Start a shim process, if possible with a read-only copy of the Python interpreter.
 
         A container could reach the interpreter's file through /proc, but cannot write to this copy
         (CVE-2019-5736).
         """
         ready, theirs = os.pipe()
         binary = sc.read_only_copy(os.path.realpath(sys.executable))
-        arguments = [sys.executable, "-I", "-S", str(_KEEPER)]
+        arguments = [sys.executable, "-I", "-S", str(_SHIM)]
         arguments += [str(self._run_dir), str(self._containers), str(theirs)]
         arguments += [str(self._cgroup_root), str(self._open_files), self._code]
         try:
@@ -284,7 +284,7 @@ class KeeperClient:
         answered = select.poll()
         answered.register(ready)
         in_time = bool(answered.poll(_START_S * 1000))
-        process.kill()  # this process has ended or hangs; the keeper process itself is its child
+        process.kill()  # this process has ended or hangs; the shim process itself is its child
         process.wait()
         if not in_time:
             raise OSError(f"it was not ready after {_START_S:g} s")
@@ -298,7 +298,7 @@ class KeeperClient:
     async def request(
         self, op: str, fds: tuple[int, ...] = (), timeout: float = _REQUEST_S, **fields: Any
     ) -> dict[str, Any]:
-        """Send a request, and return the answer. Raises KeeperError, Unavailable.
+        """Send a request, and return the answer. Raises ShimError, Unavailable.
 
         The caller closes the descriptors `fds`.
         """
@@ -343,7 +343,7 @@ class KeeperClient:
             try:
                 ipc.send(self._connection, message, fds)
             except ValueError as error:
-                raise KeeperError(f"the request is too long: {error}") from error
+                raise ShimError(f"the request is too long: {error}") from error
             except BlockingIOError:
                 self._writable.clear()
                 loop = asyncio.get_running_loop()
@@ -385,7 +385,7 @@ class KeeperClient:
             future.set_result(message["ok"])
         else:
             text = message.get("error", "the container shim gave no reason")
-            future.set_exception(KeeperError(text, message.get("code", 0)))
+            future.set_exception(ShimError(text, message.get("code", 0)))
 
     def _handle_event(self, event: dict[str, Any]) -> None:
         if self._state is State.CHECKING and event["event"] == "container":
@@ -405,7 +405,7 @@ class KeeperClient:
     def _disconnect(self) -> None:
         assert self._connection is not None
         asyncio.get_running_loop().remove_reader(self._connection.fileno())
-        self._on_writable()  # wake waiting senders, which then see that the keeper process is lost
+        self._on_writable()  # wake waiting senders, which then see that the shim process is lost
         self._connection.close()
         self._connection = None
         for future in self._pending.values():
@@ -413,14 +413,14 @@ class KeeperClient:
                 future.set_exception(Unavailable("the container shim ended; try again"))
 
     async def close(self) -> None:
-        """Close the connection. The keeper process continues as long as a container runs."""
+        """Close the connection. The shim process continues as long as a container runs."""
         self._on(Event.CLOSE)
         if self._replacing is not None:
             self._replacing.cancel()
             await asyncio.wait([self._replacing])
         if self._connection is None:
             return
-        with contextlib.suppress(Unavailable, KeeperError):
+        with contextlib.suppress(Unavailable, ShimError):
             await self._ask("bye", timeout=2.0)
         if self._connection is not None:
             self._disconnect()
@@ -429,7 +429,7 @@ class KeeperClient:
 def _interpreter() -> int:
     """Return a descriptor of the Python interpreter, read-only if possible.
 
-    See `KeeperClient._spawn`.
+    See `ShimClient._spawn`.
     """
     path = os.path.realpath(sys.executable)
     copy = sc.read_only_copy(path)

@@ -1,6 +1,6 @@
-"""Decides what a daemon does with a keeper of another release.
+"""Decides what a daemon does with a shim of another release.
 
-The keeper is the process that starts containers and outlives the daemon.
+The shim is the process that starts containers and outlives the daemon.
 """
 
 import hashlib
@@ -11,20 +11,20 @@ from pathlib import Path
 from common.releases import is_older
 from common.version import VERSION
 
-_PACKAGES = ("runtime", "ebpf")  # folders of `worker` with the code of the keeper process
+_PACKAGES = ("runtime", "ebpf")  # directories of `worker` with the code of the shim process
 _DIGITS = 12
 
 
 class Plan(Enum):
-    """The ways in which a daemon can treat a running keeper."""
+    """The ways in which a daemon can treat a running shim."""
 
-    KEEP = "the keeper runs the installed code, or that of a later release"
-    RENEW = "the keeper has to change to the installed code"
-    REPLACE = "the keeper cannot change its code, and is replaced when no container runs"
+    KEEP = "the shim runs the installed code, or that of a later release"
+    RENEW = "the shim has to change to the installed code"
+    REPLACE = "the shim cannot change its code, and is replaced when no container runs"
 
 
 def installed() -> str:
-    """Return the version of the installed code for keepers.
+    """Return the version of the installed code for shims.
 
     It consists of the release, and a digest of the code's files and the Python version.
     """
@@ -36,14 +36,14 @@ def installed() -> str:
     return f"{VERSION}+{digest.hexdigest()[:_DIGITS]}"
 
 
-def plan(keeper: str | None, installed: str) -> Plan:
-    """Decide what to do with a running keeper process. Does no I/O.
+def plan(shim: str | None, installed: str) -> Plan:
+    """Decide what to do with a running shim process. Does no I/O.
 
-    `keeper` is the version of the code that the process runs. It is None for keepers of release
+    `shim` is the version of the code that the process runs. It is None for shims of release
     0.1.0, which do not report a version. `installed` is the result of the function `installed`.
     """
-    if keeper is None:
+    if shim is None:
         return Plan.REPLACE
-    if keeper == installed or is_older(installed, keeper):
+    if shim == installed or is_older(installed, shim):
         return Plan.KEEP
     return Plan.RENEW

@@ -1,7 +1,7 @@
 """Stores when a container started and ended, and the id of its first process.
 
-The keeper (the process that starts containers and outlives the daemon) writes this record. If it is
-killed, the next keeper process uses the record to find the container.
+The shim (the process that starts containers and outlives the daemon) writes this record. If it is
+killed, the next shim process uses the record to find the container.
 """
 
 import contextlib
@@ -33,21 +33,21 @@ class Record(NamedTuple):
     oom_pid: int = 0
 
 
-def save(folder: str, record: Record) -> None:
+def save(directory: str, record: Record) -> None:
     """Replace the record in one step. If this process is killed, the old or new record remains.
 
     The record is not synced to the disk. After a power cut, the container has ended anyway, and the
     boot id in the record shows that.
     """
-    temporary = f"{folder}/.{NAME}"
+    temporary = f"{directory}/.{NAME}"
     with open(temporary, "w") as file:
         json.dump(record._asdict(), file)
-    os.rename(temporary, f"{folder}/{NAME}")
+    os.rename(temporary, f"{directory}/{NAME}")
 
 
-def load(folder: str) -> Record | None:
+def load(directory: str) -> Record | None:
     """Return the record; None if it is missing or cannot be read. A damaged file is renamed."""
-    path = f"{folder}/{NAME}"
+    path = f"{directory}/{NAME}"
     try:
         with open(path, "rb") as file:
             data = file.read()
@@ -88,15 +88,15 @@ def put_aside(path: str, why: object) -> None:
 
 
 def say(text: str) -> None:
-    """Write a line to the log of the keeper process. Do nothing if the disk is full."""
+    """Write a line to the log of the shim process. Do nothing if the disk is full."""
     with contextlib.suppress(OSError):
         sys.stderr.write(f"{text}\n")
 
 
-def forget(folder: str) -> None:
-    """Delete the record. If it has to stay, the next keeper process reports the end again."""
+def forget(directory: str) -> None:
+    """Delete the record. If it has to stay, the next shim process reports the end again."""
     with contextlib.suppress(OSError):
-        os.unlink(f"{folder}/{NAME}")
+        os.unlink(f"{directory}/{NAME}")
 
 
 def boot_id() -> str:

@@ -1,7 +1,7 @@
 """Provides system calls. For most of them, Python 3.11 has no function.
 
 Most functions make a single call, and raise OSError with the call's name. This module uses only
-small parts of the standard library, because the keeper (the process that starts containers and
+small parts of the standard library, because the shim (the process that starts containers and
 outlives the daemon) imports it. Other threads go on during a call, because a file system whose
 server hangs may never answer. Only `clone3` keeps the interpreter's lock (`PyDLL`), because the
 forked child would otherwise not have the lock.
@@ -183,7 +183,7 @@ def reap(pidfd: int) -> int:
     """Reap a child that has ended, and return its exit code.
 
     If a signal has killed it, return the signal's number as a negative number. Return 255 if the
-    keeper process has already reaped it as an orphan.
+    shim process has already reaped it as an orphan.
     """
     try:
         found = os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
@@ -224,9 +224,9 @@ def openat2(directory: int, path: str, flags: int, resolve: int, mode: int = 0) 
 
 
 def open_tree(directory: int, path: str, flags: int) -> int:
-    """Return a descriptor of the file or folder at `path`.
+    """Return a descriptor of the file or directory at `path`.
 
-    With OPEN_TREE_CLONE, it is a descriptor of a new, detached bind mount of the file or folder.
+    With OPEN_TREE_CLONE, it is a descriptor of a new, detached bind mount of the file or directory.
     """
     return _call("open_tree", _OPEN_TREE, directory, os.fsencode(path), flags | os.O_CLOEXEC)
 

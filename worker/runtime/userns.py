@@ -4,7 +4,7 @@ The container's processes enter the user namespace at the end of the start. The 
 namespaces belong to the machine's user namespace. So the container's capabilities apply only to its
 own files and processes.
 
-Images, upper folders and volumes (except those of the cluster) are mounted with mapped ids. So
+Images, upper directories and volumes (except those of the cluster) are mounted with mapped ids. So
 their files have the same owners on the disk as without a user namespace.
 """
 

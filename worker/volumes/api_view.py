@@ -29,7 +29,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def plain(self) -> bool:
-        """Whether the volume's files are in its own folder, so that nothing has to be mounted."""
+        """Whether the volume's files are in its own directory, so that nothing is mounted."""
         return self.driver == LOCAL and not self.options and self.usable
 
     @property

@@ -1,12 +1,12 @@
-"""Keeps the mounts of the cluster's volumes out of the state folder.
+"""Keeps the mounts of the cluster's volumes out of the state directory.
 
-Plugins mount volumes at `csi` in the state folder. If a user deleted the state folder with `rm
--rf`, this would delete the files of the mounted volumes, too. So `csi` is a link to a folder next
-to `run_dir`:
+Plugins mount volumes at `csi` in the state directory. If a user deleted the state directory with
+`rm -rf`, this would delete the files of the mounted volumes, too. So `csi` is a link to a directory
+next to `run_dir`:
 
 /var/lib/shoal/csi -> /run/shoal-cluster-volumes
 
-Plugins in containers have a bind mount of `csi`, and see a normal folder there.
+Plugins in containers have a bind mount of `csi`, and see a normal directory there.
 """
 
 import contextlib
@@ -21,45 +21,48 @@ _log = logging.getLogger(__name__)
 _RECORDS = ("volume.json", "volume.json.copy")
 
 
-def link(folder: Path, run_dir: Path, *, after_boot: bool) -> None:
-    """Create the link `folder`, and the folder to which it leads. Raises OSError.
+def link(directory: Path, run_dir: Path, *, after_boot: bool) -> None:
+    """Create the link `directory`, and the directory to which it leads. Raises OSError.
 
     `after_boot`: whether this is the first start of a daemon since the machine has booted. If so,
-    and if `folder` is a real folder that contains only old records, it is replaced by the link.
-    Later, this is not possible, because running plugins still mount volumes in the real folder.
+    and if `directory` is a real directory that contains only old records, it is replaced by the
+    link. Later, this is not possible, because running plugins still mount volumes in the real
+    directory.
     """
     target = run_dir.with_name(f"{run_dir.name}-cluster-volumes")
     target.mkdir(exist_ok=True)
     target.chmod(0o700)  # other users must not reach the files of volumes
-    if folder.is_symlink():
+    if directory.is_symlink():
         return
-    if folder.exists():
-        if not after_boot or holds_mounts(folder):
+    if directory.exists():
+        if not after_boot or holds_mounts(directory):
             return
         try:
-            _remove_records(folder)
+            _remove_records(directory)
         except OSError as error:
             if error.errno not in (errno.ENOTEMPTY, errno.ENOTDIR):
                 raise
             _log.warning(
-                "cannot replace %s by a link, because there are files in %s", folder, error.filename
+                "cannot replace %s by a link, because there are files in %s",
+                directory,
+                error.filename,
             )
             return
-    folder.symlink_to(target)
+    directory.symlink_to(target)
 
 
-def _remove_records(folder: Path) -> None:
-    """Remove the records of volumes in `folder`, and `folder` itself if it has no other files.
+def _remove_records(directory: Path) -> None:
+    """Remove the records of volumes in `directory`, and the directory if it is then empty.
 
     After a boot, no volume is mounted, so the records are not needed.
 
-    Raises OSError, with ENOTEMPTY or ENOTDIR if the folder contains other files.
+    Raises OSError, with ENOTEMPTY or ENOTDIR if the directory contains other files.
     """
-    for volume in folder.iterdir():
+    for volume in directory.iterdir():
         for name in (STAGED, PUBLISHED):
             with contextlib.suppress(FileNotFoundError):
                 (volume / name).rmdir()
         for name in _RECORDS:
             (volume / name).unlink(missing_ok=True)
         volume.rmdir()
-    folder.rmdir()
+    directory.rmdir()

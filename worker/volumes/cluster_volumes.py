@@ -2,8 +2,8 @@
 
 csi/ID/volume.json   the volume's plugin; written first, so that a later daemon can unmount the
                      volume; with a copy (common/disk/stored.py)
-csi/ID/staged        a folder for the plugin's own use, if it asks for one
-csi/ID/published     the volume: a folder, or a block device
+csi/ID/staged        a directory for the plugin's own use, if it asks for one
+csi/ID/published     the volume: a directory, or a block device
 
 The managers tell the node which volumes it needs. For each volume, there is at most one call to its
 plugin at a time. Failed calls are repeated, and the time between two tries doubles. After a restart
@@ -83,13 +83,13 @@ class ClusterVolumes:
     """
 
     def __init__(
-        self, folder: Path, plugins: CSIPlugins, in_use: Callable[[str], bool] = lambda _: False
+        self, directory: Path, plugins: CSIPlugins, in_use: Callable[[str], bool] = lambda _: False
     ) -> None:
         """Prepare the volumes; `run` begins the work.
 
         `in_use` returns whether a container still uses the volume at a path.
         """
-        self._folder = folder
+        self._directory = directory
         self._plugins = plugins
         self._in_use = in_use
         self._info = csi_node.NodeInfo(plugins)
@@ -117,7 +117,7 @@ class ClusterVolumes:
         async with asyncio.TaskGroup() as group:
             self._group = group
             # Volumes of an earlier daemon stay mounted until a manager sends the list of volumes.
-            for id, meta in (await asyncio.to_thread(_leftovers, self._folder)).items():
+            for id, meta in (await asyncio.to_thread(_leftovers, self._directory)).items():
                 self._places.setdefault(id, _Place(_volume(id, meta)))
             while True:
                 if await self._info.ask_plugins():
@@ -211,10 +211,10 @@ class ClusterVolumes:
 
     async def _is_lost(self, place: _Place) -> bool:
         """Return whether the volume's mount is lost. Unmount it if its server is gone."""
-        folder = self._folder / place.volume.id
-        if await remove_lost(folder):
+        directory = self._directory / place.volume.id
+        if await remove_lost(directory):
             return True
-        published = folder / csi_node.PUBLISHED
+        published = directory / csi_node.PUBLISHED
         return place.has_mount and not await asyncio.to_thread(mount.is_mounted, published)
 
     def places(self, task: Task) -> dict[str, Mounted]:
@@ -240,7 +240,7 @@ class ClusterVolumes:
 
     def _mounted(self, id: str) -> Mounted:
         is_block = self._places[id].volume.access_mode.block_volume is not None
-        return Mounted(str(self._folder / id / csi_node.PUBLISHED), is_block)
+        return Mounted(str(self._directory / id / csi_node.PUBLISHED), is_block)
 
     def _wake(self) -> None:
         changed, self._changed = self._changed, asyncio.Event()
@@ -276,47 +276,47 @@ class ClusterVolumes:
             self._to_tell.set()
 
     async def _step(self, place: _Place) -> None:
-        volume, folder = place.volume, self._folder / place.volume.id
+        volume, directory = place.volume, self._directory / place.volume.id
         if place.is_wanted:
-            await remove_lost(folder)  # otherwise, the plugin would fail
-            await asyncio.to_thread(_prepare, folder, _Meta(volume.driver, volume.volume_id))
-            await csi_node.mount(self._plugins, volume, folder)
-            published = folder / csi_node.PUBLISHED
+            await remove_lost(directory)  # otherwise, the plugin would fail
+            await asyncio.to_thread(_prepare, directory, _Meta(volume.driver, volume.volume_id))
+            await csi_node.mount(self._plugins, volume, directory)
+            published = directory / csi_node.PUBLISHED
             place.has_mount = await asyncio.to_thread(mount.is_mounted, published)
             place.is_mounted = True
             self._wake()
             return
-        if self._in_use(str(folder / csi_node.PUBLISHED)):
+        if self._in_use(str(directory / csi_node.PUBLISHED)):
             raise Conflict("a container still uses it")
-        await _unmount_and_remove(self._plugins, folder, _Meta(volume.driver, volume.volume_id))
+        await _unmount_and_remove(self._plugins, directory, _Meta(volume.driver, volume.volume_id))
         place.is_mounted = False
 
 
-async def forget(folder: Path, plugins: CSIPlugins) -> None:
-    """Unmount all volumes in `folder`, because this node has left the cluster.
+async def forget(directory: Path, plugins: CSIPlugins) -> None:
+    """Unmount all volumes in `directory`, because this node has left the cluster.
 
     If a plugin fails now, the volume is unmounted when this node is in a cluster again.
     """
 
     async def one(id: str, meta: _Meta) -> None:
         try:
-            await _unmount_and_remove(plugins, folder / id, meta)
+            await _unmount_and_remove(plugins, directory / id, meta)
         except (ShoalError, OSError) as error:
             log.warning(
                 "cannot unmount volume %s of the cluster that this node left: %s", id, error
             )
 
-    found = await asyncio.to_thread(_leftovers, folder)
+    found = await asyncio.to_thread(_leftovers, directory)
     await asyncio.gather(*(one(id, meta) for id, meta in found.items()))
 
 
-async def _unmount_and_remove(plugins: CSIPlugins, folder: Path, meta: _Meta) -> None:
-    """Let the plugin unmount the volume. Then remove the volume's folder.
+async def _unmount_and_remove(plugins: CSIPlugins, directory: Path, meta: _Meta) -> None:
+    """Let the plugin unmount the volume. Then remove the volume's directory.
 
     Raises ShoalError, OSError.
     """
-    await csi_node.unmount(plugins, meta.driver, meta.volume_id, folder)
-    await asyncio.to_thread(_clear, folder)
+    await csi_node.unmount(plugins, meta.driver, meta.volume_id, directory)
+    await asyncio.to_thread(_clear, directory)
 
 
 def _why(place: _Place | None) -> str:
@@ -332,13 +332,13 @@ def _volume(id: str, meta: _Meta) -> NodeVolume:
     )
 
 
-def _leftovers(folder: Path) -> dict[str, _Meta]:
+def _leftovers(directory: Path) -> dict[str, _Meta]:
     """Return the volumes that an earlier daemon may have mounted, by id.
 
     A damaged record is renamed. Its volume stays mounted until a manager's list contains it.
     """
     found = {}
-    for each in _inside(folder):
+    for each in _inside(directory):
         path = each / _META
         try:
             found[each.name] = stored.read(path, _parse)
@@ -358,46 +358,46 @@ def _parse(data: bytes) -> _Meta:
     return stored.decode(data, _Meta)
 
 
-def _inside(folder: Path) -> Iterable[Path]:
+def _inside(directory: Path) -> Iterable[Path]:
     try:
-        return list(folder.iterdir())
+        return list(directory.iterdir())
     except FileNotFoundError:
         return ()
 
 
-def _prepare(folder: Path, meta: _Meta) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
-    for each in (folder.parent, folder):
+def _prepare(directory: Path, meta: _Meta) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    for each in (directory.parent, directory):
         each.chmod(0o700)  # other users must not reach the files of volumes
-    stored.create(folder / _META, stored.encode(meta), sync=False)
-    # Remove a file or folder from before a reboot, because a plugin could take it for the mounted
-    # volume. Do not access a mounted volume, because its server may not answer.
-    if not holds_mounts(folder):
+    stored.create(directory / _META, stored.encode(meta), sync=False)
+    # Remove a file or directory from before a reboot, because a plugin could take it for the
+    # mounted volume. Do not access a mounted volume, because its server may not answer.
+    if not holds_mounts(directory):
         with contextlib.suppress(OSError):
-            _remove(folder / csi_node.PUBLISHED)
+            _remove(directory / csi_node.PUBLISHED)
 
 
 def _remove(place: Path) -> None:
-    """Remove an empty folder, or a file over which a device was mounted. Raises OSError."""
+    """Remove an empty directory, or a file over which a device was mounted. Raises OSError."""
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         place.rmdir()
     place.unlink(missing_ok=True)
 
 
-def _clear(folder: Path) -> None:
-    """Remove the folder of an unmounted volume.
+def _clear(directory: Path) -> None:
+    """Remove the directory of an unmounted volume.
 
     Raises Conflict if something is still mounted there.
     """
-    if holds_mounts(folder):
-        raise Conflict(f"the plugin has left something mounted in {folder}")
+    if holds_mounts(directory):
+        raise Conflict(f"the plugin has left something mounted in {directory}")
     for name in (csi_node.PUBLISHED, csi_node.STAGED):
-        _remove(folder / name)
-    stored.remove(folder / _META)
+        _remove(directory / name)
+    stored.remove(directory / _META)
     for name in (f".{_META}", f".{_META}.new"):  # a crash may have left these files
-        (folder / name).unlink(missing_ok=True)
+        (directory / name).unlink(missing_ok=True)
     try:
-        folder.rmdir()
+        directory.rmdir()
     except FileNotFoundError:
         return
     except OSError as error:

@@ -20,13 +20,13 @@ AGAIN_S = 60.0  # ask each plugin again after this many seconds, because the nod
 STAGED, PUBLISHED = "staged", "published"
 
 
-async def mount(plugins: CSIPlugins, volume: NodeVolume, folder: Path) -> None:
-    """Let the CSI plugin of `volume` mount the volume at `folder`/published.
+async def mount(plugins: CSIPlugins, volume: NodeVolume, directory: Path) -> None:
+    """Let the CSI plugin of `volume` mount the volume at `directory`/published.
 
-    Depending on the volume, `published` becomes a folder or a block device. Safe to repeat. Raises
-    ShoalError, OSError.
+    Depending on the volume, `published` becomes a directory or a block device. Safe to repeat.
+    Raises ShoalError, OSError.
     """
-    staged, target = folder / STAGED, folder / PUBLISHED
+    staged, target = directory / STAGED, directory / PUBLISHED
     every = {
         "volume_id": volume.volume_id,
         "publish_context": volume.publish_context,
@@ -49,13 +49,13 @@ async def mount(plugins: CSIPlugins, volume: NodeVolume, folder: Path) -> None:
         )
 
 
-async def unmount(plugins: CSIPlugins, driver: str, volume_id: str, folder: Path) -> None:
+async def unmount(plugins: CSIPlugins, driver: str, volume_id: str, directory: Path) -> None:
     """Let the plugin unmount the volume. Safe to repeat. Raises ShoalError."""
     async with plugins.connected(driver) as plugin:
-        target = str(folder / PUBLISHED)
+        target = str(directory / PUBLISHED)
         await plugin.call("Node/NodeUnpublishVolume", volume_id=volume_id, target_path=target)
         if STAGES in types(await plugin.call("Node/NodeGetCapabilities"), "rpc"):
-            staged = str(folder / STAGED)
+            staged = str(directory / STAGED)
             await plugin.call(
                 "Node/NodeUnstageVolume", volume_id=volume_id, staging_target_path=staged
             )

@@ -29,7 +29,7 @@ class DriverRegistry:
 
     def __init__(
         self,
-        folders: Sequence[Path],
+        directories: Sequence[Path],
         ids: Ids,
         ours: Sequence[Path],
         background: BackgroundTasks,
@@ -37,13 +37,14 @@ class DriverRegistry:
     ) -> None:
         """Prepare the registry.
 
-        `folders` contain the sockets of plugins. `ours` are the daemon's state and run folders.
+        `directories` contain the sockets of plugins. `ours` are the daemon's state and run
+        directories.
         """
-        # The folder in which volumes are mounted.
-        self.mounts = mount.folder_of_mounts(ours[1]) if len(ours) > 1 else None
+        # The directory in which volumes are mounted.
+        self.mounts = mount.directory_of_mounts(ours[1]) if len(ours) > 1 else None
         if self.mounts is not None:
             ours = (*ours, self.mounts)
-        self._folders = folders
+        self._directories = directories
         self._proxies = proxies
         self._ids = ids
         self._ours = ours
@@ -58,14 +59,14 @@ class DriverRegistry:
             from worker.volumes.plugin_driver import Drivers
 
             self._loaded = Drivers(
-                DockerPlugins(self._folders, self._proxies), self._ids, self._ours
+                DockerPlugins(self._directories, self._proxies), self._ids, self._ours
             )
         return self._loaded
 
     @property
     def _present(self) -> bool:
-        """Whether a folder for plugins exists. Without one, this machine has no plugins."""
-        return any(map(os.path.isdir, self._folders))
+        """Whether a directory for plugins exists. Without one, this machine has no plugins."""
+        return any(map(os.path.isdir, self._directories))
 
     async def names(self) -> tuple[str, ...]:
         return tuple(await self.drivers.names()) if self._present else ()

@@ -1,4 +1,4 @@
-"""Copies a volume from another node into a separate folder, and checks the copy.
+"""Copies a volume from another node into a separate directory, and checks the copy.
 
 Its functions block: call them in a thread.
 
@@ -20,12 +20,12 @@ from typing import BinaryIO
 from common.disk import files, stored
 from common.errors import Conflict, Invalid
 from worker.volumes import api_view, options
-from worker.volumes.folders import (
+from worker.volumes.directories import (
     DATA,
     MOVED_BY,
     RECORD,
     abandoned_copies,
-    incoming_folder,
+    incoming_directory,
 )
 from worker.volumes.transfer.check import check_tree
 from worker.volumes.transfer.items import Data, End, Failed, Item, Parser, Volume, encode
@@ -45,24 +45,24 @@ class IncomingVolume:
         self._root = root
         self._name = name
         self._move_id = move_id
-        self._folder = incoming_folder(root, move_id)
+        self._directory = incoming_directory(root, move_id)
         self._items: BinaryIO | None = None
         self._parser = Parser()
-        self._writer = TreeWriter(self._folder / DATA)
+        self._writer = TreeWriter(self._directory / DATA)
         self._volume: Volume | None = None
         self._is_complete = False
         # Number of bytes that were written so far, plus those that `check` has read.
         self.bytes = 0
 
     def begin(self) -> None:
-        """Create the copy's folder. Remove complete copies from earlier moves of the volume."""
+        """Create the copy's directory. Remove complete copies from earlier moves of the volume."""
         remove(self._root, self._move_id)
-        for folder in abandoned_copies(self._root, self._name):
-            _remove(folder)
-        self._folder.mkdir()
-        self._folder.chmod(0o700)
-        (self._folder / DATA).mkdir()
-        self._items = open(self._folder / _ITEMS, "wb")  # noqa: SIM115  closed by `close`
+        for directory in abandoned_copies(self._root, self._name):
+            _remove(directory)
+        self._directory.mkdir()
+        self._directory.chmod(0o700)
+        (self._directory / DATA).mkdir()
+        self._items = open(self._directory / _ITEMS, "wb")  # noqa: SIM115  closed by `close`
 
     def feed(self, data: bytes | bytearray) -> None:
         """Write the files from `data`, the next part of the stream.
@@ -105,26 +105,26 @@ class IncomingVolume:
             raise Conflict("the other node stopped sending before all files had come; try again")
         if self._items is not None:
             self._items.flush()
-        _sync_all(self._folder)
-        for size in check_tree(self._folder / DATA, self._told()):
+        _sync_all(self._directory)
+        for size in check_tree(self._directory / DATA, self._told()):
             self.bytes += size
             yield
         self.close()
-        (self._folder / _ITEMS).unlink()
+        (self._directory / _ITEMS).unlink()
         record = api_view.Volume(
             name=self._name,
             created_at=self._volume.created_at,
             labels=self._volume.labels,
             options=self._volume.options,
         )
-        files.replace(self._folder / MOVED_BY, self._move_id.encode())
-        stored.create(self._folder / RECORD, stored.encode(record))
-        files.sync_folder(self._folder)
-        files.sync_folder(self._folder.parent)
+        files.replace(self._directory / MOVED_BY, self._move_id.encode())
+        stored.create(self._directory / RECORD, stored.encode(record))
+        files.sync_directory(self._directory)
+        files.sync_directory(self._directory.parent)
 
     def _told(self) -> Iterator[TreeItem]:
         parser = Parser()
-        with open(self._folder / _ITEMS, "rb") as file:
+        with open(self._directory / _ITEMS, "rb") as file:
             while data := file.read(BLOCK):
                 for item in parser.feed(data):
                     assert isinstance(item, TreeItem)
@@ -139,19 +139,19 @@ class IncomingVolume:
 
 def remove(root: Path, move_id: str) -> None:
     """Remove the copy that a `volume move` has made, if it exists."""
-    _remove(incoming_folder(root, move_id))
+    _remove(incoming_directory(root, move_id))
 
 
-def _remove(folder: Path) -> None:
-    if folder.exists():
+def _remove(directory: Path) -> None:
+    if directory.exists():
         # Without the record, the copy no longer counts as complete, even after a crash.
-        stored.remove(folder / RECORD)
-        shutil.rmtree(folder)
+        stored.remove(directory / RECORD)
+        shutil.rmtree(directory)
 
 
-def _sync_all(folder: Path) -> None:
+def _sync_all(directory: Path) -> None:
     """Sync the whole file system, which is faster than to sync each file."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
             raise OSError(ctypes.get_errno(), "cannot write the copy to the disk")

@@ -2,13 +2,13 @@
 
 Its functions block: call them in a thread.
 
-Mounts below the state folder are dangerous. If a user deletes that folder with `rm -rf`, this also
-deletes the files of a bind volume at their source, and those of an NFS volume on the server. So
-volumes are mounted elsewhere:
+Mounts below the state directory are dangerous. If a user deletes that directory with `rm -rf`, this
+also deletes the files of a bind volume at their source, and those of an NFS volume on the server.
+So volumes are mounted elsewhere:
 
 volumes/NAME/_data -> /run/shoal-volume-mounts/NAME     while the volume is used
 
-Programs that use `_data` follow the link. Programs that delete or copy the state folder do not.
+Programs that use `_data` follow the link. Programs that delete or copy the state directory do not.
 """
 
 import contextlib
@@ -38,8 +38,8 @@ class Failure(msgspec.Struct, frozen=True):
     text: str
 
 
-def folder_of_mounts(run_dir: Path) -> Path:
-    """Return the folder in which a daemon mounts volumes.
+def directory_of_mounts(run_dir: Path) -> Path:
+    """Return the directory in which a daemon mounts volumes.
 
     It is not inside `run_dir`. So users can delete `run_dir` without deleting files of volumes.
     """
@@ -47,14 +47,14 @@ def folder_of_mounts(run_dir: Path) -> Path:
 
 
 def replace_by_link(place: Path, mounts: Path) -> None:
-    """Replace the empty folder `place` by a link to a folder in `mounts`. `detach` undoes this.
+    """Replace the empty directory `place` by a link into `mounts`. `detach` undoes this.
 
-    If `place` is not empty, it stays a folder, and `attach` mounts over it.
+    If `place` is not empty, it stays a directory, and `attach` mounts over it.
     """
     point = mounts / place.parent.name
-    for folder in (mounts, point):
-        folder.mkdir(exist_ok=True)
-        folder.chmod(0o700)  # other users must not reach the files of volumes
+    for directory in (mounts, point):
+        directory.mkdir(exist_ok=True)
+        directory.chmod(0o700)  # other users must not reach the files of volumes
     try:
         if is_our_link(place):
             place.unlink()
@@ -68,12 +68,12 @@ def replace_by_link(place: Path, mounts: Path) -> None:
     place.symlink_to(point)
 
 
-def _replace_by_folder(place: Path) -> None:
-    """Replace the link `place` by an empty folder."""
+def _replace_by_directory(place: Path) -> None:
+    """Replace the link `place` by an empty directory."""
     point = Path(os.readlink(place))
     place.unlink()
     place.mkdir()
-    # The folder may be missing, because /run is empty after a reboot.
+    # The directory may be missing, because /run is empty after a reboot.
     with contextlib.suppress(OSError):
         point.rmdir()
 
@@ -89,7 +89,7 @@ def is_our_link(place: Path) -> bool:
 
 
 def mount_point(place: Path) -> Path:
-    """Return the path at which the volume with the folder `place` is or would be mounted."""
+    """Return the path at which the volume with the directory `place` is or would be mounted."""
     return Path(os.readlink(place)) if is_our_link(place) else place
 
 
@@ -112,13 +112,13 @@ def attach(wanted: Source, target: str) -> Failure | None:
     return None
 
 
-def attach_folder(folder: str, target: str, ours: list[str]) -> Failure | None:
-    """Make a bind mount of `folder` at `target`. If this fails, return the reason.
+def attach_directory(directory: str, target: str, ours: list[str]) -> Failure | None:
+    """Make a bind mount of `directory` at `target`. If this fails, return the reason.
 
-    `folder` is where a driver has mounted a volume. It is refused if it is one of the daemon's own
-    folders (`ours`), is inside one, or contains one.
+    `directory` is where a driver has mounted a volume. It is refused if it is one of the daemon's
+    own directories (`ours`), is inside one, or contains one.
     """
-    real = Path(os.path.realpath(folder))
+    real = Path(os.path.realpath(directory))
     for own in map(Path, ours):
         if real == own or own in real.parents or real in own.parents:
             text = f"it overlaps with {own}, which belongs to this daemon"
@@ -155,8 +155,8 @@ def _filesystem(wanted: Source) -> int:
 def detach(target: Path) -> None:
     """Unmount everything at `target`.
 
-    If `replace_by_link` has replaced this folder, create the folder again. Programs can still use
-    the files that they have opened there.
+    If `replace_by_link` has replaced this directory, create the directory again. Programs can still
+    use the files that they have opened there.
     """
     point = mount_point(target)
     for _ in range(_MOST_STACKED):
@@ -168,7 +168,7 @@ def detach(target: Path) -> None:
             if error.errno != errno.EINVAL:  # EINVAL: it is unmounted already
                 raise
     if point != target and not is_mounted(point):
-        _replace_by_folder(target)
+        _replace_by_directory(target)
 
 
 def is_mounted(target: Path) -> bool:
@@ -176,9 +176,9 @@ def is_mounted(target: Path) -> bool:
     return _place(mount_point(target)) in mount_points()
 
 
-def holds_mounts(folder: Path) -> bool:
-    """Whether anything is mounted at `folder` or below it."""
-    place = _place(folder)
+def holds_mounts(directory: Path) -> bool:
+    """Whether anything is mounted at `directory` or below it."""
+    place = _place(directory)
     return any(f == place or f.startswith(place + b"/") for f in mount_points())
 
 

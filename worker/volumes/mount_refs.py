@@ -23,7 +23,7 @@ from worker.volumes.options import Source
 from worker.volumes.unmount_lost import remove_lost
 
 _RESOLVE_S = 5.0
-ANSWER_S = 20.0  # the folder of a bind mount must answer within this many seconds
+ANSWER_S = 20.0  # the directory of a bind mount must answer within this many seconds
 _PASSING = {
     errno.ETIMEDOUT, errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH,
     errno.ENETDOWN, errno.EAGAIN, errno.EBUSY,
@@ -54,8 +54,8 @@ class MountRefs:
     def __init__(self, mounts: Path | None = None) -> None:
         """Prepare the lists of users.
 
-        `mounts` is the folder in which volumes are mounted (see `mount.folder_of_mounts`). If it is
-        None, each volume is mounted in its own folder.
+        `mounts` is the directory in which volumes are mounted (see `mount.directory_of_mounts`). If
+        it is None, each volume is mounted in its own directory.
         """
         self._mounts = mounts
         self._holders: dict[str, set[str]] = {}
@@ -100,10 +100,10 @@ class MountRefs:
                 await content.detach(place)
 
     async def move_mount(self, name: str, content: MountSource, place: Path) -> None:
-        """Move a mount out of the state folder.
+        """Move a mount out of the state directory.
 
-        So a user who deletes the state folder does not delete the mounted files. Running containers
-        keep their old mounts. Raises the errors of `content`.
+        So a user who deletes the state directory does not delete the mounted files. Running
+        containers keep their old mounts. Raises the errors of `content`.
         """
         async with self._locks.setdefault(name, asyncio.Lock()):
             is_there = await asyncio.to_thread(mount.is_mounted, place)
@@ -131,7 +131,7 @@ class Mounted:
 
     @property
     def is_bind(self) -> bool:
-        """Whether this is a bind mount of a folder of this machine."""
+        """Whether this is a bind mount of a directory of this machine."""
         return self._wanted.type == "bind"
 
     async def attach(self, place: Path, *, held: bool) -> None:
@@ -142,7 +142,7 @@ class Mounted:
             raise _error(self._name, self._wanted, failure)
 
     async def _check_answer(self) -> None:
-        """Raise Unavailable if the folder to mount does not answer, because its server hangs."""
+        """Raise Unavailable if the directory to mount does not answer, because its server hangs."""
         device = self._wanted.device
         try:
             async with asyncio.timeout(ANSWER_S):

@@ -87,7 +87,7 @@ def _pieces(volume: Volume, volumes: Volumes) -> Generator[bytes, None, None]:
     piece = bytearray(items.encode(items.Volume(volume.created_at, volume.labels, volume.options)))
     if volume.options:  # the files are on a file server or in memory, so send only the options
         piece += items.encode(items.Entry(b"", "folder", mode=0o755))
-        piece += items.encode(items.FolderEnd())
+        piece += items.encode(items.DirectoryEnd())
     else:
         for item in read_tree(volumes.path(volume.name)):
             piece += items.encode(item)

@@ -2,7 +2,7 @@
 
 type    a file system of the kernel (tmpfs, nfs, ext4, …), or none for a bind mount
 device  the source: a path, host:/path or a block device; any word for a tmpfs
-o       mount options, separated by commas; `bind` or `rbind` mounts the folder `device`
+o       mount options, separated by commas; `bind` or `rbind` mounts the directory `device`
 """
 
 import posixpath
@@ -46,7 +46,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def quick(self) -> bool:
-        """Whether mounting is fast. For a bind mount, check first that the folder answers."""
+        """Whether mounting is fast. For a bind mount, check first that the directory answers."""
         return self.type in ("bind", "tmpfs")
 
     @property

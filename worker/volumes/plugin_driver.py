@@ -1,9 +1,9 @@
 """Uses volumes of volume plugins (https://docs.docker.com/engine/extend/plugins_volume/).
 
-A driver mounts a volume in a folder of its choice. Shoal makes a bind mount of this folder at the
-usual path of the volume. So containers find all volumes in the same way, and the kernel's list of
-mounts shows which volumes are mounted. Each request to mount has an id, which is stored before the
-request is sent:
+A driver mounts a volume in a directory of its choice. Shoal makes a bind mount of this directory at
+the usual path of the volume. So containers find all volumes in the same way, and the kernel's list
+of mounts shows which volumes are mounted. Each request to mount has an id, which is stored before
+the request is sent:
 
 volumes/NAME/mounted   the id under which the driver may have mounted the volume for this node
 """
@@ -80,7 +80,7 @@ class Drivers:
     def __init__(self, plugins: DockerPlugins, ids: Ids, ours: Sequence[Path]) -> None:
         """Prepare the calls.
 
-        `ours` are the daemon's own folders, which a driver cannot give to containers.
+        `ours` are the daemon's own directories, which a driver cannot give to containers.
         """
         self._plugins = plugins
         self._ids = ids
@@ -261,14 +261,14 @@ def _write(path: Path, text: str) -> None:
 async def _bind(driver: str, said: str, place: Path, ours: Sequence[Path]) -> None:
     """Make a bind mount of a driver's volume at `place`. Raises Unavailable.
 
-    `said` is the folder in which the driver has mounted the volume. A child process makes the bind
-    mount, because it can be killed if the folder's file system does not answer.
+    `said` is the directory in which the driver has mounted the volume. A child process makes the
+    bind mount, because it can be killed if the directory's file system does not answer.
     """
     told = f"volume driver {driver!r} has mounted the volume at {said[:200]!r}"
     if not said.startswith("/") or "\0" in said:
         raise Unavailable(f"{told}, which is not an absolute path")
     try:
-        failure = await run_in_process(mount.attach_folder, said, str(place), [*map(str, ours)])
+        failure = await run_in_process(mount.attach_directory, said, str(place), [*map(str, ours)])
     except Unavailable as error:
         raise Unavailable(f"{told}, which cannot be used: {error}") from error
     if failure is not None:

@@ -17,9 +17,9 @@ _RESOLVE = sc.RESOLVE_IN_ROOT | sc.RESOLVE_NO_MAGICLINKS
 
 
 def copy_up(layers: tuple[Path, ...], path: str, volume: Path) -> bool:
-    """Copy the image's folder `path` into `volume`, if the volume is empty.
+    """Copy the image's directory `path` into `volume`, if the volume is empty.
 
-    Return False if the volume has files, or the image has no such folder.
+    Return False if the volume has files, or the image has no such directory.
     """
     if any(volume.iterdir()):
         return False
@@ -32,7 +32,7 @@ def copy_up(layers: tuple[Path, ...], path: str, volume: Path) -> bool:
         os.close(root)
     target = os.open(volume, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        _copy_folder(source, target)
+        _copy_directory(source, target)
     finally:
         os.close(source)
         os.close(target)
@@ -45,14 +45,14 @@ def _image_root(layers: tuple[Path, ...]) -> int:
     return overlay(tuple(map(str, layers)), attributes=sc.MOUNT_ATTR_RDONLY)
 
 
-def _copy_folder(source: int, target: int) -> None:
+def _copy_directory(source: int, target: int) -> None:
     for name in os.listdir(source):
         info = os.stat(name, dir_fd=source, follow_symlinks=False)
         if stat.S_ISDIR(info.st_mode):
             os.mkdir(name, 0o700, dir_fd=target)
             inner = _open(name, source), _open(name, target)
             try:
-                _copy_folder(*inner)
+                _copy_directory(*inner)
             finally:
                 for fd in inner:
                     os.close(fd)

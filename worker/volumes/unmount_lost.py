@@ -17,13 +17,13 @@ from worker.volumes import mount
 _ENDED = {errno.ENOTCONN, errno.ESTALE, errno.ECONNABORTED}
 
 
-async def remove_lost(folder: Path) -> bool:
-    """Unmount FUSE mounts at or in `folder` whose server is gone. Return whether there were any.
+async def remove_lost(directory: Path) -> bool:
+    """Unmount FUSE mounts at or in `directory` whose server is gone. Return whether there were any.
 
     Containers that already have such a mount keep it. A mount that does not answer at all is not
     removed, because its server may only be slow.
     """
-    if not (found := fuse_mounts(folder)):
+    if not (found := fuse_mounts(directory)):
         return False
     try:
         return bool(await run_in_process(detach_lost, found))
@@ -31,9 +31,9 @@ async def remove_lost(folder: Path) -> bool:
         return False
 
 
-def fuse_mounts(folder: Path) -> list[str]:
-    """Return the FUSE mounts at `folder` and below. This does not access the mounts."""
-    own = os.fsencode(Path(os.path.realpath(folder.parent), folder.name))
+def fuse_mounts(directory: Path) -> list[str]:
+    """Return the FUSE mounts at `directory` and below. This does not access the mounts."""
+    own = os.fsencode(Path(os.path.realpath(directory.parent), directory.name))
     return [
         os.fsdecode(point)
         for point, kind in mount.mount_types().items()

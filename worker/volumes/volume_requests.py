@@ -33,7 +33,7 @@ from common.protocol.local_volumes import (
 from worker.volumes import incoming, options
 from worker.volumes.api_view import LOCAL, Volume
 from worker.volumes.damaged_record import warning
-from worker.volumes.folders import incoming_ids
+from worker.volumes.directories import incoming_ids
 from worker.volumes.incoming import IncomingVolume
 from worker.volumes.offers import VolumeOffers
 from worker.volumes.transfer.items import PIECE
@@ -204,8 +204,8 @@ class VolumeRequestHandler:
     async def _sizes(self, volumes: list[Volume]) -> dict[str, int]:
         """Return the size of each volume in bytes, by name.
 
-        Only plain folders are measured. Volumes that the disk cannot read are left out, and so are
-        sizes that are not known after SIZES_S seconds in all.
+        Only plain directories are measured. Volumes that the disk cannot read are left out, and so
+        are sizes that are not known after SIZES_S seconds in all.
         """
         sizes = {}
         with contextlib.suppress(TimeoutError):

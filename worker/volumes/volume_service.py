@@ -1,4 +1,4 @@
-"""Creates, mounts and removes the volumes of one node: local folders, and volumes of drivers."""
+"""Creates, mounts and removes a node's volumes: local directories, and those of drivers."""
 
 import asyncio
 import contextlib
@@ -22,15 +22,15 @@ from worker.background_tasks import BackgroundTasks
 from worker.volumes import mount, options
 from worker.volumes.api_view import LOCAL, Filters, Rows, Shown, Volume, passing, shown, warnings
 from worker.volumes.damaged_record import Lost, warning
+from worker.volumes.directories import DATA, Directories
 from worker.volumes.disk_errors import disk_errors
 from worker.volumes.driver_registry import DriverRegistry
-from worker.volumes.folders import DATA, Folders
 from worker.volumes.mount_refs import Mounted, MountRefs, MountSource
 
 _NAME = re.compile(r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}\Z")
 # Some drivers accept options in the name of a volume, so these names may have more characters.
 _DRIVERS_NAME = re.compile(r"^(?!\.{1,2}\Z)[^/\x00-\x1f\x7f]+\Z")
-_NAME_MAX = 255  # maximum length of a name in bytes, because it is the name of a folder
+_NAME_MAX = 255  # maximum length of a name in bytes, because it is the name of a directory
 _FILLER = "filling"  # recorded as a volume's user while an image's files are copied into it
 ANONYMOUS = "com.docker.volume.anonymous"
 
@@ -55,7 +55,7 @@ class Volumes:
         in_use: Callable[[str], list[str]],
         plugged: DriverRegistry | None = None,
     ) -> None:
-        self._folders = Folders(root)
+        self._directories = Directories(root)
         self._clock = clock
         self._ids = ids
         self._publish_event = publish
@@ -81,7 +81,7 @@ class Volumes:
         no longer exists.
         """
         # The engine does not change containers yet, so another thread can read them.
-        self._volumes = await asyncio.to_thread(self._folders.load, self._in_use)
+        self._volumes = await asyncio.to_thread(self._directories.load, self._in_use)
         for volume in [v for v in self._volumes.values() if v.lost is not Lost.UNREAD]:
             try:
                 await asyncio.to_thread(self._clean_up, volume)
@@ -95,20 +95,20 @@ class Volumes:
         """
         name = volume.name
         if self._in_use(name):  # keep the files, because the containers may have changed them
-            self._folders.end_filling(name)
+            self._directories.end_filling(name)
         else:
             if not volume.plain and volume.usable:
                 mount.detach(self.path(name))
-            self._folders.empty_half_filled(name)
+            self._directories.empty_half_filled(name)
         if not self._is_abandoned(name):
             self.keep(name)
         elif volume.driver == LOCAL:
-            self._folders.remove(name)
+            self._directories.remove(name)
             del self._volumes[name]
 
     def _is_abandoned(self, name: str) -> bool:
         """Whether the volume was only for a container that does not exist (any more)."""
-        return not self._in_use(name) and self._folders.is_marked(name)
+        return not self._in_use(name) and self._directories.is_marked(name)
 
     @contextlib.asynccontextmanager
     async def filling(self, name: str) -> AsyncIterator[None]:
@@ -121,23 +121,23 @@ class Volumes:
         self._find(name)
         async with lock, self.held((name,), _FILLER):
             empty = not await run_in_own_thread(partial(os.listdir, self.path(name)))
-            # Mark only plain folders, because other volumes must not be emptied after a crash.
+            # Mark only plain directories, because other volumes must not be emptied after a crash.
             marked = empty and self._find(name).plain
             try:
                 if marked:
-                    await run_in_thread_shielded(self._folders.begin_filling, name)
+                    await run_in_thread_shielded(self._directories.begin_filling, name)
                 yield
             except BaseException:
                 # Remove the incomplete copy. But keep the files if another container uses the
                 # volume, because it may have changed them.
                 if marked:
-                    is_shared, folders = len(self._in_use(name)) > 1, self._folders
-                    end = folders.end_filling if is_shared else folders.empty_half_filled
+                    is_shared, directories = len(self._in_use(name)) > 1, self._directories
+                    end = directories.end_filling if is_shared else directories.empty_half_filled
                     await run_in_thread_shielded(end, name)
                 raise
             if marked:
                 # With the mark, the next start of the daemon could delete the files.
-                await run_in_thread_shielded(self._folders.end_filling, name)
+                await run_in_thread_shielded(self._directories.end_filling, name)
 
     def list(self, filters: Filters | None = None) -> Rows:
         """Return the local volumes that match `filters`, as Docker's API shows them."""
@@ -179,8 +179,8 @@ class Volumes:
 
     @property
     def root(self) -> Path:
-        """The folder that contains the folders of all volumes."""
-        return self._folders.root
+        """The directory that contains the directories of all volumes."""
+        return self._directories.root
 
     def records(self) -> tuple[Volume, ...]:
         """Return the stored records of all volumes, sorted by name."""
@@ -200,7 +200,7 @@ class Volumes:
 
     def path(self, name: str) -> Path:
         """Return the path of the volume's files."""
-        return self._folders.root / self._find(name).name / DATA
+        return self._directories.root / self._find(name).name / DATA
 
     # --- what is mounted
 
@@ -299,7 +299,7 @@ class Volumes:
                     self._plugged.remove_later(name, partial(self._remove, name, True))
 
     async def _move_mount(self, name: str) -> None:
-        """Move the volume's bind mount, made by a release before 0.2.0, out of the state folder."""
+        """Move the volume's bind mount, made by release 0.1.0, out of the state directory."""
         content = self._content(name)
         if isinstance(content, Mounted) and content.is_bind:
             try:
@@ -308,7 +308,7 @@ class Volumes:
                 _log.error("cannot mount volume %s again: %s", name, error)
 
     async def size(self, name: str) -> int:
-        """Return the size of a plain folder's files in bytes; -1 for other volumes.
+        """Return the size of a plain directory's files in bytes; -1 for other volumes.
 
         Raises NotFound.
         """
@@ -321,7 +321,7 @@ class Volumes:
         return self._in_use(name)
 
     def _shown(self, volume: Volume) -> Shown:
-        return shown(volume, str(self._folders.root / volume.name / DATA))
+        return shown(volume, str(self._directories.root / volume.name / DATA))
 
     async def create(
         self,
@@ -386,7 +386,7 @@ class Volumes:
                     await drivers.create(driver, name, volume.options)
                 except Invalid:
                     if known is None and pending:
-                        await run_in_thread_shielded(self._folders.remove, name)
+                        await run_in_thread_shielded(self._directories.remove, name)
                     raise
             if known is None:
                 if driver != LOCAL and not pending:
@@ -397,15 +397,15 @@ class Volumes:
 
     async def _store(self, volume: Volume, pending: bool, sync: bool) -> None:
         with disk_errors(f"create volume {volume.name}"):
-            await run_in_thread_shielded(self._folders.make, volume, pending, sync)
+            await run_in_thread_shielded(self._directories.make, volume, pending, sync)
 
     async def _free_place(self, volume: Volume) -> None:
         """Remove the mount that was made before the record of `volume` was lost.
 
         If containers use the mount, it stays. Raises Conflict if it stays, and the new `volume` is
-        a plain folder.
+        a plain directory.
         """
-        place = self._folders.root / volume.name / DATA
+        place = self._directories.root / volume.name / DATA
         if not self._holds.is_held(volume.name):
             await asyncio.to_thread(mount.detach, place)
         elif volume.plain and await asyncio.to_thread(mount.is_mounted, place):
@@ -419,7 +419,7 @@ class Volumes:
 
         This function blocks: call it in a thread.
         """
-        self._folders.keep(name)
+        self._directories.keep(name)
         self._marked.discard(name)
 
     def mark_for_removal(self, name: str) -> None:
@@ -427,7 +427,7 @@ class Volumes:
 
         This function blocks: call it in a thread.
         """
-        self._folders.mark_for_removal(name)
+        self._directories.mark_for_removal(name)
         self._marked.add(name)
 
     async def place(self, name: str, move_id: str) -> None:
@@ -438,10 +438,10 @@ class Volumes:
         """
         async with self._busy.setdefault(name, asyncio.Lock()):
             if name in self._volumes:
-                if await asyncio.to_thread(self._folders.moved_by, name) == move_id:
+                if await asyncio.to_thread(self._directories.moved_by, name) == move_id:
                     return
                 raise Conflict(f"a volume {name} was created here during the move; remove it")
-            volume = await run_in_thread_shielded(self._folders.place, move_id)
+            volume = await run_in_thread_shielded(self._directories.place, move_id)
             if volume is None:
                 raise Conflict(f"the copy of volume {name} is gone from this node")
             self._volumes[name] = volume
@@ -488,7 +488,7 @@ class Volumes:
             yield
 
     async def _rename(self, volume: Volume, name: str) -> None:
-        renamed = await run_in_thread_shielded(self._folders.rename, volume, name)
+        renamed = await run_in_thread_shielded(self._directories.rename, volume, name)
         self._volumes[name] = renamed
         del self._volumes[volume.name]
         self._publish("volume", "destroy", volume.name, {"driver": LOCAL})
@@ -524,7 +524,7 @@ class Volumes:
                     await run_in_thread_shielded(self._unmount, name)
                     volume = self._volumes.pop(name)
                     try:
-                        await run_in_thread_shielded(self._folders.remove, name)
+                        await run_in_thread_shielded(self._directories.remove, name)
                     except OSError:
                         self._volumes[name] = volume
                         raise
@@ -553,10 +553,10 @@ class Volumes:
 
         Raises Conflict.
         """
-        folder = self._folders.root / name
-        mount.detach(folder / DATA)
-        if mount.holds_mounts(folder):
-            raise Conflict(f"remove {name}: something is mounted in {folder}; unmount it first")
+        directory = self._directories.root / name
+        mount.detach(directory / DATA)
+        if mount.holds_mounts(directory):
+            raise Conflict(f"remove {name}: something is mounted in {directory}; unmount it first")
 
 
 def _check_usable(volume: Volume | None) -> None:

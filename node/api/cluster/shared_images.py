@@ -23,7 +23,7 @@ class ShareRoutes:
         `shoal.invalid/`. Without `name`, `image` is a shared name, whose copies are completed.
         """
         # Imported here, because daemons outside a cluster do not load the manager's code.
-        from node.membership.serving.image_keeper import check_nodes
+        from node.membership.serving.image_holder import check_nodes
 
         images, manager = self._daemon.images, require_manager(self._daemon)
         member = self._daemon.swarm.member

@@ -22,7 +22,7 @@ from manager.dispatcher.node_listener import takes_connections
 log = logging.getLogger(__name__)
 
 PATH = "/copy"
-FILE = "copy-of"  # in the folder of the membership; contains the original's address
+FILE = "copy-of"  # in the directory of the membership; contains the original's address
 CONNECT_S = 1.0  # short, because a node that has really moved waits this long
 ANSWER_S = 10.0
 TELL_S = 5.0  # seconds between two calls of a copy to its original

@@ -58,7 +58,7 @@ class MachineFollower:
     ) -> None:
         """`state` returns the node's identity. `use` is called with one that has new addresses."""
         self._config = config
-        self._mark = identity_files.folder / copied_machine.FILE
+        self._mark = identity_files.directory / copied_machine.FILE
         self._trust = trust
         self._copies = copies
         self._state = state

@@ -40,7 +40,7 @@ async def create_credentials(
     if not state.raft_id:
         raise expired
     view = await stored_state(
-        FileDisk(files.raft_folder, state.raft_id, keyring=files.keyring), clock
+        FileDisk(files.raft_directory, state.raft_id, keyring=files.keyring), clock
     )
     node, clusters = view.get(Node, state.node_id), view.find(Cluster)
     if node is None or node.role is not Role.MANAGER or not clusters[0].root_ca.key:

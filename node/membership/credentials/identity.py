@@ -26,7 +26,7 @@ from typing import TypeVar
 
 import msgspec
 
-from common.config import SWARM_FOLDER
+from common.config import SWARM_DIRECTORY
 from common.crypto.tls import Credentials
 from common.disk import files, stored
 from common.errors import Invalid, Unavailable
@@ -99,11 +99,11 @@ class IdentityFiles:
     """The files of this node's cluster membership. All methods block."""
 
     def __init__(self, state_dir: Path) -> None:
-        self.folder = state_dir / SWARM_FOLDER
-        self.raft_folder = self.folder / "raft"
-        self._state = self.folder / "state.json"
-        self._unfinished = self.folder / "unfinished"
-        self.keyring = Keyring(self.folder / "keyring")
+        self.directory = state_dir / SWARM_DIRECTORY
+        self.raft_directory = self.directory / "raft"
+        self._state = self.directory / "state.json"
+        self._unfinished = self.directory / "unfinished"
+        self.keyring = Keyring(self.directory / "keyring")
 
     def load(self, guard: KeyGuard | None = None) -> tuple[NodeIdentity, Credentials] | None:
         """Return this node's identity and credentials, or None if it is in no cluster.
@@ -129,14 +129,14 @@ class IdentityFiles:
 
     def _unreadable(self, error: OSError) -> Unavailable:
         return Unavailable(
-            f"cannot read {error.filename or self.folder}: {error.strerror or error}. Nothing was "
-            "changed. Check the disk, then restart shoald"
+            f"cannot read {error.filename or self.directory}: {error.strerror or error}. Nothing "
+            "was changed. Check the disk, then restart shoald"
         )
 
     def _is_member(self) -> bool:
         """Whether this node is in a cluster, even if some of its files are damaged or missing."""
         try:
-            names = set(os.listdir(self.folder))
+            names = set(os.listdir(self.directory))
         except FileNotFoundError:
             return False
         has_state = names & {self._state.name, self._state.name + stored.COPY}
@@ -162,7 +162,7 @@ class IdentityFiles:
             return text + again
         return (
             f"{text}check whether a majority of the other managers runs. If so, {again}. If not, "
-            f"keep {self.folder}: it may hold the last copy of the cluster's state"
+            f"keep {self.directory}: it may hold the last copy of the cluster's state"
         )
 
     def _load_state(self) -> NodeIdentity:
@@ -174,9 +174,9 @@ class IdentityFiles:
             raise
 
     def _credentials(self) -> Credentials:
-        path = self.folder / CREDENTIALS
+        path = self.directory / CREDENTIALS
         certificate, sealed, key = self._read(path, _parse_credentials)
-        root = self._read(self.folder / "root.pem", pem_files.decode)
+        root = self._read(self.directory / "root.pem", pem_files.decode)
         if sealed:
             key = self._unsealed(path, sealed)
         return Credentials(root=root, certificate=certificate, key=key)
@@ -199,18 +199,18 @@ class IdentityFiles:
         cluster.
         """
         self.wipe()
-        self._make_folder()
+        self._make_directory()
         self._unfinished.touch(mode=key_files.MODE)
-        files.sync_folder(self.folder)
+        files.sync_directory(self.directory)
 
     def save_credentials(self, credentials: Credentials, *, sealed: bool) -> None:
         """Save the root certificate, and this node's certificate and key.
 
         With `sealed`, the key is encrypted. Managers need this.
         """
-        self._make_folder()
-        path = self.folder / CREDENTIALS
-        key_files.replace(self.folder / "root.pem", pem_files.encode(credentials.root))
+        self._make_directory()
+        path = self.directory / CREDENTIALS
+        key_files.replace(self.directory / "root.pem", pem_files.encode(credentials.root))
         key = self._sealed(credentials.key) if sealed else credentials.key
         key_files.replace(path, pem_files.encode(credentials.certificate + key))
         if sealed:
@@ -223,7 +223,7 @@ class IdentityFiles:
     def are_sealed(self) -> bool:
         """Whether the certificate's key on disk is encrypted. Raises Invalid, Unavailable."""
         try:
-            return bool(self._read(self.folder / CREDENTIALS, _parse_credentials)[1])
+            return bool(self._read(self.directory / CREDENTIALS, _parse_credentials)[1])
         except OSError as error:
             raise self._unreadable(error) from error
 
@@ -233,7 +233,7 @@ class IdentityFiles:
         return begin + text + b"\n" + end
 
     def save_state(self, state: NodeIdentity) -> None:
-        self._make_folder()
+        self._make_directory()
         key_files.replace(self._state, stored.encode(state))
         self._unfinished.unlink(missing_ok=True)
 
@@ -248,28 +248,28 @@ class IdentityFiles:
 
         Files that cannot be deleted now are deleted at the next start.
         """
-        if not self.folder.exists():
+        if not self.directory.exists():
             return
         self._state.with_name(self._state.name + stored.COPY).unlink(missing_ok=True)
         try:
             self._state.rename(self._unfinished)  # renaming also works on a full disk
         except FileNotFoundError:
             self._unfinished.touch(mode=key_files.MODE)
-        files.sync_folder(self.folder)
-        for path in self.folder.iterdir():
+        files.sync_directory(self.directory)
+        for path in self.directory.iterdir():
             if path != self._unfinished:
                 _remove(path)
-        if os.listdir(self.folder) == [self._unfinished.name]:
-            _remove(self.folder)
+        if os.listdir(self.directory) == [self._unfinished.name]:
+            _remove(self.directory)
         self.keyring = Keyring(self.keyring.path)
 
     def has_log(self) -> bool:
         """Whether this node has a manager's Raft log.
 
-        Raises Unavailable if the folder cannot be read.
+        Raises Unavailable if the directory cannot be read.
         """
         try:
-            return any(name.endswith(".wal") for name in os.listdir(self.raft_folder))
+            return any(name.endswith(".wal") for name in os.listdir(self.raft_directory))
         except FileNotFoundError:
             return False
         except OSError as error:
@@ -280,8 +280,8 @@ class IdentityFiles:
 
         The keyring can then delete the keys of the log.
         """
-        gone = list(self.raft_folder.iterdir()) if self.raft_folder.exists() else []
-        shutil.rmtree(self.raft_folder, ignore_errors=True)
+        gone = list(self.raft_directory.iterdir()) if self.raft_directory.exists() else []
+        shutil.rmtree(self.raft_directory, ignore_errors=True)
         for path in gone:
             self.keyring.forget(path.name)
 
@@ -291,14 +291,14 @@ class IdentityFiles:
         Call `wipe_raft` first. Does nothing while the key in node.pem is still encrypted.
         """
         # On a read-only disk, it is an error to remove a file, even if it does not exist.
-        exists = any(self.folder.glob(f"{self.keyring.path.name}*"))
+        exists = any(self.directory.glob(f"{self.keyring.path.name}*"))
         if exists and not self.are_sealed:
             key_files.remove(self.keyring.path)
             self.keyring = Keyring(self.keyring.path)
 
-    def _make_folder(self) -> None:
-        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self.folder.chmod(0o700)
+    def _make_directory(self) -> None:
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.directory.chmod(0o700)
 
 
 def _parse_credentials(data: bytes) -> tuple[bytes, bytes, bytes]:
@@ -319,7 +319,7 @@ def _parse_credentials(data: bytes) -> tuple[bytes, bytes, bytes]:
 
 
 def _remove(path: Path) -> None:
-    """Remove a file, or a folder with its contents. An error is only logged."""
+    """Remove a file, or a directory with its contents. An error is only logged."""
     try:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)

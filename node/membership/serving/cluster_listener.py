@@ -40,7 +40,7 @@ from node.listeners.cluster_server import ClusterServer, keep_connection
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
 from node.membership.addresses import copied_machine
 from node.membership.credentials import revoked_certificates
-from node.membership.serving import image_keeper, volume_route
+from node.membership.serving import image_holder, volume_route
 from node.membership.serving.layer_route import PATH, LayerRoute
 from node.membership.serving.notice_route import NoticeRoute
 from node.membership.serving.usage_route import UsageRoute
@@ -84,7 +84,7 @@ class Listener:
         usage: UsageRoute | None = None,
         revoked: Callable[[], Revoked] = Revoked,
         copies: copied_machine.Copies | None = None,
-        images: image_keeper.ImageKeeper | None = None,
+        images: image_holder.ImageHolder | None = None,
     ) -> None:
         """Create a listener that is not open yet.
 
@@ -136,7 +136,7 @@ class Listener:
         if self._copies is not None:
             app.add_routes([web.post(copied_machine.PATH, self._copy)])
         if self._images is not None:
-            app.add_routes([web.post(image_keeper.PATH, self._hold_image)])
+            app.add_routes([web.post(image_holder.PATH, self._hold_image)])
         app.add_subapp("/forward", self._api())
         self._server = ClusterServer(app, self._role_of, CLOSE_S)
         await self._server.start(listening, context)
@@ -454,7 +454,7 @@ class Listener:
     async def _hold_image(self, request: web.Request) -> web.StreamResponse:
         self._caller(request, MANAGER)
         assert self._images is not None
-        return await self._images.post(self._ready(), await _body(request, image_keeper.Hold))
+        return await self._images.post(self._ready(), await _body(request, image_holder.Hold))
 
     async def _volume(self, request: web.Request) -> web.StreamResponse:
         self._caller(request, *ROLES)

@@ -22,8 +22,8 @@ _AUTHOR = {
 class Server:
     """A git server with one repository. `commits`: ids of its two commits, the older one first."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
             self.port: int = probe.getsockname()[1]
@@ -32,16 +32,16 @@ class Server:
         self._git("branch", "other", self.commits[0])
 
     def _commit(self, text: str) -> str:
-        (self.folder / "part").mkdir(exist_ok=True)
-        (self.folder / "part/file").write_text(text)
-        (self.folder / "out").unlink(missing_ok=True)
-        (self.folder / "out").symlink_to("/etc")
+        (self.directory / "part").mkdir(exist_ok=True)
+        (self.directory / "part/file").write_text(text)
+        (self.directory / "out").unlink(missing_ok=True)
+        (self.directory / "out").symlink_to("/etc")
         self._git("add", ".")
         self._git("commit", "--quiet", "-m", text)
         return self._git("rev-parse", "HEAD")
 
     def _git(self, *words: str) -> str:
-        command = ["git", "-C", str(self.folder), *words]
+        command = ["git", "-C", str(self.directory), *words]
         return subprocess.run(
             command, env=os.environ | _AUTHOR, check=True, capture_output=True, text=True
         ).stdout.strip()
@@ -50,7 +50,7 @@ class Server:
     async def running(self) -> AsyncIterator[None]:
         program = await asyncio.create_subprocess_exec(
             "git", "daemon", "--listen=127.0.0.1", f"--port={self.port}", "--export-all",
-            "--informative-errors", f"--base-path={self.folder.parent}",
+            "--informative-errors", f"--base-path={self.directory.parent}",
             env=os.environ | {"GIT_CONFIG_COUNT": "1", "GIT_CONFIG_KEY_0": "safe.directory",
                               "GIT_CONFIG_VALUE_0": "*"},
             start_new_session=True,
@@ -67,11 +67,11 @@ class Server:
             os.killpg(program.pid, 9)
             await program.wait()
 
-    def at(self, ref: str = "", folder: str = "") -> Repository:
-        return Repository(f"git://127.0.0.1:{self.port}/{self.folder.name}", ref, folder)
+    def at(self, ref: str = "", directory: str = "") -> Repository:
+        return Repository(f"git://127.0.0.1:{self.port}/{self.directory.name}", ref, directory)
 
 
-async def test_the_requested_branch_commit_or_folder_is_checked_out(tmp_path: Path) -> None:
+async def test_the_requested_branch_commit_or_directory_is_checked_out(tmp_path: Path) -> None:
     (tmp_path / "repository").mkdir()
     server = Server(tmp_path / "repository")
     first, second = server.commits
@@ -92,9 +92,9 @@ async def test_the_requested_branch_commit_or_folder_is_checked_out(tmp_path: Pa
             assert not (whole / ".git").exists()
         assert [path.name for path in (await got(server.at("main", "part"))).iterdir()] == ["file"]
         assert (await got(server.at(), keep_git=True) / ".git").exists()
-        for folder in ("none", "../..", "out", "part/file"):
+        for directory in ("none", "../..", "out", "part/file"):
             with pytest.raises(Invalid, match="not a directory of the repository"):
-                await got(server.at("main", folder))
+                await got(server.at("main", directory))
         with pytest.raises(Invalid, match="'nothing' is not a branch, tag or commit"):
             await got(server.at("nothing"))
     with pytest.raises(Unavailable, match="git fetch"):

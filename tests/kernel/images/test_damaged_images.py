@@ -21,20 +21,20 @@ pytestmark = pytest.mark.root
 CUT, FLIPPED, EMPTY = "cut", "flipped", "empty"
 
 
-async def opened(folder):
-    images = Images(DaemonConfig(state_dir=folder))
+async def opened(directory):
+    images = Images(DaemonConfig(state_dir=directory))
     await images.open()
     return images
 
 
-def archive(folder, name):
+def archive(directory, name):
     layers = [lab_images.layer({part: File(part.encode())}) for part in ("base", name)]
-    return lab_images.archive(folder / "a.tar", name, layers, {"Cmd": [name]}).read_bytes()
+    return lab_images.archive(directory / "a.tar", name, layers, {"Cmd": [name]}).read_bytes()
 
 
-async def load(images, folder, name):
+async def load(images, directory, name):
     async def pieces():
-        yield archive(folder, name)
+        yield archive(directory, name)
 
     await images.load(pieces())
 
@@ -58,14 +58,14 @@ def damage(path, how):
     path.write_bytes(changed[how])
 
 
-def blob(folder, digest):
-    return folder / "images/blobs" / digest.replace(":", "/")
+def blob(directory, digest):
+    return directory / "images/blobs" / digest.replace(":", "/")
 
 
-def contents(folder):
+def contents(directory):
     """Return the names of all stored image files: blobs and unpacked layers."""
     parts = ("blobs/sha256", "layers")
-    return sorted(name for part in parts for name in os.listdir(folder / "images" / part))
+    return sorted(name for part in parts for name in os.listdir(directory / "images" / part))
 
 
 @pytest.mark.parametrize("how", [CUT, FLIPPED, EMPTY, None])

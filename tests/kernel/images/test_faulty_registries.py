@@ -196,8 +196,8 @@ async def test_a_layer_that_the_disk_cannot_read_is_downloaded_again(
     images: Images, faulty: FaultyRegistry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     image = await images.pull(f"{faulty.host}/web")
-    (layer_folder,) = (path.parent for path in images.lower_dirs(image.id))
-    layer_folder.rename(tmp_path / "lost")
+    (layer_directory,) = (path.parent for path in images.lower_dirs(image.id))
+    layer_directory.rename(tmp_path / "lost")
     broken = tmp_path / "images/blobs" / faulty.image.layers[0].replace(":", "/")
     inode, opens = broken.stat().st_ino, Path.open
 
@@ -208,7 +208,7 @@ async def test_a_layer_that_the_disk_cannot_read_is_downloaded_again(
 
     monkeypatch.setattr(Path, "open", fail)
     await images.pull(f"{faulty.host}/web")
-    assert layer_folder.is_dir()
+    assert layer_directory.is_dir()
     assert len(faulty.blob_requests()) == 2
 
 

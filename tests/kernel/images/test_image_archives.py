@@ -54,9 +54,9 @@ async def saved(images: Images, *refs: str) -> bytes:
     return b"".join([chunk async for chunk in images.save(refs)])
 
 
-def archive(folder: Path, name: str = "a:1", content: bytes = b"1") -> bytes:
+def archive(directory: Path, name: str = "a:1", content: bytes = b"1") -> bytes:
     layers = [lab_images.layer({"bin/x": File(content, 0o755)})]
-    path = lab_images.archive(folder / "a.tar", name, layers, {"Cmd": ["/bin/x"]})
+    path = lab_images.archive(directory / "a.tar", name, layers, {"Cmd": ["/bin/x"]})
     return path.read_bytes()
 
 
@@ -139,11 +139,11 @@ async def test_images_with_the_same_layers_share_their_whole_size(
 async def test_a_layer_that_an_image_has_twice_is_mounted_once(
     images: Images, tmp_path: Path
 ) -> None:
-    """overlayfs accepts each lower folder only once."""
+    """overlayfs accepts each lower directory only once."""
     one, two = (lab_images.layer({name: File(b"x")}) for name in "ab")
     path = lab_images.archive(tmp_path / "c.tar", "c:1", [one, two, one], {})
     await images.load(pieces(path.read_bytes()))
-    assert [os.listdir(folder) for folder in images.lower_dirs("c:1")] == [["a"], ["b"]]
+    assert [os.listdir(directory) for directory in images.lower_dirs("c:1")] == [["a"], ["b"]]
     path = lab_images.archive(tmp_path / "d.tar", "d:1", [], {})
     await images.load(pieces(path.read_bytes()))
     (empty,) = images.lower_dirs("d:1")
@@ -199,31 +199,31 @@ async def test_unfinished_files_of_a_crash_are_removed_at_the_start(
     images: Images, tmp_path: Path
 ) -> None:
     await images.load(pieces(archive(tmp_path)))
-    folder = tmp_path / "state" / "images"
-    (folder / "layers" / ".1-1" / "fs").mkdir(parents=True)
-    (folder / "layers" / ("f" * 64) / "fs").mkdir(parents=True)
-    (folder / "blobs" / "sha256" / ("e" * 64)).write_bytes(b"orphan")
-    (folder / "ingest" / ".1-2").write_bytes(b"half an upload")
-    (folder / "ingest" / ("d" * 64)).write_bytes(b"half a download")
+    directory = tmp_path / "state" / "images"
+    (directory / "layers" / ".1-1" / "fs").mkdir(parents=True)
+    (directory / "layers" / ("f" * 64) / "fs").mkdir(parents=True)
+    (directory / "blobs" / "sha256" / ("e" * 64)).write_bytes(b"orphan")
+    (directory / "ingest" / ".1-2").write_bytes(b"half an upload")
+    (directory / "ingest" / ("d" * 64)).write_bytes(b"half a download")
     again = Images(DaemonConfig(state_dir=tmp_path / "state"))
     await again.open()
     assert again.list() == images.list()
     assert again.lower_dirs("a:1")[0].is_dir()
-    assert len(os.listdir(folder / "layers")) == 1
-    assert len(os.listdir(folder / "blobs" / "sha256")) == 2
-    assert os.listdir(folder / "ingest") == ["d" * 64], "it can be resumed"
-    assert os.listdir(folder / "trash") == []
+    assert len(os.listdir(directory / "layers")) == 1
+    assert len(os.listdir(directory / "blobs" / "sha256")) == 2
+    assert os.listdir(directory / "ingest") == ["d" * 64], "it can be resumed"
+    assert os.listdir(directory / "trash") == []
 
 
 async def test_an_unfinished_download_is_removed_after_a_day(
     images: Images, tmp_path: Path
 ) -> None:
-    folder, now = tmp_path / "state/images/ingest", time.time()
+    directory, now = tmp_path / "state/images/ingest", time.time()
     for name, hours in (("d" * 64, 25), ("e" * 64, 23)):
-        (folder / name).write_bytes(b"half a download")
-        os.utime(folder / name, (now, now - hours * 3600))
+        (directory / name).write_bytes(b"half a download")
+        os.utime(directory / name, (now, now - hours * 3600))
     await images.load(pieces(archive(tmp_path)))
-    assert os.listdir(folder) == ["e" * 64]
+    assert os.listdir(directory) == ["e" * 64]
 
 
 async def test_a_damaged_configuration_affects_only_its_own_image(

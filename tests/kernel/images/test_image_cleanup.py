@@ -30,8 +30,8 @@ ALWAYS = ImageCleanup(disk_percent=1, until_percent=1)
 class Node:
     """A node's images, the images in use by its containers, and a clock that the test sets."""
 
-    def __init__(self, folder: Path, rules: ImageCleanup = ALWAYS) -> None:
-        self.images = Images(DaemonConfig(state_dir=folder))
+    def __init__(self, directory: Path, rules: ImageCleanup = ALWAYS) -> None:
+        self.images = Images(DaemonConfig(state_dir=directory))
         self.users: dict[str, list[str]] = {}
         self.building = False
         self.time = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
@@ -75,21 +75,23 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
     """Create a disk of 8 MB."""
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "shoal-test", str(folder)], check=True)
-    yield folder
-    subprocess.run(["umount", "--lazy", str(folder)], check=True)
+    directory = tmp_path / "disk"
+    directory.mkdir()
+    subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=8m", "shoal-test", str(directory)], check=True
+    )
+    yield directory
+    subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
 def made(data: bytes) -> TestImage:
     return TestImage(layer({"f": data}), architecture=manifests.platform().architecture)
 
 
-async def load(images: Images, folder: Path, name: str) -> None:
+async def load(images: Images, directory: Path, name: str) -> None:
     async def pieces() -> AsyncIterator[bytes]:
         layers = [lab_images.layer({"name": File(name.encode())})]
-        yield lab_images.archive(folder / "a.tar", name, layers, {}).read_bytes()
+        yield lab_images.archive(directory / "a.tar", name, layers, {}).read_bytes()
 
     await images.load(pieces())
 

@@ -19,12 +19,12 @@ pytestmark = pytest.mark.root
 
 
 class SlowDisk:
-    """Makes each sync of a folder wait until the test sets `go_on`."""
+    """Makes each sync of a directory wait until the test sets `go_on`."""
 
     def __init__(self) -> None:
         self.begun, self.go_on = threading.Event(), threading.Event()
 
-    def sync(self, folder: Path) -> None:
+    def sync(self, directory: Path) -> None:
         self.begun.set()
         assert self.go_on.wait(10)
 
@@ -43,10 +43,10 @@ async def waited_for(images: Images) -> None:
         await asyncio.sleep(0.01)
 
 
-async def load(images: Images, folder: Path, name: str) -> None:
+async def load(images: Images, directory: Path, name: str) -> None:
     async def pieces() -> AsyncIterator[bytes]:
         layers = [lab_images.layer({"name": File(name.encode())})]
-        yield lab_images.archive(folder / f"{name[0]}.tar", name, layers, {}).read_bytes()
+        yield lab_images.archive(directory / f"{name[0]}.tar", name, layers, {}).read_bytes()
 
     await images.load(pieces())
 
@@ -56,7 +56,7 @@ async def test_an_image_can_be_loaded_while_it_is_being_removed(
 ) -> None:
     await load(images, tmp_path, "a:1")
     image, disk = images.get("a:1"), SlowDisk()
-    monkeypatch.setattr(files, "sync_folder", disk.sync)
+    monkeypatch.setattr(files, "sync_directory", disk.sync)
     loop = asyncio.get_running_loop()
     removing = loop.create_task(images.remove("a:1", force=False, in_use=lambda _: []))
     await asyncio.to_thread(disk.begun.wait, 10)
@@ -79,7 +79,7 @@ async def test_no_image_is_lost_if_a_client_disconnects_during_a_load(
     Otherwise, one of the two images would be missing from the index that is written last.
     """
     disk = SlowDisk()
-    monkeypatch.setattr(files, "sync_folder", disk.sync)
+    monkeypatch.setattr(files, "sync_directory", disk.sync)
     loop = asyncio.get_running_loop()
     first = loop.create_task(load(images, tmp_path, "a:1"))
     await asyncio.to_thread(disk.begun.wait, 10)

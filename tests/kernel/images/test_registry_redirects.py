@@ -28,8 +28,8 @@ LOGIN = RegistryAuth(username="u", password="secret")
 class Servers:
     """Servers on loopback that all have the same image."""
 
-    def __init__(self, stack: contextlib.AsyncExitStack, folder: Path) -> None:
-        self.stack, self.folder = stack, folder
+    def __init__(self, stack: contextlib.AsyncExitStack, directory: Path) -> None:
+        self.stack, self.directory = stack, directory
         self.image = TestImage(layer({"f": b"1"}), architecture=manifests.platform().architecture)
         self.runners: dict[str, web.AppRunner] = {}
 
@@ -40,7 +40,7 @@ class Servers:
         await runner.setup()
         self.stack.push_async_callback(runner.cleanup)
         if authority is not None:
-            files = authority.issue(self.folder / "issued", "server")
+            files = authority.issue(self.directory / "issued", "server")
             tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             tls.load_cert_chain(files / "cert.pem", files / "key.pem")
         await web.TCPSite(runner, "127.0.0.1", port, ssl_context=tls).start()
@@ -49,13 +49,13 @@ class Servers:
         return made
 
     def trust(self, server: FaultyRegistry, authority: Authority) -> None:
-        files = authority.issue(self.folder / "issued", "any")
-        (self.folder / "certs" / server.host).mkdir(parents=True)
-        shutil.copy(files / "ca.pem", self.folder / "certs" / server.host / "ca.crt")
+        files = authority.issue(self.directory / "issued", "any")
+        (self.directory / "certs" / server.host).mkdir(parents=True)
+        shutil.copy(files / "ca.pem", self.directory / "certs" / server.host / "ca.crt")
 
     async def pull(self, host: str, auth: RegistryAuth | None = None, **settings) -> None:
-        certs = self.folder / "certs"
-        images = Images(DaemonConfig(state_dir=self.folder, registry_certs=certs, **settings))
+        certs = self.directory / "certs"
+        images = Images(DaemonConfig(state_dir=self.directory, registry_certs=certs, **settings))
         await images.open()
         try:
             assert (await images.pull(f"{host}/web", auth)).id == self.image.id
@@ -220,8 +220,10 @@ async def test_a_verified_registrys_credentials_go_to_no_unverified_server(
     company = Authority()
     registry, tokens = await servers.add(company), await servers.add(Authority("other"))
     servers.trust(registry, company)
-    files = company.issue(servers.folder / "issued", "client")
-    own = servers.folder / "certs" / tokens.host  # without an authority, loopback is not verified
+    files = company.issue(servers.directory / "issued", "client")
+    own = (
+        servers.directory / "certs" / tokens.host
+    )  # without an authority, loopback is not verified
     own.mkdir()
     shutil.copy(files / "cert.pem", own / "client.cert")
     shutil.copy(files / "key.pem", own / "client.key")

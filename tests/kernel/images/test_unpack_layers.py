@@ -1,4 +1,4 @@
-"""Unpacks harmful layers, and checks that they change nothing outside their folder."""
+"""Unpacks harmful layers, and checks that they change nothing outside their directory."""
 
 import errno
 import gzip
@@ -32,7 +32,7 @@ def member(name: str, data: bytes = b"", **fields: object) -> Member:
     return info, data
 
 
-def folder(name: str, mode: int = 0o755, **fields: object) -> Member:
+def directory(name: str, mode: int = 0o755, **fields: object) -> Member:
     return member(name, type=tarfile.DIRTYPE, mode=mode, **fields)
 
 
@@ -53,7 +53,7 @@ def tar(*members: Member) -> bytes:
 
 
 class Place:
-    """A folder for a layer, and a file beside it that no layer may change."""
+    """A directory for a layer, and a file beside it that no layer may change."""
 
     def __init__(self, base: Path) -> None:
         self.root = base / "layer" / "fs"
@@ -88,8 +88,8 @@ def place(tmp_path: Path) -> Iterator[Place]:
 
 def test_files_are_unpacked_with_modes_owners_links_and_times(place: Place) -> None:
     data = tar(
-        folder("./", 0o700, mtime=5),
-        folder("a", 0o1777, uid=7, gid=8, mtime=1000),
+        directory("./", 0o700, mtime=5),
+        directory("a", 0o1777, uid=7, gid=8, mtime=1000),
         member("a/f", b"hello", mode=0o4755, uid=9, gid=10, mtime=2000),
         link("a/l", "/etc/passwd"),
         hard("a/h", "/a/f"),
@@ -156,12 +156,12 @@ def test_whiteouts_are_converted_for_overlayfs(place: Place) -> None:
 @pytest.mark.parametrize(
     "members",
     [
-        (member("a/.wh.b"), folder("a/b", 0o700), member("a/b/new", b"n")),
-        (folder("a/b", 0o700), member("a/b/new", b"n"), member("a/.wh.b")),
-        (member("a/.wh.b"), member("a/b/new", b"n"), folder("a/b", 0o700)),
+        (member("a/.wh.b"), directory("a/b", 0o700), member("a/b/new", b"n")),
+        (directory("a/b", 0o700), member("a/b/new", b"n"), member("a/.wh.b")),
+        (member("a/.wh.b"), member("a/b/new", b"n"), directory("a/b", 0o700)),
     ],
 )
-def test_a_replaced_folder_hides_the_files_of_lower_layers(
+def test_a_replaced_directory_hides_the_files_of_lower_layers(
     place: Place, members: tuple[Member, ...]
 ) -> None:
     """The order of the entries in the archive does not matter."""
@@ -176,11 +176,11 @@ def test_the_last_of_several_entries_with_one_name_is_used(place: Place) -> None
     place.unpack(
         tar(
             member("x", b"file"),
-            folder("x", mtime=1),
-            folder("x", mtime=2),
+            directory("x", mtime=1),
+            directory("x", mtime=2),
             member("x/y", b"1"),
             member("x/y", b"2"),
-            folder("z"),
+            directory("z"),
             member("z/deep/f", b"1"),
             link("z", "x"),
         )
@@ -199,8 +199,8 @@ def test_links_do_not_lead_out_of_the_layer(place: Place) -> None:
         place.unpack(tar(link("up", "../../outside"), member("up/secret", b"evil")))
 
 
-def test_a_link_to_a_folder_of_the_layer_is_followed(place: Place) -> None:
-    place.unpack(tar(folder("usr/lib"), link("lib", "/usr/lib"), member("lib/so", b"1")))
+def test_a_link_to_a_directory_of_the_layer_is_followed(place: Place) -> None:
+    place.unpack(tar(directory("usr/lib"), link("lib", "/usr/lib"), member("lib/so", b"1")))
     assert (place.root / "usr" / "lib" / "so").read_bytes() == b"1"
 
 

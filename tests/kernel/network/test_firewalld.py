@@ -42,14 +42,14 @@ Exec=/usr/sbin/ip netns exec {netns} {program} --nofork --nopid --system-config 
 class Firewalld:
     """Runs firewalld on a lab machine, with its own D-Bus."""
 
-    def __init__(self, folder: Path, node: Node) -> None:
-        (folder / "zones").mkdir(parents=True)
-        (folder / "zones/public.xml").write_text(PUBLIC)
-        (folder / "bus.conf").write_text(BUS.format(folder=folder))
+    def __init__(self, directory: Path, node: Node) -> None:
+        (directory / "zones").mkdir(parents=True)
+        (directory / "zones/public.xml").write_text(PUBLIC)
+        (directory / "bus.conf").write_text(BUS.format(directory=directory))
         program = shutil.which("firewalld")
-        service = SERVICE.format(name=NAME, netns=node.netns, program=program, folder=folder)
-        (folder / f"{NAME}.service").write_text(service)
-        config = f"--config-file={folder}/bus.conf"
+        service = SERVICE.format(name=NAME, netns=node.netns, program=program, directory=directory)
+        (directory / f"{NAME}.service").write_text(service)
+        config = f"--config-file={directory}/bus.conf"
         self._bus = sh("dbus-daemon", config, "--fork", "--print-pid").strip()
 
     def ask(self, method: str, *arguments: str) -> list[object]:
@@ -76,11 +76,11 @@ class Firewalld:
 async def start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Callable[[Node], Firewalld]]:
-    folder, begun = tmp_path / "firewalld", []
-    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={folder}/bus")
+    directory, begun = tmp_path / "firewalld", []
+    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={directory}/bus")
 
     def begin(node: Node) -> Firewalld:
-        begun.append(Firewalld(folder, node))
+        begun.append(Firewalld(directory, node))
         begun[0].ask(".getDefaultZone")
         return begun[0]
 

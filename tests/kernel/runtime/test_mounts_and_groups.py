@@ -23,7 +23,7 @@ GROUP = f"shoal-kernel-{os.getpid()}"
 
 @pytest.fixture
 def root(tmp_path: Path) -> Iterator[tuple[int, Path]]:
-    """Create a root file system with links that lead out of it, and an empty folder beside it."""
+    """Create a root file system with links that lead out of it, next to an empty directory."""
     inner, outside = tmp_path / "root", tmp_path / "outside"
     inner.mkdir()
     outside.mkdir()
@@ -37,9 +37,9 @@ def root(tmp_path: Path) -> Iterator[tuple[int, Path]]:
     assert list(outside.iterdir()) == []
 
 
-def test_a_path_is_found_while_folders_are_renamed(tmp_path: Path) -> None:
+def test_a_path_is_found_while_directories_are_renamed(tmp_path: Path) -> None:
     """The kernel then returns an error that asks the caller to try again."""
-    folder = os.open(tmp_path, os.O_PATH)
+    directory = os.open(tmp_path, os.O_PATH)
     one, other = tmp_path / "one", tmp_path / "other"
     one.mkdir()
     (tmp_path / "root").mkdir()
@@ -50,16 +50,16 @@ def test_a_path_is_found_while_folders_are_renamed(tmp_path: Path) -> None:
             other.rename(one)
     try:
         for _ in range(5000):
-            os.close(sc.openat2(folder, "root/../root/../root", os.O_PATH, secure_join.INSIDE))
+            os.close(sc.openat2(directory, "root/../root/../root", os.O_PATH, secure_join.INSIDE))
     finally:
         os.kill(renamer, signal.SIGKILL)
         os.waitpid(renamer, 0)
-        os.close(folder)
+        os.close(directory)
 
 
 @pytest.mark.parametrize("path", ["/abs/new", "/rel/new", "/rel/a/b/c", "/../../outside/x", "/abs"])
 @pytest.mark.parametrize("directory", [True, False])
-def test_mount_targets_are_always_inside_the_root_folder(
+def test_mount_targets_are_always_inside_the_root_directory(
     root: tuple[int, Path], path: str, directory: bool
 ) -> None:
     with contextlib.suppress(NotADirectoryError, IsADirectoryError):
@@ -81,7 +81,7 @@ def test_a_missing_mount_target_is_created(
         os.close(fd)
 
 
-def test_a_loop_of_links_and_a_linked_proc_folder_are_refused(root: tuple[int, Path]) -> None:
+def test_a_loop_of_links_and_a_linked_proc_directory_are_refused(root: tuple[int, Path]) -> None:
     with pytest.raises(OSError, match="symbolic link"):
         secure_join.open_target(root[0], "/loop/x", True)
     with pytest.raises(OSError, match="symbolic link"):
@@ -100,8 +100,8 @@ def test_links_to_proc_self_root_are_refused(tmp_path: Path) -> None:
 
 def test_a_new_volume_gets_the_images_files_but_no_devices(tmp_path: Path) -> None:
     lower, upper, volume = tmp_path / "lower", tmp_path / "upper", tmp_path / "volume"
-    for folder in (lower / "data/sub", upper / "data", volume):
-        folder.mkdir(parents=True)
+    for directory in (lower / "data/sub", upper / "data", volume):
+        directory.mkdir(parents=True)
     (lower / "data/sub/file").write_text("below")
     (lower / "data/gone").write_text("removed by the layer above")
     os.mknod(upper / "data/gone", stat.S_IFCHR, 0)  # this whiteout marks the file as removed
@@ -216,8 +216,8 @@ def nested() -> Iterator[tuple[cgroups.V2, str, int]]:
         own = top / path
         (own / "init").mkdir()
         (own / "init/cgroup.procs").write_text(str(pid))
-        for folder in (top, top / GROUP, own):
-            (folder / "cgroup.subtree_control").write_text(f"+{name}")
+        for directory in (top, top / GROUP, own):
+            (directory / "cgroup.subtree_control").write_text(f"+{name}")
         yield hierarchy, path, pid
     finally:
         hierarchy.kill(path)
@@ -364,10 +364,10 @@ def test_the_cgroup_of_a_container_that_ends_frozen_is_removed(
         pytest.skip("cgroup version 2 makes none for it")
     hierarchy.create(path, {}, common=True)
 
-    def rmdir(folder: str) -> bool:
+    def rmdir(directory: str) -> bool:
         with contextlib.suppress(FileNotFoundError):
             cgroups.detect().freeze(path, True)
-        return base.rmdir(folder)
+        return base.rmdir(directory)
 
     with monkeypatch.context() as patch:
         patch.setattr(v1, "rmdir", rmdir)

@@ -95,10 +95,10 @@ def test_an_overlay_stores_changed_files_completely(
 
 
 @pytest.mark.parametrize("mount", WAYS)
-def test_an_overlay_can_use_layers_that_are_not_mounted_in_a_folder(
+def test_an_overlay_can_use_layers_that_are_not_mounted_in_a_directory(
     tmp_path: Path, mount: Callable[..., int]
 ) -> None:
-    """For example, layers with mapped user ids are not mounted in a folder.
+    """For example, layers with mapped user ids are not mounted in a directory.
 
     Before Linux 6.15, such layers have to be mounted for a moment.
     """

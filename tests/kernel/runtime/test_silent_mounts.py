@@ -84,7 +84,7 @@ async def test_a_plugin_volume_that_does_not_answer_is_an_error(
     with monkeypatch.context() as patch:
         patch.setattr(to_process, "DEADLINE_S", 1.0)
         async with asyncio.timeout(30):
-            with pytest.raises(Unavailable, match="cannot be used: attach_folder took longer"):
+            with pytest.raises(Unavailable, match="cannot be used: attach_directory took longer"):
                 await volumes.hold(["db"], "one")
     assert plugin.ids("db") == []
     plugin.mountpoint = ""
@@ -135,11 +135,11 @@ class Served(FakeStorage):
 
 async def test_a_cluster_volume_is_mounted_again_after_its_plugin_has_ended(tmp_path: Path) -> None:
     """Otherwise, the next task would get "Transport endpoint is not connected"."""
-    storage, folder = Served(), tmp_path / "csi"
-    volumes = ClusterVolumes(folder, storage)  # type: ignore[arg-type]
+    storage, directory = Served(), tmp_path / "csi"
+    volumes = ClusterVolumes(directory, storage)  # type: ignore[arg-type]
     running = asyncio.get_running_loop().create_task(volumes.run())
     await asyncio.sleep(0)
-    published, mode = folder / "v1/published", AccessMode(mount_volume=MountVolume())
+    published, mode = directory / "v1/published", AccessMode(mount_volume=MountVolume())
     volume = NodeVolume(id="v1", name="data", driver="fake", volume_id="1", access_mode=mode)
     task = build.task(volumes=(VolumeAttachment(id="v1", source="data", target="/data"),))
     try:
@@ -151,7 +151,7 @@ async def test_a_cluster_volume_is_mounted_again_after_its_plugin_has_ended(tmp_
                 published.stat()
             await volumes.ready(task)
         assert storage.calls.count("NodePublishVolume") == 2
-        assert unmount_lost.fuse_mounts(folder) == [str(published)]
+        assert unmount_lost.fuse_mounts(directory) == [str(published)]
         os.close(storage.servers.pop())
         assert unmount_lost.detach_lost([str(published)]) == [str(published)]
     finally:

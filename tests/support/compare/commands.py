@@ -76,7 +76,7 @@ class Kind:
     def observe(self, case: dict[str, Any], machine: Machine, *, is_oracle: bool) -> dict[str, Any]:
         """Return for each line its error or output, and what it changed."""
         own = case["client"] == "shoal" and not is_oracle
-        host, seen = machine.folder / "host", {}
+        host, seen = machine.directory / "host", {}
         _clear(machine, host)
         with tempfile.TemporaryDirectory() as home:
             program = Path(sys.executable).with_name("shoal") if own else NEWEST

@@ -12,7 +12,7 @@ from tests.support.failing.calls import general
 
 
 def processes(machine: Machine) -> dict[int, str]:
-    """Return the roles of the machine's processes by id: "daemon", "keeper", "child" or a name."""
+    """Return the roles of the machine's processes by id: "daemon", "shim", "child" or a name."""
     init, daemon = machine.init, machine.daemon
     assert init is not None
     python = os.readlink(f"/proc/{init.pid}/exe")
@@ -22,7 +22,7 @@ def processes(machine: Machine) -> dict[int, str]:
         with contextlib.suppress(OSError):
             left += [(child, "child") for child in _children(pid)]
             program = os.readlink(f"/proc/{pid}/exe")
-            is_ours = program in (python, "/")  # the keeper runs from a mount of its program
+            is_ours = program in (python, "/")  # the shim runs from a mount of its program
             found[pid] = role if is_ours else os.path.basename(program)
     return found | ({daemon.pid: "daemon"} if daemon else {})
 
@@ -59,7 +59,7 @@ def inventory(machine: Machine) -> Counter[str]:
             if inside.endswith("/images/layers"):
                 directories.clear()
     mounts = [line.split()[4] for line in (proc / "mountinfo").read_text().splitlines()]
-    found += [f"mount {path}" for path in mounts if path.startswith(str(machine.folder))]
+    found += [f"mount {path}" for path in mounts if path.startswith(str(machine.directory))]
     links = re.findall(r"(\S+):", (proc / "net/dev").read_text())
     found += [f"link {re.sub('[0-9a-f]{6,}', '*', name)}" for name in links]
     found += [f"cgroup {path}" for path in cgroups.present(machine.cgroup_parent)]
@@ -68,7 +68,9 @@ def inventory(machine: Machine) -> Counter[str]:
         if role in ("daemon", "keeper"):
             found += [f"descriptor of the {role}: {target}" for target in _descriptors(pid)]
     # That file is first written at any time.
-    return Counter(general(line, machine.folder) for line in found if "last-use.json" not in line)
+    return Counter(
+        general(line, machine.directory) for line in found if "last-use.json" not in line
+    )
 
 
 def _descriptors(pid: int) -> list[str]:

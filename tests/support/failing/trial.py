@@ -66,7 +66,7 @@ def bench(cluster: Cluster, settle_s: float) -> Iterator["Bench"]:
         with ThreadPoolExecutor(1) as thread:
             thread.submit(_start_registry, stack, machine).result()
         api = machine.api
-        api.load(images.busybox(cluster.folder / "box.tar", name=BOX))
+        api.load(images.busybox(cluster.directory / "box.tar", name=BOX))
         ipam = {"Config": [{"Subnet": "10.66.0.0/24"}]}
         api.post("/networks/create", {"Name": "old", "IPAM": ipam})
         host = {"NetworkMode": "old", "Binds": ["old:/old"]}
@@ -81,7 +81,7 @@ def _start_registry(stack: contextlib.ExitStack, machine: Machine) -> None:
     assert machine.init is not None
     with open(f"/proc/{machine.init.pid}/ns/net") as namespace:
         assert ctypes.CDLL(None).setns(namespace.fileno(), _CLONE_NEWNET) == 0
-    running = stack.enter_context(registry.running(machine.folder.parent, port=5000))
+    running = stack.enter_context(registry.running(machine.directory.parent, port=5000))
     layers = registry.layer({"a/b": b"first"}), registry.layer({"data": DATA.encode()})
     running.push(registry.TestImage(*layers), "pulled", "1")
 
@@ -93,8 +93,8 @@ class Bench:
         self.machine, self._api, self._settle_s = machine, machine.api, settle_s
         self._objects = objects(machine)
         self._pid = self._api.get("/containers/old/json")["State"]["Pid"]
-        # Without a prepared child, the keeper reserves a descriptor's number with a second copy.
-        self._usual = Counter({"descriptor of the keeper: mnt": 2})
+        # Without a prepared child, the shim reserves a descriptor's number with a second copy.
+        self._usual = Counter({"descriptor of the shim: mnt": 2})
         spare = "the daemon has prepared a network namespace"
         wait_until(lambda: inventory(machine)["mount run/netns/*"] > 1, spare, 60)
         self._usual |= inventory(machine)
@@ -154,7 +154,7 @@ class Bench:
         user = client.Client(self._api.path)
         with Tracer(
             roles=roles,
-            machine=self.machine.folder,
+            machine=self.machine.directory,
             at=case.call,
             fault=case.fault,
             hang_up=user.hang_up,

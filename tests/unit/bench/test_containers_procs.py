@@ -33,11 +33,11 @@ def test_cpu_time_includes_ended_children_except_containers(name: str, counts: b
 
 @pytest.mark.parametrize(("folders", "count"), [(("",), 2), (("cpu", "memory"), 4)])
 def test_cgroups_are_counted_in_both_versions(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folders: tuple[str, ...], count: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, directories: tuple[str, ...], count: int
 ) -> None:
     monkeypatch.setattr(containers_procs, "_CGROUPS", tmp_path)
-    for folder in folders:
+    for directory in directories:
         for name in ("a", "b"):
-            (tmp_path / folder / "shoal" / name).mkdir(parents=True)
-        (tmp_path / folder / "shoal/tasks").touch()
+            (tmp_path / directory / "shoal" / name).mkdir(parents=True)
+        (tmp_path / directory / "shoal/tasks").touch()
     assert containers_procs.cgroups("shoal") == count

@@ -11,11 +11,11 @@ from cli.daemon.errors import CliError
 from cli.main import shoal
 
 
-def test_caches_are_images_or_folders() -> None:
+def test_caches_are_images_or_directories() -> None:
     assert read(["a/b:1", "type=registry,ref=a/b:1"], "--cache-from") == 2 * [Cache("a/b:1")]
-    assert read(["type=local,src=x"], "--cache-from") == [Cache(folder=Path("x"))]
+    assert read(["type=local,src=x"], "--cache-from") == [Cache(directory=Path("x"))]
     assert read(["type=inline", "type=local,dest=x,mode=max"], "--cache-to") == [
-        Cache(), Cache(folder=Path("x"), every_stage=True),
+        Cache(), Cache(directory=Path("x"), every_stage=True),
     ]  # fmt: skip
 
 
@@ -32,11 +32,11 @@ def test_invalid_build_caches_are_refused(text: str) -> None:
 def test_an_unreadable_cache_is_an_error_but_a_missing_cache_is_not(tmp_path: Path) -> None:
     """A missing archive is no error, because the first build has none."""
     client = Client.__new__(Client)
-    with loaded(client, [Cache(folder=tmp_path)]) as names:
+    with loaded(client, [Cache(directory=tmp_path)]) as names:
         assert names == []
     (tmp_path / "shoal-build-cache.tar").mkdir()
     error = f"--cache-from {tmp_path}: Is a directory"
-    with pytest.raises(CliError, match=error), loaded(client, [Cache(folder=tmp_path)]):
+    with pytest.raises(CliError, match=error), loaded(client, [Cache(directory=tmp_path)]):
         pass
 
 
@@ -47,7 +47,7 @@ def test_a_build_continues_without_a_damaged_cache(
     (tmp_path / "shoal-build-cache.tar").write_bytes(b"damaged")
     monkeypatch.setattr(Client, "objects", lambda *_, **__: iter([{"error": "no tar"}]))
     client = Client.__new__(Client)
-    with loaded(client, [Cache(folder=tmp_path)]) as names:
+    with loaded(client, [Cache(directory=tmp_path)]) as names:
         assert names == []
     assert f"Warning: --cache-from {tmp_path} is not used: no tar" in capsys.readouterr().err
 

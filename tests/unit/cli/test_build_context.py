@@ -52,7 +52,7 @@ def sent(context: build_context.Context) -> dict[str, bytes]:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     for name in ("Dockerfile", "keep/a", "out/b", "out/back"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(name)
@@ -60,33 +60,33 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_ignored_files_are_not_sent_but_the_dockerfile_is(folder: Path) -> None:
-    (folder / ".dockerignore").write_text("out\n!out/back\nDockerfile\n.dockerignore")
-    found = build_context.from_folder(folder, "", io.BytesIO())
+def test_ignored_files_are_not_sent_but_the_dockerfile_is(directory: Path) -> None:
+    (directory / ".dockerignore").write_text("out\n!out/back\nDockerfile\n.dockerignore")
+    found = build_context.from_directory(directory, "", io.BytesIO())
     assert found.dockerfile == "Dockerfile"
     assert sorted(sent(found)) == [
         ".dockerignore", "Dockerfile", "keep", "keep/a", "link", "out", "out/back",
     ]  # fmt: skip
 
 
-def test_a_dockerfile_can_have_its_own_dockerignore_file(folder: Path) -> None:
-    (folder / ".dockerignore").write_text("keep")
-    (folder / "Dockerfile.dockerignore").write_text("out")
-    found = sent(build_context.from_folder(folder, "", io.BytesIO()))
+def test_a_dockerfile_can_have_its_own_dockerignore_file(directory: Path) -> None:
+    (directory / ".dockerignore").write_text("keep")
+    (directory / "Dockerfile.dockerignore").write_text("out")
+    found = sent(build_context.from_directory(directory, "", io.BytesIO()))
     assert "keep/a" in found
     assert "out" not in found
 
 
 def test_a_dockerfile_outside_the_context_is_sent_with_the_context(
-    folder: Path, tmp_path_factory: pytest.TempPathFactory
+    directory: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """A Dockerfile from outside the context is sent with an ignore list that names it."""
     other = tmp_path_factory.mktemp("other") / "D"
     other.write_text("FROM x")
     Path(f"{other}.dockerignore").write_text("out")
-    (folder / ".dockerignore").write_text("keep")
+    (directory / ".dockerignore").write_text("keep")
     for given, ignored in ((str(other), "out"), ("-", "keep")):
-        found = build_context.from_folder(folder, given, io.BytesIO(b"FROM x"))
+        found = build_context.from_directory(directory, given, io.BytesIO(b"FROM x"))
         files, name = sent(found), found.dockerfile
         assert files[name] == b"FROM x"
         assert ignored not in files
@@ -104,11 +104,11 @@ def test_standard_input_is_a_tar_or_a_dockerfile() -> None:
     assert (found.dockerfile, sent(found)) == ("D", {"D": b""})
 
 
-def test_build_without_dockerfile_folder_or_input_is_refused(tmp_path: Path) -> None:
+def test_build_without_dockerfile_directory_or_input_is_refused(tmp_path: Path) -> None:
     with pytest.raises(CliError, match=r"there is no .*Dockerfile"):
-        build_context.from_folder(tmp_path, "", io.BytesIO())
+        build_context.from_directory(tmp_path, "", io.BytesIO())
     with pytest.raises(CliError, match="is not a directory"):
-        build_context.from_folder(tmp_path / "no", "", io.BytesIO())
+        build_context.from_directory(tmp_path / "no", "", io.BytesIO())
     with pytest.raises(CliError, match="is empty"):
         build_context.from_stream(io.BytesIO(), "")
 
@@ -135,6 +135,6 @@ def test_error_names_a_file_that_disappears_during_a_build(
     (tmp_path / "Dockerfile").write_text("FROM scratch")
     walk = build_context._walk
     monkeypatch.setattr(build_context, "_walk", lambda *given: [*walk(*given), "gone"])
-    chunks = build_context.from_folder(tmp_path, "", io.BytesIO()).chunks
+    chunks = build_context.from_directory(tmp_path, "", io.BytesIO()).chunks
     with pytest.raises(CliError, match=f"cannot read {tmp_path}/gone: No such file"):
         list(chunks)

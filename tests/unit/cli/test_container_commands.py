@@ -51,7 +51,7 @@ def packed(*members: tuple[str, str | None]) -> tarfile.TarFile:
     return tarfile.open(fileobj=io.BytesIO(data.getvalue()), mode="r|")
 
 
-def test_cp_can_copy_only_the_contents_of_a_folder(tmp_path: Path) -> None:
+def test_cp_can_copy_only_the_contents_of_a_directory(tmp_path: Path) -> None:
     container_files.unpack(packed(("./", "dir"), ("./f", None)), tmp_path, "")
     container_files.unpack(packed(("./", "dir"), ("./f", None)), tmp_path, "b")
     assert (tmp_path / "f").read_text() == (tmp_path / "b/f").read_text() == "x"
@@ -70,7 +70,7 @@ def test_cp_gives_the_copy_the_requested_name(name: str, there: str, tmp_path: P
         (("a", "dir"), ("a/link", "{outside}"), ("a/link/f", None)),
     ],
 )
-def test_a_container_cannot_write_outside_the_folder_copied_to(
+def test_a_container_cannot_write_outside_the_directory_copied_to(
     members: tuple[tuple[str, str | None], ...], tmp_path: Path
 ) -> None:
     outside, inside = tmp_path / "outside", tmp_path / "inside"

@@ -47,7 +47,7 @@ def test_error_names_a_file_that_cannot_be_written(tmp_path: Path, name: str, wh
     assert os.listdir(tmp_path) == []
 
 
-def test_the_current_folder_is_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_current_directory_is_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(CliError, match=r"cannot write \.: it is a directory"), new_file("."):
         pass

@@ -18,7 +18,7 @@ from cli.daemon import client as client_module
 from cli.daemon.client import ApiError, Client, CliError
 from cli.main import shoal
 
-FOLDER = {"name": "/", "mode": 1 << 31 | 0o755, "size": 0, "linkTarget": ""}
+DIRECTORY = {"name": "/", "mode": 1 << 31 | 0o755, "size": 0, "linkTarget": ""}
 SHOAL = {"Platform": {"Name": "Shoal"}, "Components": [{"Name": "Engine"}]}
 DOCKER = {"Platform": {"Name": "Docker Engine - Community"}, "Components": [{"Name": "Engine"}]}
 PODMAN = {"Platform": {"Name": "linux/amd64"}, "Components": [{"Name": "Podman Engine"}]}
@@ -76,7 +76,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(404 if found is None else 200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(data)))
-        stat = base64.b64encode(json.dumps(FOLDER).encode()).decode()
+        stat = base64.b64encode(json.dumps(DIRECTORY).encode()).decode()
         self.send_header("X-Docker-Container-Path-Stat", stat)
         self.end_headers()
         if self.command != "HEAD":
@@ -89,8 +89,8 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def served(folder: Path, version: object) -> Iterator[FakeDaemon]:
-    with FakeDaemon(folder / "api.sock", version) as daemon:
+def served(directory: Path, version: object) -> Iterator[FakeDaemon]:
+    with FakeDaemon(directory / "api.sock", version) as daemon:
         thread = threading.Thread(target=daemon.serve_forever, args=(0.01,))
         thread.start()
         try:
@@ -141,7 +141,7 @@ def test_commands_that_change_something_refuse_docker_s_daemon(
     (tmp_path / "file").write_text("x")
     (tmp_path / "Dockerfile").write_text("FROM scratch\n")
     (tmp_path / "stack.yaml").write_text("services: {web: {image: box}}\n")
-    result = run(f"-H {docker.host} {line.format(folder=tmp_path)}", "word\n")
+    result = run(f"-H {docker.host} {line.format(directory=tmp_path)}", "word\n")
     assert result.exception or result.return_value
     told = f"{result.output}{result.exception}"
     assert f"{docker.host} (address from -H) is Docker Engine - Community, not Shoal" in told
@@ -211,10 +211,10 @@ def test_no_command_connects_without_the_check() -> None:
         r"HTTPS?Connection|TlsConnection|_connection\(|create_connection|socket\.socket\("
         r"|urllib\.request|aiohttp|\bClient\((?!DEFAULT_HOST)"
     )
-    folder = Path(client_module.__file__).parents[1]
+    directory = Path(client_module.__file__).parents[1]
     found = {
-        str(file.relative_to(folder))
-        for file in folder.rglob("*.py")
+        str(file.relative_to(directory))
+        for file in directory.rglob("*.py")
         if connecting.search(file.read_text())
     }
     console = {"commands/console.py", "console/channels.py", "console/server.py"}

@@ -62,7 +62,7 @@ def test_report_contains_no_secrets(monkeypatch, tmp_path):
     assert "File exists" in str(again.exception)
 
 
-def test_report_archive_has_its_files_in_a_folder():
+def test_report_archive_has_its_files_in_a_directory():
     data = report.packed({"a.txt": b"text"}, 0)
     with tarfile.open(fileobj=io.BytesIO(data)) as tar:
         assert tar.getnames() == ["shoal-report/a.txt"]

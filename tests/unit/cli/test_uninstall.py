@@ -1,4 +1,4 @@
-"""Checks that data mounted in Shoal's folders is not deleted with them."""
+"""Checks that data mounted in Shoal's directories is not deleted with them."""
 
 import os
 import socket
@@ -22,8 +22,8 @@ def state(tmp_path):
     return state
 
 
-def files(folder):
-    return sorted(str(each.relative_to(folder)) for each in folder.rglob("file"))
+def files(directory):
+    return sorted(str(each.relative_to(directory)) for each in directory.rglob("file"))
 
 
 def test_uninstall_does_not_delete_the_targets_of_links(state, tmp_path):
@@ -32,13 +32,13 @@ def test_uninstall_does_not_delete_the_targets_of_links(state, tmp_path):
     assert files(tmp_path) == ["outside/file"]
 
 
-def test_uninstall_keeps_mounted_folders(state):
+def test_uninstall_keeps_mounted_directories(state):
     mounted = state / "volumes/a/_data"
     assert delete(state, frozenset({mounted, state.parent})) == [mounted]
     assert files(state) == ["volumes/a/_data/file"]
 
 
-def test_uninstall_empties_a_state_folder_that_is_a_mount(state):
+def test_uninstall_empties_a_state_directory_that_is_a_mount(state):
     assert delete(state, frozenset({state})) == []
     assert not files(state)
 
@@ -49,20 +49,20 @@ def test_volumes_are_kept_on_request(state, tmp_path):
     assert files(state) == ["volumes/a/_data/file", "volumes/b/_data/file"]
 
 
-def test_uninstall_deletes_deeply_nested_folders(state):
-    """Containers can create deeper folders than a recursive function can delete."""
-    folder = os.open(state / "volumes/a/_data", os.O_RDONLY)
+def test_uninstall_deletes_deeply_nested_directories(state):
+    """Containers can create deeper directories than a recursive function can delete."""
+    directory = os.open(state / "volumes/a/_data", os.O_RDONLY)
     for _ in range(1500):
-        os.mkdir("d", dir_fd=folder)
-        inner = os.open("d", os.O_RDONLY, dir_fd=folder)
-        os.close(folder)
-        folder = inner
-    os.close(folder)
+        os.mkdir("d", dir_fd=directory)
+        inner = os.open("d", os.O_RDONLY, dir_fd=directory)
+        os.close(directory)
+        directory = inner
+    os.close(directory)
     assert delete(state, frozenset()) == []
     assert not state.exists()
 
 
-def test_uninstall_accepts_a_missing_folder(tmp_path):
+def test_uninstall_accepts_a_missing_directory(tmp_path):
     assert delete(tmp_path / "none", frozenset()) == []
 
 

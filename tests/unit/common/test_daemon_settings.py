@@ -26,10 +26,10 @@ def test_the_settings_page_lists_all_settings_and_defaults(tmp_path: Path) -> No
     assert load(file) == DaemonConfig()
 
 
-def test_relative_folders_are_made_absolute(
+def test_relative_directories_are_made_absolute(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The daemon's child processes run in other folders."""
+    """The daemon's child processes run in other directories."""
     monkeypatch.chdir(tmp_path)
     settings = load(None, {"state_dir": Path("state"), "run_dir": Path("run")})
     assert settings.state_dir == tmp_path / "state"

@@ -7,7 +7,7 @@ import pytest
 from common.disk import disk_room
 from common.disk.disk_room import GIB, Room
 
-FOLDER = Path("/var/lib/shoal")
+DIRECTORY = Path("/var/lib/shoal")
 
 
 @pytest.mark.parametrize(
@@ -27,15 +27,15 @@ def test_a_disk_with_little_free_space_counts_as_nearly_full(room: Room, low: bo
     assert room.is_low is low
 
 
-def test_the_disk_warning_names_large_folders_and_a_command() -> None:
+def test_the_disk_warning_names_large_directories_and_a_command() -> None:
     sizes = {"images": 3 * 10**9, "volumes": 12 * 10**9, "swarm": 10**6, "other": 10**12}
-    text = disk_room.warning(FOLDER, Room(40 * 10**9, 10**9), sizes)
+    text = disk_room.warning(DIRECTORY, Room(40 * 10**9, 10**9), sizes)
     assert text == (
         "the disk of /var/lib/shoal is nearly full: 1.0 GB are free; Shoal has there: volumes "
         "12.0 GB, images 3.0 GB; `shoal volume ls --filter dangling=true` on this node lists those "
         "that nobody uses"
     )
-    full = disk_room.warning(FOLDER, Room(40 * 10**9, 10**10, 10**6, 7), {})
+    full = disk_room.warning(DIRECTORY, Room(40 * 10**9, 10**10, 10**6, 7), {})
     assert full == (
         "the disk of /var/lib/shoal is nearly full: only 7 more files fit; other programs fill it: "
         "look with `du -xhd1 $(stat -c %m /var/lib/shoal) | sort -h`"
@@ -52,10 +52,10 @@ def test_the_disk_warning_names_large_folders_and_a_command() -> None:
 def test_the_disk_warning_names_no_command_that_frees_little(
     sizes: dict[str, int], end: str
 ) -> None:
-    assert end in disk_room.warning(FOLDER, Room(40 * 10**9, 10**9), sizes)
+    assert end in disk_room.warning(DIRECTORY, Room(40 * 10**9, 10**9), sizes)
 
 
-def test_the_sizes_of_the_state_folders_are_measured(tmp_path: Path) -> None:
+def test_the_sizes_of_the_state_directories_are_measured(tmp_path: Path) -> None:
     (tmp_path / "images/layers").mkdir(parents=True)
     (tmp_path / "images/layers/a").write_bytes(b"x" * 8192)
     found = disk_room.sizes(tmp_path, tmp_path)

@@ -51,9 +51,9 @@ async def test_a_plugin_is_found_by_its_socket_and_activated_once(
 async def test_plugins_are_found_by_their_spec_and_json_files(
     plugin: FakePlugin, plugins: DockerPlugins, tmp_path: Path
 ) -> None:
-    """The first folder has priority.
+    """The first directory has priority.
 
-    In a folder, sockets come before other files. A plugin may have a subfolder.
+    In a directory, sockets come before other files. A plugin may have a subdirectory.
     """
     etc, socket = tmp_path / "etc", tmp_path / "run/disks.sock"
     (etc / "far").mkdir(parents=True)
@@ -83,7 +83,7 @@ def test_a_plugin_file_with_nested_lists_does_not_hide_other_plugins(tmp_path: P
     assert found["b"].address == "unix:///b.sock"
 
 
-async def test_other_files_in_the_plugin_folders_are_ignored(
+async def test_other_files_in_the_plugin_directories_are_ignored(
     plugin: FakePlugin, plugins: DockerPlugins, tmp_path: Path
 ) -> None:
     """Pipes cause no delay, and managers never get names that are not valid text."""

@@ -65,7 +65,7 @@ def test_patterns_with_many_stars_are_matched_quickly(pattern: str, path: str) -
 def test_double_stars_at_the_start_of_a_name_work_as_with_docker(
     pattern: str, matches: list[str], others: list[str]
 ) -> None:
-    """With another wildcard after them, they only stand for folders."""
+    """With another wildcard after them, they only stand for directories."""
     fitting = [path for path in matches + others if deep_glob(pattern).match(path)]
     assert fitting == matches
 

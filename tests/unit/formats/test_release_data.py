@@ -38,7 +38,7 @@ from manager.store.store import View
 from manager.store.tables import KINDS
 from node.membership.credentials.identity import IdentityFiles
 from tests.support import build
-from tests.support.fake_keeper import Kept, fake_engine
+from tests.support.fake_shim import Kept, fake_engine
 from tests.support.fake_storage import FakeStorage
 from tests.support.memory_proposer import START
 from worker.agent.task_db import TaskDatabase
@@ -66,29 +66,29 @@ RELEASES = sorted((Path(__file__).parents[2] / "data").glob("release-*"))
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
 def release(request: pytest.FixtureRequest) -> Path:
-    """Return the folder with the data of a release."""
+    """Return the directory with the data of a release."""
     return request.param
 
 
-def unpack(archive: Path, folder: Path) -> None:
+def unpack(archive: Path, directory: Path) -> None:
     with tarfile.open(archive) as tar:
         # Debian 12's Python 3.11.2 has no filters, and newer ones warn without one.
         tar.extraction_filter = getattr(tarfile, "tar_filter", None)
-        tar.extractall(folder)
+        tar.extractall(directory)
 
 
-def files(folder: Path) -> set[str]:
-    return {str(path.relative_to(folder)) for path in folder.rglob("*") if not path.is_dir()}
+def files(directory: Path) -> set[str]:
+    return {str(path.relative_to(directory)) for path in directory.rglob("*") if not path.is_dir()}
 
 
 @pytest.fixture
 def state(release: Path, tmp_path: Path) -> Iterator[Path]:
-    """Return the state folder of a manager. Its content must still exist after the test."""
+    """Return the state directory of a manager. Its content must still exist after the test."""
     unpack(release / "state.tar.xz", tmp_path)
-    folder = tmp_path / "state"
-    before = files(folder)
-    yield folder
-    after = files(folder)
+    directory = tmp_path / "state"
+    before = files(directory)
+    yield directory
+    after = files(directory)
     assert before - after == set()
     assert [path for path in after if stored.DAMAGED in path] == []
 
@@ -97,7 +97,7 @@ async def stored_objects(state: Path, guard: KeyGuard | None = None) -> View:
     files = IdentityFiles(state)
     found = files.load(guard)
     assert found is not None
-    disk = FileDisk(files.raft_folder, found[0].raft_id, keyring=files.keyring)
+    disk = FileDisk(files.raft_directory, found[0].raft_id, keyring=files.keyring)
     return await stored_state(disk, SystemClock())
 
 
@@ -207,10 +207,10 @@ async def test_images_and_the_build_cache_can_be_read(state: Path) -> None:
 async def engine(state: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
     """Start the engine as after an upgrade of the daemon while containers run."""
     kept = Kept()
-    for folder in (state / "containers").iterdir():
-        if (known := state_file.load(str(folder))) is not None:
-            kept.running[folder.name] = {
-                "container": folder.name,
+    for directory in (state / "containers").iterdir():
+        if (known := state_file.load(str(directory))) is not None:
+            kept.running[directory.name] = {
+                "container": directory.name,
                 "running": True,
                 "pid": known.pid,
                 "started_ns": known.started_ns,
@@ -244,8 +244,8 @@ async def test_volumes_can_be_read(engine: Engine) -> None:
 async def test_forwarded_log_lines_are_not_sent_again(state: Path, engine: Engine) -> None:
     told = engine.find("told")
     ended = Container(told.record, State(status="exited"))
-    folder = state / "containers" / told.id
-    logs = Logs(folder=lambda _: folder, clock=SystemClock(), follow=AsyncMock())
+    directory = state / "containers" / told.id
+    logs = Logs(directory=lambda _: directory, clock=SystemClock(), follow=AsyncMock())
     sent: list[bytes] = []
 
     def encode(message: Message) -> tuple[bytes, ...]:
@@ -253,10 +253,10 @@ async def test_forwarded_log_lines_are_not_sent_again(state: Path, engine: Engin
         return ()
 
     driver = Driver(Endpoint("tcp"), encode)
-    await Forwarder(container=ended, folder=folder, logs=logs, driver=driver).run()
+    await Forwarder(container=ended, directory=directory, logs=logs, driver=driver).run()
     assert sent == []
-    (folder / MARK).rename(folder / "other")
-    await Forwarder(container=ended, folder=folder, logs=logs, driver=driver).run()
+    (directory / MARK).rename(directory / "other")
+    await Forwarder(container=ended, directory=directory, logs=logs, driver=driver).run()
     assert sent == [b"hello"]
 
 

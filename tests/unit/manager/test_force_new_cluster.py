@@ -16,15 +16,15 @@ from manager.raft.storage import FileDisk
 async def test_a_log_with_an_unreadable_entry_is_not_changed(tmp_path: Path) -> None:
     survivor = Member("r1", "n1", "192.0.2.1:2377")
     keyring = Keyring(tmp_path / "keyring")
-    folder = tmp_path / "raft"
-    await make_log(folder, survivor, keyring)
-    disk = FileDisk(folder, "r1", keyring=keyring)
+    directory = tmp_path / "raft"
+    await make_log(directory, survivor, keyring)
+    disk = FileDisk(directory, "r1", keyring=keyring)
     before = await disk.load()
     entries = (*before.entries, Entry(2, 1, EntryKind.DATA, b"\xc1"))
     await disk.write(None, entries[1:])
     await disk.close()
     with pytest.raises(ShoalError, match="an entry of the log cannot be read"):
-        await make_survivor(FileDisk(folder, "r1", keyring=keyring), survivor, SystemClock())
-    disk = FileDisk(folder, "r1", keyring=keyring)
+        await make_survivor(FileDisk(directory, "r1", keyring=keyring), survivor, SystemClock())
+    disk = FileDisk(directory, "r1", keyring=keyring)
     assert (await disk.load()).entries == entries
     await disk.close()

@@ -49,9 +49,9 @@ class Echo:
     async def close(self) -> None: ...
 
 
-def settings(folder: Path) -> DaemonConfig:
+def settings(directory: Path) -> DaemonConfig:
     names = {"tlscacert": "ca", "tlscert": "cert", "tlskey": "key"}
-    files = {name: str(folder / f"{file}.pem") for name, file in names.items()}
+    files = {name: str(directory / f"{file}.pem") for name, file in names.items()}
     return DaemonConfig(tlsverify=True, **files)  # type: ignore[arg-type]
 
 
@@ -82,8 +82,8 @@ async def port(authority: Authority, tmp_path: Path) -> AsyncIterator[int]:
     await runner.cleanup()
 
 
-def files(folder: Path) -> tuple[str, str, str]:
-    return str(folder / "ca.pem"), str(folder / "cert.pem"), str(folder / "key.pem")
+def files(directory: Path) -> tuple[str, str, str]:
+    return str(directory / "ca.pem"), str(directory / "cert.pem"), str(directory / "key.pem")
 
 
 async def test_large_requests_and_half_closed_streams_work_over_tls(
@@ -162,7 +162,7 @@ async def test_a_client_without_a_tls_handshake_is_disconnected(
 def test_incomplete_or_invalid_tls_settings_are_refused(
     authority: Authority, tmp_path: Path
 ) -> None:
-    folder = authority.issue(tmp_path, "daemon")
+    directory = authority.issue(tmp_path, "daemon")
     assert tls_transport.server_context(DaemonConfig()) is None
     with pytest.raises(
         Invalid, match="set all of tlsverify, tlscacert, tlscert and tlskey, or none"
@@ -170,11 +170,11 @@ def test_incomplete_or_invalid_tls_settings_are_refused(
         load(None, {"tlsverify": True, "tlscert": "x"})
     with pytest.raises(Invalid, match="or none"):
         load(None, {"tlscert": "x"})
-    good = settings(folder)
-    (folder / "cert.pem").write_text("nonsense")
+    good = settings(directory)
+    (directory / "cert.pem").write_text("nonsense")
     with pytest.raises(Invalid, match=r"tlscert = .*/cert.pem and tlskey = .*: not valid PEM"):
         tls_transport.server_context(good)
-    (folder / "ca.pem").unlink()
+    (directory / "ca.pem").unlink()
     with pytest.raises(Invalid, match=r"tlscacert = .*/ca.pem: No such file"):
         tls_transport.server_context(good)
 

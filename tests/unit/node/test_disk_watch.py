@@ -41,7 +41,7 @@ async def test_a_full_disk_is_logged_once_and_shown_until_space_is_free(
     assert watch.warnings == ()
 
 
-async def test_a_disk_warning_lists_only_the_folders_on_this_disk(
+async def test_a_disk_warning_lists_only_the_directories_on_this_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disk_room, "read_room", lambda _: Room(100 * GB, GB))

@@ -51,15 +51,15 @@ def test_only_root_can_read_the_membership_files(tmp_path: Path) -> None:
     files = IdentityFiles(tmp_path)
     files.save_credentials(HELD, sealed=False)
     files.save_state(STATE)
-    assert files.folder.stat().st_mode & 0o777 == 0o700
-    assert {path.stat().st_mode & 0o777 for path in files.folder.iterdir()} == {0o600}
+    assert files.directory.stat().st_mode & 0o777 == 0o700
+    assert {path.stat().st_mode & 0o777 for path in files.directory.iterdir()} == {0o600}
 
 
 def test_incomplete_new_files_of_a_crash_are_replaced(tmp_path: Path) -> None:
     files = IdentityFiles(tmp_path)
     files.save_credentials(HELD, sealed=False)
-    (files.folder / ".state.json.new").write_bytes(b"half")
-    (files.folder / ".node.pem.new").write_bytes(b"half")
+    (files.directory / ".state.json.new").write_bytes(b"half")
+    (files.directory / ".node.pem.new").write_bytes(b"half")
     files.save_state(STATE)
     files.save_credentials(HELD, sealed=False)
     assert files.load() == (STATE, HELD)
@@ -70,11 +70,11 @@ NAMES = ["node.pem", "root.pem", "state.json"]
 
 
 def file_names(files: IdentityFiles) -> list[str]:
-    return sorted(path.name for path in files.folder.iterdir())
+    return sorted(path.name for path in files.directory.iterdir())
 
 
-def save_membership(folder: Path) -> IdentityFiles:
-    files = IdentityFiles(folder)
+def save_membership(directory: Path) -> IdentityFiles:
+    files = IdentityFiles(directory)
     files.save_credentials(HELD, sealed=False)
     files.save_state(STATE)
     return files
@@ -102,10 +102,10 @@ def test_a_damaged_membership_file_is_read_from_its_copy(
     tmp_path: Path, name: str, kind: int
 ) -> None:
     files = save_membership(tmp_path)
-    path = files.folder / name
+    path = files.directory / name
     put(path, damages(path.read_bytes())[kind])
     assert IdentityFiles(tmp_path).load() == (STATE, HELD)
-    assert {path.stat().st_mode & 0o777 for path in files.folder.iterdir()} == {0o600}
+    assert {path.stat().st_mode & 0o777 for path in files.directory.iterdir()} == {0o600}
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -115,23 +115,23 @@ def test_a_damaged_membership_file_with_a_damaged_copy_is_reported(
 ) -> None:
     """No file is removed."""
     files = save_membership(tmp_path)
-    files.raft_folder.mkdir()
-    (files.raft_folder / "log-0000000000000001.wal").touch()
-    path = files.folder / name
+    files.raft_directory.mkdir()
+    (files.raft_directory / "log-0000000000000001.wal").touch()
+    path = files.directory / name
     content = damages(path.read_bytes())[kind]
-    for each in (path, files.folder / f"{name}.copy"):
+    for each in (path, files.directory / f"{name}.copy"):
         put(each, content)
     before = file_names(files)
     with pytest.raises(Invalid, match=rf"{name} is (damaged|missing).*from a backup") as error:
         IdentityFiles(tmp_path).load()
-    assert f"keep {files.folder}" in str(error.value)
+    assert f"keep {files.directory}" in str(error.value)
     assert file_names(files) == before
 
 
 def test_a_lost_state_file_does_not_count_as_an_interrupted_join(tmp_path: Path) -> None:
     files = save_membership(tmp_path)
     for name in ("state.json", "state.json.copy"):
-        (files.folder / name).unlink()
+        (files.directory / name).unlink()
     with pytest.raises(Invalid, match=r"state\.json is missing"):
         files.load()
 
@@ -159,20 +159,20 @@ def test_an_unreadable_membership_file_does_not_count_as_damaged(
 def test_older_releases_can_read_the_membership_files(tmp_path: Path) -> None:
     """They know no checksums."""
     files = save_membership(tmp_path)
-    certificate = (files.folder / "node.pem").read_bytes().replace(KEY, b"")
-    root = (files.folder / "root.pem").read_bytes()
+    certificate = (files.directory / "node.pem").read_bytes().replace(KEY, b"")
+    root = (files.directory / "root.pem").read_bytes()
     found = inspect(Credentials(root=root, certificate=certificate, key=KEY), timeless=True)
     assert found.identity.node_id == STATE.node_id
-    data = (files.folder / "state.json").read_bytes()
+    data = (files.directory / "state.json").read_bytes()
     assert msgspec.json.decode(data, type=NodeIdentity) == STATE
 
 
 def test_membership_files_without_checksums_can_be_read(tmp_path: Path) -> None:
-    folder = tmp_path / "swarm"
-    folder.mkdir()
-    (folder / "node.pem").write_bytes(HELD.certificate + HELD.key)
-    (folder / "root.pem").write_bytes(HELD.root)
-    (folder / "state.json").write_bytes(msgspec.json.format(msgspec.json.encode(STATE)))
+    directory = tmp_path / "swarm"
+    directory.mkdir()
+    (directory / "node.pem").write_bytes(HELD.certificate + HELD.key)
+    (directory / "root.pem").write_bytes(HELD.root)
+    (directory / "state.json").write_bytes(msgspec.json.format(msgspec.json.encode(STATE)))
     assert IdentityFiles(tmp_path).load() == (STATE, HELD)
 
 
@@ -184,23 +184,23 @@ def test_an_interrupted_removal_of_the_membership_is_completed(
     with monkeypatch.context() as patch:
         patch.setattr("node.membership.credentials.identity._remove", lambda path: None)
         files.wipe()
-    assert (files.folder / "node.pem").exists()
+    assert (files.directory / "node.pem").exists()
     assert files.load() is None
     files.wipe()
-    assert not files.folder.exists()
+    assert not files.directory.exists()
 
 
 def test_encrypting_a_key_leaves_no_readable_copy(tmp_path: Path) -> None:
     """No copy and no damaged old file has the key in readable form."""
     files = save_membership(tmp_path)
-    path = files.folder / "node.pem"
+    path = files.directory / "node.pem"
     path.write_bytes(path.read_bytes().replace(b"CERT", b"CURT", 1))
     assert files.load() == (STATE, HELD)
-    assert (files.folder / "node.pem.damaged").exists()
+    assert (files.directory / "node.pem.damaged").exists()
     files.save_credentials(HELD, sealed=True)
     files.keyring.set_guard(LockedGuard(new_unlock_key(random.SystemRandom())))
     secret = KEY.splitlines()[1]
-    assert not [each for each in files.folder.iterdir() if secret in each.read_bytes()]
+    assert not [each for each in files.directory.iterdir() if secret in each.read_bytes()]
 
 
 def test_leaving_a_cluster_removes_all_membership_files(tmp_path: Path) -> None:
@@ -208,7 +208,7 @@ def test_leaving_a_cluster_removes_all_membership_files(tmp_path: Path) -> None:
     files.wipe()
     files.save_credentials(HELD, sealed=False)
     files.save_state(STATE)
-    files.raft_folder.mkdir()
+    files.raft_directory.mkdir()
     files.wipe_raft()
     assert files.load() is not None
     files.wipe()
@@ -234,7 +234,7 @@ def test_the_private_key_of_a_manager_can_only_be_read_with_its_keyring(tmp_path
     files.save_credentials(HELD, sealed=True)
     files.save_state(STATE)
     assert files.are_sealed
-    assert KEY.splitlines()[1] not in (files.folder / "node.pem").read_bytes()
+    assert KEY.splitlines()[1] not in (files.directory / "node.pem").read_bytes()
     assert IdentityFiles(tmp_path).load() == (STATE, HELD)
     unlock_key = new_unlock_key(random.SystemRandom())
     files.keyring.set_guard(LockedGuard(unlock_key))
@@ -242,7 +242,7 @@ def test_the_private_key_of_a_manager_can_only_be_read_with_its_keyring(tmp_path
         IdentityFiles(tmp_path).load()
     assert IdentityFiles(tmp_path).load(LockedGuard(unlock_key)) == (STATE, HELD)
     for name in ("keyring", "keyring.copy"):
-        (files.folder / name).unlink()
+        (files.directory / name).unlink()
     with pytest.raises(Invalid, match=r"keyring is missing.*Restore it from a backup"):
         IdentityFiles(tmp_path).load()
 

@@ -119,7 +119,7 @@ def test_a_process_passes_its_sockets_to_the_program_that_it_executes(tmp_path: 
     found, descriptors, variables = json.loads(done.stdout)
     assert [path for _, path in found] == [f"{tmp_path}/{name}" for name in "abc"]
     assert len({name for name, _ in found}) == 3
-    # `ls` has three standard streams and the open folder; it gets no sockets of the daemon
+    # `ls` has three standard streams and the open directory; it gets no sockets of the daemon
     assert descriptors == 4
     assert variables == []
 

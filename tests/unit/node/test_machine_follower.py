@@ -28,7 +28,7 @@ async def test_a_replacement_does_not_give_way_to_an_old_machine_that_returns_la
 
     follower = MachineFollower(
         config=DaemonConfig(),
-        identity_files=SimpleNamespace(folder=tmp_path),
+        identity_files=SimpleNamespace(directory=tmp_path),
         trust=SimpleNamespace(client_context=None),
         copies=SimpleNamespace(is_original_at=is_original_at),
         state=lambda: states[-1],

@@ -104,7 +104,7 @@ async def test_a_manager_that_continues_with_a_part_of_its_log_counts_as_recover
     swarm = Swarm(deps, no_work)
     state = replace(STATE, managers=(Manager(node_id=STATE.node_id, address=STATE.address),))
     swarm._member = before = ClusterMembership(deps, state, CREDENTIALS)
-    swarm.damage = LogCorrupted(deps.files.raft_folder, 0, "damaged")
+    swarm.damage = LogCorrupted(deps.files.raft_directory, 0, "damaged")
     monkeypatch.setattr(swarm, "run", started.append)
     monkeypatch.setattr(swarm, "wait_leader", no_work)
     await force_new_cluster(swarm, InitRequest())

@@ -57,15 +57,15 @@ async def backup() -> Backup:
     return read_backup(io.BytesIO(b"".join(file)), "FILE", key)
 
 
-async def restored(folder: Path) -> bool:
+async def restored(directory: Path) -> bool:
     """Whether the node is a manager with the whole state. Raises an error if it has only a part."""
-    files = IdentityFiles(folder)
+    files = IdentityFiles(directory)
     found = files.load()
     if found is None:
         return False
     state, _ = found
     assert state == STATE
-    disk = FileDisk(files.raft_folder, state.raft_id, keyring=files.keyring)
+    disk = FileDisk(files.raft_directory, state.raft_id, keyring=files.keyring)
     view = await stored_state(disk, LoopClock())
     assert len(view.find(Cluster)) == 1
     return True
@@ -83,7 +83,7 @@ async def test_a_killed_restore_is_complete_or_has_no_effect(
     outcomes: list[bool] = []
     passed: set[tuple[str, int]] = set()
 
-    async def run(folder: Path) -> bool:
+    async def run(directory: Path) -> bool:
         """Run a restore, and return whether it was complete.
 
         Otherwise, it was killed at a line at which no earlier run was killed.
@@ -104,7 +104,7 @@ async def test_a_killed_restore_is_complete_or_has_no_effect(
         before = sys.gettrace()
         sys.settrace(trace)
         try:
-            await restore.write_files(IdentityFiles(folder), found, STATE, credentials, NOW)
+            await restore.write_files(IdentityFiles(directory), found, STATE, credentials, NOW)
         except Killed:
             return False
         finally:
@@ -112,9 +112,9 @@ async def test_a_killed_restore_is_complete_or_has_no_effect(
         return True
 
     while True:
-        folder = tmp_path / str(len(outcomes))
-        is_done = await run(folder)
-        outcomes.append(await restored(folder))
+        directory = tmp_path / str(len(outcomes))
+        is_done = await run(directory)
+        outcomes.append(await restored(directory))
         if is_done:
             break
     assert outcomes[-1]

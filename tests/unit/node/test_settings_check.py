@@ -10,7 +10,7 @@ import pytest
 
 from common.config import DaemonConfig
 from common.errors import Invalid
-from node.daemon_folders import only_daemon
+from node.daemon_directories import only_daemon
 from node.settings_check import check
 
 
@@ -21,10 +21,11 @@ def taken() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def run(folder: Path, new: dict[str, Any], old: dict[str, Any], listener: str = "") -> None:
-    folders = {"state_dir": folder / "state", "run_dir": folder / "run"}
+def run(directory: Path, new: dict[str, Any], old: dict[str, Any], listener: str = "") -> None:
+    directories = {"state_dir": directory / "state", "run_dir": directory / "run"}
     before, after = (
-        msgspec.to_builtins(DaemonConfig(**folders | values), enc_hook=str) for values in (old, new)
+        msgspec.to_builtins(DaemonConfig(**directories | values), enc_hook=str)
+        for values in (old, new)
     )
     check(after, before, [], listener)
 
@@ -91,7 +92,7 @@ def test_a_socket_of_the_running_daemon_can_have_another_path(tmp_path: Path) ->
     assert (tmp_path / "run" / "shoal.sock").exists()
 
 
-def test_the_state_folder_of_the_running_daemon_can_have_another_path(tmp_path: Path) -> None:
+def test_the_state_directory_of_the_running_daemon_can_have_another_path(tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "state").symlink_to("disk")
     with only_daemon(tmp_path / "state"):

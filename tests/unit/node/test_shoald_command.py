@@ -84,12 +84,12 @@ def test_invalid_configuration_files_are_refused(run: Run, tmp_path: Path) -> No
 def test_shoald_refuses_unprotected_hosts_and_a_second_daemon(run: Run, tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("needs root")
-    folders = ("--state-dir", str(tmp_path / "s"), "--run-dir", str(tmp_path / "r"))
-    code, output = run(*folders, "--host", "tcp://0.0.0.0:2375")
+    directories = ("--state-dir", str(tmp_path / "s"), "--run-dir", str(tmp_path / "r"))
+    code, output = run(*directories, "--host", "tcp://0.0.0.0:2375")
     assert (code, output.count("\n")) == (1, 1)
     assert "only loopback addresses are allowed" in output
     with (tmp_path / "s" / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        code, output = run(*folders)
+        code, output = run(*directories)
     assert code == 1
     assert f"another daemon uses {tmp_path / 's'}" in output

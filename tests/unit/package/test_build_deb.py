@@ -35,10 +35,10 @@ def test_examples_in_the_sample_settings_are_valid(tmp_path: Path) -> None:
 
 def test_dependencies_for_several_pythons_are_merged(tmp_path: Path) -> None:
     for python in ("311", "313"):
-        folder = tmp_path / python / "cffi"
-        folder.mkdir(parents=True)
-        (folder / "api.py").write_text("same")
-        (folder / f"backend.{python}.so").write_text(python)
+        directory = tmp_path / python / "cffi"
+        directory.mkdir(parents=True)
+        (directory / "api.py").write_text("same")
+        (directory / f"backend.{python}.so").write_text(python)
         merge(tmp_path / python, tmp_path / "all")
     names = {"api.py", "backend.311.so", "backend.313.so"}
     assert {path.name for path in (tmp_path / "all/cffi").iterdir()} == names

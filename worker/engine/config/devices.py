@@ -120,8 +120,8 @@ def _mapped(mapping: DeviceMapping) -> list[Node]:
     return found
 
 
-def _below(folder: str, target: str, access: str, without: set[str]) -> Iterator[Node]:
-    with os.scandir(folder) as entries:
+def _below(directory: str, target: str, access: str, without: set[str]) -> Iterator[Node]:
+    with os.scandir(directory) as entries:
         for entry in sorted(entries, key=lambda entry: entry.name):
             path = f"{target}/{entry.name}"
             if entry.name in without:

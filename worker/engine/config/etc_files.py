@@ -11,8 +11,8 @@ from worker.network.model import Sandbox
 FILES = ("hosts", "hostname", "resolv.conf")
 
 
-def write(folder: Path, container: Container, sandbox: Sandbox) -> None:
-    """Write a container's hosts, hostname and resolv.conf into `folder`. Raises OSError, Invalid.
+def write(directory: Path, container: Container, sandbox: Sandbox) -> None:
+    """Write a container's hosts, hostname and resolv.conf. Raises OSError, Invalid.
 
     The files are mounted into the container from there. This function blocks: call it in a thread.
     """
@@ -22,18 +22,18 @@ def write(folder: Path, container: Container, sandbox: Sandbox) -> None:
         "hostname": f"{container.config.hostname}\n",
     }
     for name, text in texts.items():
-        with open(f"{folder}/{name}", "wb") as file:
+        with open(f"{directory}/{name}", "wb") as file:
             # Set the file's mode here, because it must not depend on the daemon's umask.
             os.fchmod(file.fileno(), 0o644)
             file.write(text.encode())
 
 
-def write_hosts(folder: Path, container: Container, sandbox: Sandbox) -> None:
+def write_hosts(directory: Path, container: Container, sandbox: Sandbox) -> None:
     """Update the hosts file after a change of the container's addresses. Raises OSError, Invalid.
 
     This function blocks: call it in a thread.
     """
-    (folder / "hosts").write_text(hosts(container, sandbox))
+    (directory / "hosts").write_text(hosts(container, sandbox))
 
 
 def hosts(container: Container, sandbox: Sandbox) -> str:

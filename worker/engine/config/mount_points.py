@@ -36,10 +36,10 @@ _BINDABLE = (
 
 
 class MountRequest(msgspec.Struct, frozen=True):
-    """A requested mount, and how to create its folder or volume if this does not exist yet."""
+    """A requested mount, and how to create its directory or volume if this does not exist yet."""
 
     point: MountPoint
-    make_source: bool = False  # create the source folder if it does not exist
+    make_source: bool = False  # create the source directory if it does not exist
     labels: tuple[tuple[str, str], ...] = ()  # labels for the volume, if it is created
     driver: str = ""  # driver of the volume; "": an existing volume's driver, or else local
     options: tuple[tuple[str, str], ...] = ()  # options for the volume's driver
@@ -100,7 +100,7 @@ def joined(own: list[MountPoint], inherited: dict[str, MountPoint]) -> tuple[Mou
 def destination(path: str, bind: bool = False) -> str:
     """Return the path of a mount in its simplest form. Raises Invalid if this path is not allowed.
 
-    `bind`: whether the mount is a file or folder of the machine.
+    `bind`: whether the mount is a file or directory of the machine.
     """
     clean = posixpath.normpath(path)
     if not path.startswith("/"):
@@ -217,7 +217,7 @@ def _volume_mount(mount: Mount, target: str) -> MountRequest:
         labels=tuple(options.labels.items()),
         driver=driver.name,
         options=tuple(driver.options.items()),
-        # With a `subpath`, copy nothing: this folder of the volume must already exist.
+        # With a `subpath`, copy nothing: this directory of the volume must already exist.
         copy=not (options.no_copy or subpath),
     )
 

@@ -66,9 +66,9 @@ class Donor(NamedTuple):
 
 
 class Surroundings(NamedTuple):
-    """The node's own additions to a container's configuration, such as folders and devices."""
+    """The node's own additions to a container's configuration, such as directories and devices."""
 
-    folder: Path
+    directory: Path
     lower: tuple[Path, ...]
     # The layers of the container's image and of the images that it mounts, by image id.
     images: dict[str, tuple[Path, ...]]
@@ -78,8 +78,8 @@ class Surroundings(NamedTuple):
     # Whether the kernel can restrict a cgroup to certain devices. If not, an unprivileged container
     # must not create device files, and device files in its image and volumes do not work.
     device_filter: bool
-    files: Path  # folder with hosts, hostname and resolv.conf
-    memory: Path  # folder with the container's files that are only kept in memory
+    files: Path  # directory with hosts, hostname and resolv.conf
+    memory: Path  # directory with the container's files that are only kept in memory
     devices: Devices
     userns: str  # id mapping of the user namespace; "": the machine's namespace
     # The containers whose namespaces this container shares, by OCI's name of the namespace.
@@ -95,7 +95,7 @@ def configuration(record: ContainerRecord, around: Surroundings) -> dict[str, An
     own_names = not host.uts_mode
     return {
         "ociVersion": "1.1.0",
-        "root": {"path": f"{around.folder}/rootfs", "readonly": host.readonly_rootfs},
+        "root": {"path": f"{around.directory}/rootfs", "readonly": host.readonly_rootfs},
         "hostname": config.hostname if own_names else "",
         "domainname": config.domainname if own_names else "",
         "process": {
@@ -207,8 +207,8 @@ def _annotations(record: ContainerRecord, around: Surroundings) -> dict[str, str
     notes |= process_notes(config, host, around.seccomp, around.userns)
     notes |= {
         f"{PREFIX}overlay.lower": json.dumps([str(path) for path in around.lower]),
-        f"{PREFIX}overlay.upper": f"{around.folder}/upper",
-        f"{PREFIX}overlay.work": f"{around.folder}/work",
+        f"{PREFIX}overlay.upper": f"{around.directory}/upper",
+        f"{PREFIX}overlay.work": f"{around.directory}/work",
         f"{PREFIX}image": record.image_id,
         f"{PREFIX}name": record.name,
         f"{PREFIX}owner": record.owner,
@@ -320,7 +320,7 @@ def mounts(record: ContainerRecord, around: Surroundings) -> list[dict[str, Any]
         if f"/etc/{name}" not in taken
     ]
     asked += [
-        _image(point, (*around.images[point.source], around.folder / "rootfs"))
+        _image(point, (*around.images[point.source], around.directory / "rootfs"))
         if point.type == "image"
         else user_mount(point, nodev)
         for point in record.mounts
@@ -391,7 +391,7 @@ def _image(point: MountPoint, lower: tuple[Path, ...]) -> dict[str, Any]:
     """Return the mount of an image in a container, as a read-only overlay.
 
     An image with only one layer is not bind-mounted, because a container could make a bind mount
-    writable. Overlays need at least two layers, so the last folder in `lower` is always empty.
+    writable. Overlays need at least two layers, so the last directory in `lower` is always empty.
     """
     options = ["ro", "nodev", *(f"lowerdir={layer}" for layer in lower)]
     options += [f"{SUBPATH}{point.subpath}"] if point.subpath else []

@@ -85,18 +85,18 @@ def id_in_container(ids: tuple[Range, ...], number: int) -> int:
     return _NOBODY if ids else number
 
 
-def load(wanted: str, folder: Path = Path("/etc")) -> UsernsMap:
+def load(wanted: str, directory: Path = Path("/etc")) -> UsernsMap:
     """Return the mapping for the setting `userns_remap`. Raises Invalid.
 
     The setting is "USER[:GROUP]", "default", or "" for no mapping. The ids are read from the files
-    subuid and subgid in `folder`.
+    subuid and subgid in `directory`.
     """
     if not wanted:
         return UsernsMap()
     user, _, group = (_DEFAULT if wanted == "default" else wanted).partition(":")
     found = []
     for name, owner in (("subuid", user), ("subgid", group or user)):
-        path = folder / name
+        path = directory / name
         text = path.read_text(errors="replace") if path.exists() else ""
         ids = ranges(text, owner)
         if not ids:

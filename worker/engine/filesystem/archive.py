@@ -79,7 +79,7 @@ class Files:
     async def read(self, ref: str, path: str) -> AsyncGenerator[bytes, None]:
         """Yield `path` and everything below it as a tar.
 
-        A tmpfs that is mounted below `path` is an empty folder in the tar.
+        A tmpfs that is mounted below `path` is an empty directory in the tar.
 
         Raises NotFound, Invalid, Conflict, Unavailable.
         """
@@ -110,9 +110,9 @@ class Files:
         keep_kinds: bool = False,
         to_user: bool = False,
     ) -> None:
-        """Unpack the tar in `chunks` into the folder `path`.
+        """Unpack the tar in `chunks` into the directory `path`.
 
-        With `keep_kinds`, a folder is never replaced by a file, nor a file by a folder. With
+        With `keep_kinds`, a directory is never replaced by a file, nor a file by a directory. With
         `to_user`, the container's user owns the unpacked files. Otherwise, or if the container has
         no user in its settings, the files keep the owners in the tar.
 
@@ -123,7 +123,7 @@ class Files:
             raise Invalid("container rootfs is marked read-only")
 
         def work(root: Root, source: IO[bytes]) -> None:
-            folder, owner = tar_writer.plain(path), None
+            directory, owner = tar_writer.plain(path), None
             fd = root.open()
             if to_user and container.config.user:
                 try:
@@ -133,7 +133,7 @@ class Files:
                     raise
             with _name_container(container):
                 # This also closes `fd`.
-                tar_extractor.unpack(fd, folder, source, keep_kinds, owner, root.ids)
+                tar_extractor.unpack(fd, directory, source, keep_kinds, owner, root.ids)
 
         async with self._slots, self._root(container) as root:
             await stream_to_thread(_archive(chunks), lambda source: work(root, source))
@@ -161,7 +161,7 @@ class Files:
                 return
         async with container.lock:
             self._check_at_rest(container)
-            folder, record = self._disk.folder(container.id), container.record
+            directory, record = self._disk.directory(container.id), container.record
             lower = self._lower(container)
             read_only = container.host_config.readonly_rootfs
             # Before the first start, the working directory may not exist. Create it then, so that
@@ -170,7 +170,7 @@ class Files:
             async with self._volumes.held(volumes_of(record.mounts), f"files of {record.id}"):
                 yield Root(
                     lambda: rootfs.stopped(
-                        folder, lower, record.mounts, read_only, work, own_files=reads
+                        directory, lower, record.mounts, read_only, work, own_files=reads
                     )
                 )
 
@@ -192,11 +192,11 @@ class Files:
     async def export(self, ref: str) -> AsyncGenerator[bytes, None]:
         """Yield the files of the container as a tar, without those in mounts."""
         container = self._find(ref)
-        folder = self._disk.folder(container.id)
+        directory = self._disk.directory(container.id)
         lower = self._lower(container)
 
         def work(out: IO[bytes]) -> None:
-            with _closing(rootfs.image_and_changes(folder, lower)) as fd:
+            with _closing(rootfs.image_and_changes(directory, lower)) as fd:
                 tar_writer.pack_root(fd, out)
 
         async with self._slots, contextlib.aclosing(stream_from_thread(work)) as chunks:
@@ -241,23 +241,23 @@ class Files:
 
     async def size(self, ref: str) -> int:
         """Return the total size of the files that the container wrote, in bytes."""
-        upper = self._disk.folder(self._find(ref).id) / "upper"
+        upper = self._disk.directory(self._find(ref).id) / "upper"
         return await asyncio.to_thread(disk_usage, upper)
 
     def _lower(self, container: Container) -> tuple[Path, ...]:
         """Return the layers of the container's image, topmost first.
 
-        If the image of a damaged container is not found, return an empty folder instead.
+        If the image of a damaged container is not found, return an empty directory instead.
         """
         try:
             return self._images.lower_dirs(container.image_id)
         except NotFound:
             if not container.damaged:
                 raise
-            return (self._disk.folder(container.id) / "rootfs",)
+            return (self._disk.directory(container.id) / "rootfs",)
 
     def _layers(self, container: Container) -> tuple[Path, tuple[Path, ...], frozenset[str]]:
-        upper = self._disk.folder(container.id) / "upper"
+        upper = self._disk.directory(container.id) / "upper"
         points = {point.destination for point in container.record.mounts}
         # Like mounts, secrets and configs do not count as changes.
         for file in container.record.files:

@@ -2,8 +2,9 @@
 
 Its functions block: call them in a thread.
 
-overlayfs keeps the changes in the container's upper folder. There, a character device 0:0 hides a
-file of the image, and a folder marked as opaque hides everything that the image has in this folder.
+overlayfs keeps the changes in the container's upper directory. There, a character device 0:0 hides
+a file of the image, and a directory marked as opaque hides everything that the image has in this
+directory.
 """
 
 import contextlib
@@ -19,7 +20,7 @@ import msgspec
 
 from common.disk.disk_usage import disk_usage
 from common.errors import Invalid
-from worker.engine.filesystem.rootfs import FOLDER, reopen
+from worker.engine.filesystem.rootfs import DIRECTORY, reopen
 from worker.engine.filesystem.tar_writer import MAX_DEPTH, FixedLengthReader, header, tar_stream
 from worker.engine.model.container_store import MOUNTS
 from worker.images.tar.unpack import OPAQUE, WHITEOUT
@@ -32,8 +33,8 @@ _PATH_MAX = 4096  # the kernel refuses paths of this many bytes, so layers canno
 _OPAQUE = "trusted.overlay.opaque"
 # Shoal creates these files in containers, so images made from an exported container have them, too.
 _MARK, _MTAB = "/.dockerenv", "/etc/mtab"
-# Shoal creates these folders and empty files, most of them for mounts. They are not changes by the
-# user.
+# Shoal creates these directories and empty files, most of them for mounts. They are not changes by
+# the user.
 _MOUNT_POINTS = (
     "/dev",
     "/proc",
@@ -49,7 +50,7 @@ _MOUNT_POINTS = (
 class Change(msgspec.Struct, frozen=True):
     """A changed path. `kind` is 0 for modified, 1 for added, 2 for deleted.
 
-    `opaque` is true for a folder that hides everything that the image has in this folder.
+    `opaque` is true for a directory that hides everything that the image has in this directory.
     """
 
     path: str
@@ -58,16 +59,16 @@ class Change(msgspec.Struct, frozen=True):
 
 
 def changes(upper: Path, lower: tuple[Path, ...], mount_points: frozenset[str]) -> list[Change]:
-    """Return the changes in a container's folder `upper`. A folder comes before its contents.
+    """Return the changes in a container's directory `upper`. A directory comes before its contents.
 
-    `lower` are the layers of the image. New, empty files and folders at `mount_points` do not count
-    as changes.
+    `lower` are the layers of the image. New, empty files and directories at `mount_points` do not
+    count as changes.
     """
     image = open_image(lower)
     try:
-        top = os.open(upper, FOLDER | os.O_CLOEXEC)
+        top = os.open(upper, DIRECTORY | os.O_CLOEXEC)
         try:
-            return list(_Scan(mount_points).folder(top, image, ""))
+            return list(_Scan(mount_points).directory(top, image, ""))
         finally:
             os.close(top)
     finally:
@@ -75,12 +76,12 @@ def changes(upper: Path, lower: tuple[Path, ...], mount_points: frozenset[str]) 
 
 
 def open_image(lower: tuple[Path, ...]) -> int:
-    """Return a descriptor of an image's root folder, for reading. `lower` are the image's layers.
+    """Return a descriptor of an image's root, for reading. `lower` are the image's layers.
 
     Several layers are mounted together until the descriptor is closed.
     """
     if len(lower) == 1:  # an overlay without an upper layer needs at least two layers
-        return os.open(lower[0], FOLDER | os.O_CLOEXEC)
+        return os.open(lower[0], DIRECTORY | os.O_CLOEXEC)
     return overlay(tuple(map(str, lower)), attributes=sc.MOUNT_ATTR_RDONLY)
 
 
@@ -89,10 +90,10 @@ class _Scan:
         self._mount_points = mount_points | frozenset(_MOUNT_POINTS)
         self._above = {path.rpartition("/")[0] for path in self._mount_points}
 
-    def folder(self, upper: int, image: int, path: str, depth: int = 0) -> Iterator[Change]:
-        """Yield the changes below a folder.
+    def directory(self, upper: int, image: int, path: str, depth: int = 0) -> Iterator[Change]:
+        """Yield the changes below a directory.
 
-        `image` is a descriptor of the image's folder at the same path, or -1 if there is none.
+        `image` is a descriptor of the image's directory at the same path, or -1 if there is none.
         """
         if depth > MAX_DEPTH:
             raise Invalid(f"{path[:80]}… is more than {MAX_DEPTH} directories deep")
@@ -114,7 +115,7 @@ class _Scan:
             if not self._is_ours(fd, path, info, old):
                 yield Change(path, ADDED if old is None else MODIFIED)
             return
-        yield from self._folder_entry(fd, image, name, path, depth, info, old)
+        yield from self._directory_entry(fd, image, name, path, depth, info, old)
 
     def _is_ours(
         self, fd: int, path: str, info: os.stat_result, old: os.stat_result | None
@@ -128,7 +129,7 @@ class _Scan:
         place = path in self._mount_points and (old is None or path == _MARK)
         return place and info.st_size == 0
 
-    def _folder_entry(
+    def _directory_entry(
         self,
         fd: int,
         image: int,
@@ -138,16 +139,16 @@ class _Scan:
         info: os.stat_result,
         old: os.stat_result | None,
     ) -> Iterator[Change]:
-        was_folder = old is not None and stat.S_ISDIR(old.st_mode)
-        opaque = was_folder and _is_opaque(fd)
+        was_directory = old is not None and stat.S_ISDIR(old.st_mode)
+        opaque = was_directory and _is_opaque(fd)
         with contextlib.ExitStack() as opened:
             inner = -1
-            if was_folder and not opaque:
+            if was_directory and not opaque:
                 inner = _open(image, name)
                 opened.callback(os.close, inner)
-            content = os.open(".", FOLDER | os.O_CLOEXEC, dir_fd=fd)
+            content = os.open(".", DIRECTORY | os.O_CLOEXEC, dir_fd=fd)
             opened.callback(os.close, content)
-            below = list(self.folder(content, inner, path, depth + 1))
+            below = list(self.directory(content, inner, path, depth + 1))
             if opaque:
                 below = sorted([*below, *_hidden(image, name, path, content)], key=_by_path)
         if below or opaque or self._counts(path, info, old):
@@ -155,7 +156,7 @@ class _Scan:
         yield from below
 
     def _counts(self, path: str, info: os.stat_result, old: os.stat_result | None) -> bool:
-        """Whether the user has created this folder, or changed its owner, mode or time."""
+        """Whether the user has created this directory, or changed its owner, mode or time."""
         if old is None:
             return path not in self._mount_points
         same = (old.st_mode, old.st_uid, old.st_gid) == (info.st_mode, info.st_uid, info.st_gid)
@@ -179,34 +180,35 @@ def _is_opaque(fd: int) -> bool:
 
 
 def _hidden(image: int, name: str, path: str, content: int) -> Iterator[Change]:
-    """Yield a deletion for each entry that the image's folder has, but the opaque folder lacks."""
-    folder = _open(image, name)
+    """Yield a deletion for each entry of the image that the opaque directory lacks."""
+    directory = _open(image, name)
     try:
-        for old in set(os.listdir(folder)) - set(os.listdir(content)):
+        for old in set(os.listdir(directory)) - set(os.listdir(content)):
             yield Change(f"{path}/{old}", DELETED)
     finally:
-        os.close(folder)
+        os.close(directory)
 
 
-def _stat(folder: int, name: str) -> os.stat_result | None:
-    if folder < 0:
+def _stat(directory: int, name: str) -> os.stat_result | None:
+    if directory < 0:
         return None
     try:
-        return os.stat(name, dir_fd=folder, follow_symlinks=False)
+        return os.stat(name, dir_fd=directory, follow_symlinks=False)
     except FileNotFoundError:
         return None
 
 
-def _open(folder: int, name: str) -> int:
-    return os.open(name, FOLDER | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
+def _open(directory: int, name: str) -> int:
+    return os.open(name, DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
 
 
 def write_layer(upper: Path, found: list[Change], out: IO[bytes]) -> None:
     """Write the changes in the list `found` as the tar of an image layer.
 
-    `upper` is the folder with the changed files. Raises Invalid if a path is too long for a layer.
+    `upper` is the directory with the changed files. Raises Invalid if a path is too long for a
+    layer.
     """
-    top = os.open(upper, FOLDER | os.O_CLOEXEC)
+    top = os.open(upper, DIRECTORY | os.O_CLOEXEC)
     links: dict[tuple[int, int], str] = {}
     try:
         with tar_stream(out) as tar:
@@ -223,8 +225,8 @@ def _add(tar: tarfile.TarFile, top: int, change: Change, links: dict[tuple[int, 
     if len(os.fsencode(name)) >= _PATH_MAX:
         raise Invalid(f"the path {name[:80]}… has {_PATH_MAX} bytes or more: too long for an image")
     if change.kind == DELETED:
-        folder, slash, base = name.rpartition("/")
-        tar.addfile(tarfile.TarInfo(f"{folder}{slash}{WHITEOUT}{base}"))
+        directory, slash, base = name.rpartition("/")
+        tar.addfile(tarfile.TarInfo(f"{directory}{slash}{WHITEOUT}{base}"))
         return
     try:
         fd = sc.openat2(top, name, _LOOK, sc.RESOLVE_NO_SYMLINKS | sc.RESOLVE_IN_ROOT)
@@ -261,7 +263,7 @@ def keep_only(upper: Path, found: list[Change]) -> int:
     Returns the total size of the remaining files, in bytes. Call this only if nothing else uses
     `upper` any more.
     """
-    top = os.open(upper, FOLDER | os.O_CLOEXEC)
+    top = os.open(upper, DIRECTORY | os.O_CLOEXEC)
     try:
         _keep_only(top, "", {change.path for change in found})
     finally:
@@ -269,16 +271,16 @@ def keep_only(upper: Path, found: list[Change]) -> int:
     return disk_usage(upper)
 
 
-def _keep_only(folder: int, path: str, kept: set[str]) -> None:
-    for name in os.listdir(folder):
-        mode = os.stat(name, dir_fd=folder, follow_symlinks=False).st_mode
+def _keep_only(directory: int, path: str, kept: set[str]) -> None:
+    for name in os.listdir(directory):
+        mode = os.stat(name, dir_fd=directory, follow_symlinks=False).st_mode
         if f"{path}/{name}" not in kept or stat.S_ISSOCK(mode):  # a tar cannot contain sockets
             if stat.S_ISDIR(mode):
-                shutil.rmtree(name, dir_fd=folder)
+                shutil.rmtree(name, dir_fd=directory)
             else:
-                os.unlink(name, dir_fd=folder)
+                os.unlink(name, dir_fd=directory)
         elif stat.S_ISDIR(mode):
-            inner = _open(folder, name)
+            inner = _open(directory, name)
             try:
                 _keep_only(inner, f"{path}/{name}", kept)
             finally:

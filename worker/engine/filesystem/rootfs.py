@@ -21,7 +21,7 @@ from worker.runtime import syscalls as sc
 from worker.runtime.init import mounts
 from worker.runtime.overlayfs import overlay
 
-FOLDER = os.O_RDONLY | os.O_DIRECTORY
+DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 
 
 def running(pid: int, container_id: str) -> int:
@@ -30,7 +30,7 @@ def running(pid: int, container_id: str) -> int:
     Raises ProcessLookupError if the container has no process `pid` any more.
     """
     try:
-        process = os.open(f"/proc/{pid}", FOLDER | os.O_CLOEXEC)
+        process = os.open(f"/proc/{pid}", DIRECTORY | os.O_CLOEXEC)
     except FileNotFoundError:
         raise ProcessLookupError(errno.ESRCH, f"process {pid} is gone") from None
     try:
@@ -44,19 +44,19 @@ def running(pid: int, container_id: str) -> int:
         os.close(process)
 
 
-def _read(folder: int, name: str) -> str:
-    with open(os.open(name, os.O_RDONLY | os.O_CLOEXEC, dir_fd=folder), "rb") as file:
+def _read(directory: int, name: str) -> str:
+    with open(os.open(name, os.O_RDONLY | os.O_CLOEXEC, dir_fd=directory), "rb") as file:
         return file.read().decode(errors="replace")
 
 
-def image_and_changes(folder: Path, lower: tuple[Path, ...]) -> int:
+def image_and_changes(directory: Path, lower: tuple[Path, ...]) -> int:
     """Open the container's own files on top of its image, read-only and without volumes."""
-    layers = (str(folder / "upper"), *map(str, lower))
+    layers = (str(directory / "upper"), *map(str, lower))
     return overlay(layers, attributes=sc.MOUNT_ATTR_RDONLY)
 
 
 def stopped(
-    folder: Path,
+    directory: Path,
     lower: tuple[Path, ...],
     points: tuple[MountPoint, ...],
     read_only: bool,
@@ -77,11 +77,11 @@ def stopped(
         sc.mount_propagation(machine, sc.MS_SLAVE)
     finally:
         os.close(machine)
-    root = overlay(tuple(map(str, lower)), str(folder / "upper"), str(folder / "work"))
+    root = overlay(tuple(map(str, lower)), str(directory / "upper"), str(directory / "work"))
     try:
-        sc.move_mount(root, sc.AT_FDCWD, str(folder / "rootfs"))
+        sc.move_mount(root, sc.AT_FDCWD, str(directory / "rootfs"))
         own = [
-            MountPoint(type="bind", destination=f"/etc/{name}", source=str(folder / name))
+            MountPoint(type="bind", destination=f"/etc/{name}", source=str(directory / name))
             for name in FILES
             if own_files
         ]
@@ -108,8 +108,8 @@ def _bind(root: int, point: MountPoint) -> None:
     except FileNotFoundError:
         return  # the source of a bind mount is missing; only a start needs it
     try:
-        is_folder = stat.S_ISDIR(os.fstat(source).st_mode)
-        target = secure_join.open_target(root, point.destination, is_folder)
+        is_directory = stat.S_ISDIR(os.fstat(source).st_mode)
+        target = secure_join.open_target(root, point.destination, is_directory)
         try:
             sc.move_mount(source, target)
         finally:

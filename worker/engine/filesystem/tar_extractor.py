@@ -32,13 +32,13 @@ class Owner(NamedTuple):
 
 
 class _Target(Tree):
-    """The container's root, with the folder into which the tar is unpacked."""
+    """The container's root, with the directory into which the tar is unpacked."""
 
     def __init__(
-        self, root: int, folder: str, keep_kinds: bool, owner: Owner | None, ids: Mapping
+        self, root: int, directory: str, keep_kinds: bool, owner: Owner | None, ids: Mapping
     ) -> None:
         super().__init__(root, owner=True)
-        self._folder_name = folder.strip("/")
+        self._directory_name = directory.strip("/")
         self._keep_kinds = keep_kinds
         self._new_owner = owner
         self._ids = ids
@@ -48,7 +48,7 @@ class _Target(Tree):
         if not clean and not member.isdir():
             raise Invalid("a member of the archive has no name")
         if not clean:
-            return  # the folder itself stays as it is
+            return  # the directory itself stays as it is
         if ".." in clean.split("/"):
             raise Invalid(f"{member.name!r} in the archive leads out of the target")
         if self._new_owner is not None:
@@ -61,7 +61,7 @@ class _Target(Tree):
         super().add(member, tar)
 
     def _below(self, name: str) -> str:
-        return f"{self._folder_name}/{name}"
+        return f"{self._directory_name}/{name}"
 
     def _make(
         self, parent: int, base: str, name: str, member: tarfile.TarInfo, tar: tarfile.TarFile
@@ -111,10 +111,10 @@ def unpack(
     owner: Owner | None,
     ids: Mapping = NO_MAPPING,
 ) -> None:
-    """Unpack the tar `source` into the folder `path` below `root`, and close `root`.
+    """Unpack the tar `source` into the directory `path` below `root`, and close `root`.
 
-    With `keep_kinds`, a folder cannot replace a file, nor a file a folder. Without `owner`, the
-    files keep the owners in the tar. Raises FileMissing, Invalid, Unavailable.
+    With `keep_kinds`, a directory cannot replace a file, nor a file a directory. Without `owner`,
+    the files keep the owners in the tar. Raises FileMissing, Invalid, Unavailable.
 
     `ids`: the container's id mapping, if the owners of files below `root` are ids of the machine.
     Then call this in a thread that ends afterwards, because it changes the thread's user.
@@ -123,7 +123,7 @@ def unpack(
     try:
         if ids.uids:
             userns.act_as_root(ids)
-        _check_folder(root, path)
+        _check_directory(root, path)
         with tar_of(source) as tar:
             for member in members(tar):
                 target.add(member, tar)
@@ -137,7 +137,7 @@ def unpack(
         target.close()
 
 
-def _check_folder(root: int, path: str) -> None:
+def _check_directory(root: int, path: str) -> None:
     try:
         os.close(open_inside(root, path, os.O_PATH | os.O_DIRECTORY))
     except FileNotFoundError:

@@ -7,7 +7,7 @@ files are read. If the container replaces a file meanwhile, the tar has the old 
 never a file from outside the container.
 
 The files in /proc and /sys come from the kernel. Some of them never end, and others change when
-somebody reads them. So both folders are empty in the tar, as in a stopped container.
+somebody reads them. So both directories are empty in the tar, as in a stopped container.
 """
 
 import contextlib
@@ -22,18 +22,24 @@ import msgspec
 
 from common.errors import Invalid, NotFound
 from worker.engine.config.userns_remap import NO_MAPPING, id_in_container
-from worker.engine.filesystem.rootfs import FOLDER, open_inside, reopen, true_path
+from worker.engine.filesystem.rootfs import DIRECTORY, open_inside, reopen, true_path
 from worker.runtime.plan import Mapping
 from worker.runtime.syscalls import is_of_kernel
 
 _CHUNK = 256 * 1024
-MAX_DEPTH = 256  # maximum depth of folders; Python's stack would be too small for about 330
+MAX_DEPTH = 256  # maximum depth of directories; Python's stack would be too small for about 330
 _LOOK = os.O_PATH | os.O_NOFOLLOW
 CAPABILITY = "security.capability"
-_GO_FOLDER, _GO_LINK, _GO_DEVICE, _GO_FIFO, _GO_SOCKET = 1 << 31, 1 << 27, 1 << 26, 1 << 25, 1 << 24
+_GO_DIRECTORY, _GO_LINK, _GO_DEVICE, _GO_FIFO, _GO_SOCKET = (
+    1 << 31,
+    1 << 27,
+    1 << 26,
+    1 << 25,
+    1 << 24,
+)
 _GO_SETUID, _GO_SETGID, _GO_CHARACTER, _GO_STICKY = 1 << 23, 1 << 22, 1 << 21, 1 << 20
 _SPECIAL = {
-    stat.S_IFDIR: _GO_FOLDER,
+    stat.S_IFDIR: _GO_DIRECTORY,
     stat.S_IFLNK: _GO_LINK,
     stat.S_IFBLK: _GO_DEVICE,
     stat.S_IFCHR: _GO_DEVICE | _GO_CHARACTER,
@@ -43,7 +49,7 @@ _SPECIAL = {
 
 
 class FileMissing(NotFound):
-    """The file to read, or the folder to write to, does not exist."""
+    """The file to read, or the directory to write to, does not exist."""
 
     def __init__(self, path: str) -> None:
         super().__init__(f"Could not find the file {path}")
@@ -87,9 +93,9 @@ def find(root: int, path: str) -> int:
 
     Raises FileMissing, Invalid, Unavailable.
     """
-    folder, _, name = plain(path).rpartition("/")
+    directory, _, name = plain(path).rpartition("/")
     try:
-        parent = open_inside(root, folder or "/", os.O_PATH | os.O_DIRECTORY)
+        parent = open_inside(root, directory or "/", os.O_PATH | os.O_DIRECTORY)
         if name in ("", "."):
             return parent
         try:
@@ -160,8 +166,8 @@ def pack(
 ) -> None:
     """Write `path` and everything below it as a tar.
 
-    As with Docker, the names in the tar begin with the last part of `path`. Mounted folders below
-    `path` are empty in the tar, except those in `volumes`.
+    As with Docker, the names in the tar begin with the last part of `path`. Mounted directories
+    below `path` are empty in the tar, except those in `volumes`.
 
     `ids`: the container's id mapping, if the owners of files below `root` are ids of the machine.
     """
@@ -212,7 +218,7 @@ class _Packer:
         self._links: dict[tuple[int, int], str] = {}
 
     def add(self, fd: int, name: str, path: str, depth: int = 0) -> None:
-        """Add a file, or a folder with its contents.
+        """Add a file, or a directory with its contents.
 
         `name` is its name in the tar, and `path` its path in the container.
         """
@@ -236,20 +242,21 @@ class _Packer:
             self.add_content(fd, f"{name}/", path, info.st_dev, depth)
 
     def add_content(self, fd: int, prefix: str, path: str, device: int, depth: int = 0) -> None:
-        """Add the contents of the folder `fd`.
+        """Add the contents of the directory `fd`.
 
-        `device` is the device number of the folder. Folders in it with another number are mounts.
+        `device` is the device number of the directory. Directories in it with another number are
+        mounts.
         """
         if depth > MAX_DEPTH:
             raise Invalid(f"{path[:80]}… is more than {MAX_DEPTH} directories deep")
         if _is_kernels(fd):
             return
-        folder = os.open(".", FOLDER | os.O_CLOEXEC, dir_fd=fd)
+        directory = os.open(".", DIRECTORY | os.O_CLOEXEC, dir_fd=fd)
         try:
-            for name in sorted(os.listdir(folder)):
+            for name in sorted(os.listdir(directory)):
                 inner = f"{path.rstrip('/')}/{name}"
                 try:
-                    entry = os.open(name, _LOOK | os.O_CLOEXEC, dir_fd=folder)
+                    entry = os.open(name, _LOOK | os.O_CLOEXEC, dir_fd=directory)
                 except FileNotFoundError:
                     continue  # the file has just been removed
                 try:
@@ -257,7 +264,7 @@ class _Packer:
                 finally:
                     os.close(entry)
         finally:
-            os.close(folder)
+            os.close(directory)
 
     def _add_entry(self, fd: int, name: str, path: str, device: int, depth: int) -> None:
         info = os.fstat(fd)

@@ -3,7 +3,7 @@
 Its functions block: call them in a thread.
 
 The files are in one tmpfs for the whole node. If the kernel supports that, this tmpfs is never
-swapped to disk. Each container with such files has a folder there, with the files 0, 1, 2 and so
+swapped to disk. Each container with such files has a directory there, with the files 0, 1, 2 and so
 on. The files survive a restart of the daemon, but not a reboot.
 """
 
@@ -36,9 +36,9 @@ class MemoryFiles:
         A crash may have left such files.
         """
         if self._root.is_dir():
-            for folder in os.listdir(self._root):
-                if folder not in container_ids:
-                    self.remove(folder)
+            for directory in os.listdir(self._root):
+                if directory not in container_ids:
+                    self.remove(directory)
 
     def write(
         self, container_id: str, points: Sequence[InMemoryFile], contents: Sequence[bytes]
@@ -51,7 +51,7 @@ class MemoryFiles:
     def _write(
         self, container_id: str, points: Sequence[InMemoryFile], contents: Sequence[bytes]
     ) -> None:
-        new, folder = self._root / f"{container_id}.new", self.folder(container_id)
+        new, directory = self._root / f"{container_id}.new", self.directory(container_id)
         shutil.rmtree(new, ignore_errors=True)
         new.mkdir(mode=0o700)
         for number, (point, content) in enumerate(zip(points, contents, strict=True)):
@@ -60,17 +60,17 @@ class MemoryFiles:
                 file.write(content)
                 os.fchown(handle, point.uid, point.gid)
                 os.fchmod(handle, point.mode)
-        shutil.rmtree(folder, ignore_errors=True)
-        new.rename(folder)
+        shutil.rmtree(directory, ignore_errors=True)
+        new.rename(directory)
 
-    def folder(self, container_id: str) -> Path:
-        """Return the folder for a container's files, whether it exists or not."""
+    def directory(self, container_id: str) -> Path:
+        """Return the directory for a container's files, whether it exists or not."""
         return self._root / container_id
 
     def missing(self, container_id: str, points: Sequence[InMemoryFile]) -> bool:
         """Whether some of the container's files are missing, so that it cannot start."""
-        folder = self.folder(container_id)
-        return any(not (folder / str(number)).exists() for number in range(len(points)))
+        directory = self.directory(container_id)
+        return any(not (directory / str(number)).exists() for number in range(len(points)))
 
     def remove(self, container_id: str) -> None:
         """Remove a container's files. The tmpfs is removed with the last container's files."""
@@ -79,7 +79,7 @@ class MemoryFiles:
                 self._remove(container_id)
 
     def _remove(self, container_id: str) -> None:
-        shutil.rmtree(self.folder(container_id), ignore_errors=True)
+        shutil.rmtree(self.directory(container_id), ignore_errors=True)
         shutil.rmtree(self._root / f"{container_id}.new", ignore_errors=True)
         if not os.listdir(self._root):
             # If the tmpfs is still in use, the next call tries again to unmount it.

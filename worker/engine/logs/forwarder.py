@@ -49,12 +49,14 @@ class Mark(msgspec.Struct, frozen=True):
 
 
 class Forwarder:
-    """Sends the log of one container. `folder` contains the log's files."""
+    """Sends the log of one container. `directory` contains the log's files."""
 
-    def __init__(self, *, container: Container, folder: Path, logs: Logs, driver: Driver) -> None:
+    def __init__(
+        self, *, container: Container, directory: Path, logs: Logs, driver: Driver
+    ) -> None:
         self._container = container
-        self._path = folder / NAME
-        self._newest = folder / logfile.NAME
+        self._path = directory / NAME
+        self._newest = directory / logfile.NAME
         self._logs = logs
         self._driver = driver
         self._connection = Connection(driver.endpoint, driver.answer, container.name)

@@ -1,6 +1,6 @@
 """Sends the logs of containers to a log server, if their log driver is for such a server.
 
-The keeper (the process that starts containers and outlives the daemon) writes these logs to files,
+The shim (the process that starts containers and outlives the daemon) writes these logs to files,
 like all other logs. So containers never wait for the network, and `docker logs` can work. The code
 that sends logs is imported only when a container needs it.
 """
@@ -27,12 +27,12 @@ class Forwarding:
     def __init__(
         self,
         *,
-        folder: Callable[[str], Path],
+        directory: Callable[[str], Path],
         logs: Logs,
         background: BackgroundTasks,
         hostname: str,
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._logs = logs
         self._background = background
         self._hostname = hostname
@@ -78,10 +78,10 @@ class Forwarding:
                     hostname=self._hostname or socket.gethostname(),
                 )
                 driver = load(log.type, options.own(log.config or {}), source)
-                folder = self._folder(container.id)
+                directory = self._directory(container.id)
                 try:
                     await Forwarder(
-                        container=container, folder=folder, logs=self._logs, driver=driver
+                        container=container, directory=directory, logs=self._logs, driver=driver
                     ).run()
                 except OSError as error:
                     _log.warning("log of %s: cannot read new lines: %s", container.name, error)

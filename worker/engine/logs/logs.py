@@ -1,6 +1,6 @@
-"""Reads the logs of containers from the files that the keeper process writes.
+"""Reads the logs of containers from the files that the shim process writes.
 
-The keeper process starts the containers, and outlives the daemon.
+The shim process starts the containers, and outlives the daemon.
 """
 
 import asyncio
@@ -169,17 +169,17 @@ async def each(batches: Batches) -> AsyncGenerator[LogLine, None]:
 class Logs:
     """Reads the logs of containers.
 
-    `follow(container, on)` tells the keeper process whether to report that the log has grown.
+    `follow(container, on)` tells the shim process whether to report that the log has grown.
     """
 
     def __init__(
         self,
         *,
-        folder: Callable[[str], Path],
+        directory: Callable[[str], Path],
         clock: Clock,
         follow: Callable[[Container, bool], Awaitable[None]],
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._clock = clock
         self._follow = follow
         self._followers: dict[str, set[asyncio.Event]] = {}
@@ -196,7 +196,7 @@ class Logs:
 
         No list is empty.
         """
-        reader = Reader(self._folder(container.id) / logfile.NAME)
+        reader = Reader(self._directory(container.id) / logfile.NAME)
         lines, grown, exits = Lines(), asyncio.Event(), container.exits
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(run_in_thread_shielded, reader.close)
@@ -249,7 +249,7 @@ class Logs:
         return True
 
     async def follow_again(self, container: Container) -> None:
-        """Ask the keeper process again to report when the container's log grows.
+        """Ask the shim process again to report when the container's log grows.
 
         This is necessary after each start of the container.
         """

@@ -1,6 +1,6 @@
-"""Reads the files of a log while the keeper process renames, compresses and removes them.
+"""Reads the files of a log while the shim process renames, compresses and removes them.
 
-The keeper process starts the containers, and writes their logs.
+The shim process starts the containers, and writes their logs.
 
 A frame is a piece of output with a header (`logfile.py`). A file is recognized by its inode or,
 after its compression, by the header of its first frame. When a file is renamed, its number grows.
@@ -288,7 +288,7 @@ class Reader:
             if number == 0:
                 return False
             removed = number < 0 and not os.fstat(own.fd).st_nlink
-            # The keeper process may have written to the file before renaming or removing it.
+            # The shim process may have written to the file before renaming or removing it.
             if own.was_emptied() or (own.start and logfile.next_frame(own.read, own.offset)):
                 return True
             if removed:

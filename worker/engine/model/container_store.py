@@ -25,7 +25,7 @@ from common.disk import files, stored
 from common.disk.remove_tree import put_away, remove_tree
 from worker.engine.model import docker_layout, rebuild_record
 from worker.engine.model.container import ContainerRecord, Damage, State
-from worker.images.tar import implied_folders
+from worker.images.tar import implied_directories
 
 RECORD, STATE, CONFIG = "container.json", "state.json", "config.json"
 COPY = f"{RECORD}{stored.COPY}"
@@ -40,66 +40,66 @@ _log = logging.getLogger(__name__)
 
 
 class Disk:
-    """The folders of all containers. Its methods block, except `folder`: call them in a thread."""
+    """The directories of all containers. Call all methods but `directory` in a thread."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
 
-    def folder(self, container_id: str) -> Path:
+    def directory(self, container_id: str) -> Path:
         return self.root / container_id
 
     def create(self, record: ContainerRecord, lower: tuple[Path, ...] = ()) -> None:
-        """Create the folder of a container. `lower` are its image's layers, topmost first.
+        """Create the directory of a container. `lower` are its image's layers, topmost first.
 
         Containers of users are synced to disk. Containers of tasks and builds are not, because a
         new container can replace a lost one.
         """
-        folder = self.folder(record.id)
-        folder.mkdir(parents=True)
-        folder.chmod(0o710)
+        directory = self.directory(record.id)
+        directory.mkdir(parents=True)
+        directory.chmod(0o710)
         for part in _PARTS:
-            (folder / part).mkdir()
-        (folder / "upper").chmod(0o755)
+            (directory / part).mkdir()
+        (directory / "upper").chmod(0o755)
         # Programs look for this file to find out that they run in a container.
-        (folder / "upper/.dockerenv").touch(0o755)
-        _link_mtab(folder / "upper/etc", [layer / "etc" for layer in lower])
-        implied_folders.restore(folder / "upper", lower)
+        (directory / "upper/.dockerenv").touch(0o755)
+        _link_mtab(directory / "upper/etc", [layer / "etc" for layer in lower])
+        implied_directories.restore(directory / "upper", lower)
         with self._named_errors():
-            stored.create(folder / RECORD, stored.encode(record), sync=not record.owner)
-            docker_layout.add(folder)
+            stored.create(directory / RECORD, stored.encode(record), sync=not record.owner)
+            docker_layout.add(directory)
 
     def save_record(self, record: ContainerRecord) -> None:
         """Replace the record of a container, unless the old record could not be read from disk."""
         if record.damage is None or not record.damage.unread:
-            path = self.folder(record.id) / RECORD
+            path = self.directory(record.id) / RECORD
             with self._named_errors():
                 stored.replace(path, stored.encode(record), sync=not record.owner)
 
     def save_state(self, container_id: str, state: State) -> None:
         """Save the state without syncing it. After a power cut, no container runs anyway."""
-        replace(self.folder(container_id) / STATE, stored.encode(state), sync=False)
+        replace(self.directory(container_id) / STATE, stored.encode(state), sync=False)
 
     def load(self) -> list[tuple[ContainerRecord, State]]:
         """Return all containers on disk, damaged ones last.
 
-        Delete the folders of containers whose creation or removal was interrupted.
+        Delete the directories of containers whose creation or removal was interrupted.
 
         Raises OSError, for example if no memory or descriptors are left.
         """
         self.root.mkdir(parents=True, exist_ok=True)
         found = []
         for entry in sorted(os.scandir(self.root), key=lambda entry: entry.name):
-            folder = Path(entry.path)
+            directory = Path(entry.path)
             if not entry.is_dir(follow_symlinks=False):
                 continue
             if _LEAVING.fullmatch(entry.name):
-                remove_tree(folder)
+                remove_tree(directory)
             elif _ID.fullmatch(entry.name):
-                record = _read_record(folder)
+                record = _read_record(directory)
                 if record is None:
-                    remove_tree(folder)
+                    remove_tree(directory)
                 else:
-                    found.append((record, _read_state(folder)))
+                    found.append((record, _read_state(directory)))
         self._show_to_monitoring([record.id for record, _ in found])
         return sorted(found, key=lambda pair: pair[0].damage is not None)
 
@@ -108,32 +108,32 @@ class Disk:
         try:
             docker_layout.link(self.root)
             for container_id in ids:
-                docker_layout.add(self.folder(container_id))
+                docker_layout.add(self.directory(container_id))
         except OSError as error:
             _log.warning("cAdvisor may not show all containers: %s", error)
 
     def lost(self, container_id: str) -> ContainerRecord:
-        """Return a record for a container that runs although its folder is missing."""
-        folder = self.folder(container_id)
+        """Return a record for a container that runs although its directory is missing."""
+        directory = self.directory(container_id)
         error = (
-            f"{folder} is missing, with the files that this container wrote, but it still runs. "
+            f"{directory} is missing, with the files that this container wrote, but it still runs. "
             "Copy the files that you need (`shoal cp`), then remove it (`shoal rm --force`)."
         )
         _log.error("container %s: %s", container_id[:12], error)
-        return _salvaged(folder, error, unread=True)
+        return _salvaged(directory, error, unread=True)
 
     def check_writable(self) -> None:
         """Raise OSError if the disk refuses changes, for example because it is read-only.
 
         A full disk does not refuse this change, because it needs no space.
         """
-        # The folder is missing if somebody has deleted all containers' folders.
+        # The directory is missing if somebody has deleted all containers' directories.
         with contextlib.suppress(FileNotFoundError), self._named_errors():
             os.utime(self.root)
 
     @contextlib.contextmanager
     def _named_errors(self) -> Iterator[None]:
-        """Add the path of this folder to an OSError that names no file, such as that of `write`."""
+        """Add this directory's path to an OSError that names no file, such as that of `write`."""
         try:
             yield
         except OSError as error:
@@ -142,13 +142,13 @@ class Disk:
             raise
 
     def remove(self, container_id: str) -> None:
-        """Remove a container's folder.
+        """Remove a container's directory.
 
-        The folder is renamed first, so that a crash leaves no partial container.
+        The directory is renamed first, so that a crash leaves no partial container.
         """
         gone = self.root / f".{container_id}.removing"
         with contextlib.suppress(FileNotFoundError):
-            gone = put_away(self.folder(container_id), gone)
+            gone = put_away(self.directory(container_id), gone)
         remove_tree(gone)
 
 
@@ -157,10 +157,10 @@ def _link_mtab(own: Path, images: list[Path]) -> None:
 
     `own` is the container's /etc, which gets the owner and mode of the image's /etc.
     """
-    there = [folder for folder in images if os.path.lexists(folder)]
+    there = [directory for directory in images if os.path.lexists(directory)]
     if any(
-        folder.is_symlink() or not folder.is_dir() or os.path.lexists(folder / "mtab")
-        for folder in there
+        directory.is_symlink() or not directory.is_dir() or os.path.lexists(directory / "mtab")
+        for directory in there
     ):
         return
     own.mkdir()
@@ -179,27 +179,27 @@ def replace(path: Path, data: bytes, sync: bool) -> None:
 # --- damaged containers
 
 
-def _read_record(folder: Path) -> ContainerRecord | None:
+def _read_record(directory: Path) -> ContainerRecord | None:
     """Return the container's record, rebuilt if it is damaged.
 
     Return None if the creation of the container was interrupted.
     """
-    path = folder / RECORD
-    parse = partial(_parse, folder.name)
+    path = directory / RECORD
+    parse = partial(_parse, directory.name)
     try:
         return stored.read(path, parse)
     except FileNotFoundError:
-        if _is_unfinished(folder):
+        if _is_unfinished(directory):
             return None
-        return _rebuild(folder, "it is missing")
+        return _rebuild(directory, "it is missing")
     except stored.Damaged as error:
-        if _is_unfinished(folder):
+        if _is_unfinished(directory):
             return None
-        return _rebuild(folder, str(error))
+        return _rebuild(directory, str(error))
     except OSError as error:
         if error.errno in _SHORTAGES:
             raise
-        return _without_disk(folder, error)
+        return _without_disk(directory, error)
 
 
 def _parse(container_id: str, data: bytes) -> ContainerRecord:
@@ -209,16 +209,16 @@ def _parse(container_id: str, data: bytes) -> ContainerRecord:
     return record
 
 
-def _is_unfinished(folder: Path) -> bool:
+def _is_unfinished(directory: Path) -> bool:
     """Whether `create` ended before it wrote a record, so that the container was never used."""
     try:
-        return all(map(_is_unused, folder.iterdir()))
-    except OSError:  # the folder may contain anything
+        return all(map(_is_unused, directory.iterdir()))
+    except OSError:  # the directory may contain anything
         return False
 
 
 def _is_unused(path: Path) -> bool:
-    """Whether the file or folder `path` is still as `create` put it into a container's folder."""
+    """Whether `path` is still as `create` put it into a container's directory."""
     if path.name in _PARTS:
         own = _OWN_FILES if path.name == "upper" else set()
         return all(str(one.relative_to(path)) in own for one in path.rglob("*"))
@@ -227,71 +227,71 @@ def _is_unused(path: Path) -> bool:
     return path.name in (RECORD, COPY, f".{RECORD}.new") and not path.stat().st_size
 
 
-def _rebuild(folder: Path, why: str) -> ContainerRecord:
+def _rebuild(directory: Path, why: str) -> ContainerRecord:
     """Rename the damaged record, and write a new one with everything that can still be read."""
     is_aside = True
     try:
-        for path in (folder / RECORD, folder / COPY):
+        for path in (directory / RECORD, directory / COPY):
             if path.exists() and path.stat().st_size:
-                stored.put_aside(path, why, _remedy(folder))
+                stored.put_aside(path, why, _remedy(directory))
     except OSError as error:
-        _log.error("cannot put the damaged record of %s aside: %s", folder, error)
+        _log.error("cannot put the damaged record of %s aside: %s", directory, error)
         is_aside = False
     text = f"{RECORD} of this container is damaged ({why}), so it cannot be started again. "
     text += "Copy the files that you need (`shoal cp`), then remove it (`shoal rm`)."
-    if aside := next(iter(sorted(folder.glob(f"{RECORD}{stored.DAMAGED}*"))), None):
+    if aside := next(iter(sorted(directory.glob(f"{RECORD}{stored.DAMAGED}*"))), None):
         text += f" Or repair {aside}, rename it to {RECORD} and restart the daemon."
     elif is_aside:
-        _log.error("%s is lost: %s. %s", folder / RECORD, why, _remedy(folder))
-    record = _salvaged(folder, text, unread=not is_aside)
+        _log.error("%s is lost: %s. %s", directory / RECORD, why, _remedy(directory))
+    record = _salvaged(directory, text, unread=not is_aside)
     try:
         if is_aside:  # otherwise the damaged file would be overwritten
-            stored.create(folder / RECORD, stored.encode(record))
+            stored.create(directory / RECORD, stored.encode(record))
     except OSError as error:  # if the disk is full, the next start of the daemon tries again
-        _log.error("cannot write the rebuilt record of %s: %s", folder, error)
+        _log.error("cannot write the rebuilt record of %s: %s", directory, error)
     return record
 
 
-def _remedy(folder: Path) -> str:
+def _remedy(directory: Path) -> str:
     return (
         "The container is kept, but cannot be started again: "
-        f"`shoal inspect {folder.name[:12]}` says what to do."
+        f"`shoal inspect {directory.name[:12]}` says what to do."
     )
 
 
-def _without_disk(folder: Path, error: OSError) -> ContainerRecord:
+def _without_disk(directory: Path, error: OSError) -> ContainerRecord:
     """Return a record for a container whose `container.json` cannot be read from disk.
 
     The file stays as it is, because it may be readable later.
     """
-    _log.error("cannot read or restore %s: %s", folder / RECORD, error)
+    _log.error("cannot read or restore %s: %s", directory / RECORD, error)
     try:
-        return _parse(folder.name, (folder / COPY).read_bytes())
+        return _parse(directory.name, (directory / COPY).read_bytes())
     except (OSError, stored.Damaged):
         return _salvaged(
-            folder,
-            f"{folder / RECORD} cannot be read ({error.strerror}), so this container cannot be "
+            directory,
+            f"{directory / RECORD} cannot be read ({error.strerror}), so this container cannot be "
             "started. Repair the disk, then restart the daemon.",
             unread=True,
         )
 
 
-def _salvaged(folder: Path, error: str, *, unread: bool = False) -> ContainerRecord:
+def _salvaged(directory: Path, error: str, *, unread: bool = False) -> ContainerRecord:
     found = rebuild_record.Found(
-        records=tuple(_text(path) for path in sorted(folder.glob(f"{RECORD}*"))),
-        config=_text(folder / CONFIG),
-        sandbox=_text(folder.parents[1] / "network/sandboxes" / f"{folder.name}.json"),
-        created_at=dt.datetime.fromtimestamp(_changed_at(folder), dt.UTC),
+        records=tuple(_text(path) for path in sorted(directory.glob(f"{RECORD}*"))),
+        config=_text(directory / CONFIG),
+        sandbox=_text(directory.parents[1] / "network/sandboxes" / f"{directory.name}.json"),
+        created_at=dt.datetime.fromtimestamp(_changed_at(directory), dt.UTC),
     )
-    return rebuild_record.record(folder.name, found, Damage(error=error, unread=unread))
+    return rebuild_record.record(directory.name, found, Damage(error=error, unread=unread))
 
 
-def _read_state(folder: Path) -> State:
+def _read_state(directory: Path) -> State:
     """Return the container's state.
 
     A damaged file is renamed. Lost parts of the state are determined again, or are not needed.
     """
-    path = folder / STATE
+    path = directory / STATE
     try:
         return stored.decode(path.read_bytes(), State)
     except FileNotFoundError:
@@ -313,9 +313,9 @@ def _read_state(folder: Path) -> State:
         return rebuild_record.state("")
 
 
-def _changed_at(folder: Path) -> float:
+def _changed_at(directory: Path) -> float:
     try:
-        return folder.stat().st_mtime
+        return directory.stat().st_mtime
     except OSError:
         return 0.0
 

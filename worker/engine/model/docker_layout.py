@@ -1,11 +1,11 @@
 """Lets programs find a container's files where Docker's storage driver `overlay2` has them.
 
-cAdvisor shows a running container only if it finds these files below the state folder:
+cAdvisor shows a running container only if it finds these files below the state directory:
 
-image/overlay2/layerdb/mounts/ID/mount-id   the name of the container's folder in `overlay2`
+image/overlay2/layerdb/mounts/ID/mount-id   the name of the container's directory in `overlay2`
 overlay2/NAME/diff                          the files that the container wrote
 
-`mounts` and `overlay2` are links to the folder with all containers, so nothing there has to be
+`mounts` and `overlay2` are links to the directory with all containers, so nothing there has to be
 removed with a container.
 """
 
@@ -13,11 +13,14 @@ import contextlib
 from pathlib import Path
 
 _PLACES = ("image/overlay2/layerdb/mounts", "overlay2")
-_NAME, _CHANGES = FILES = ("mount-id", "diff")  # names of the two files in each container's folder
+_NAME, _CHANGES = FILES = (
+    "mount-id",
+    "diff",
+)  # names of the two files in each container's directory
 
 
 def link(containers: Path) -> None:
-    """Create the links that lead to the folder `containers`. Raises OSError."""
+    """Create the links that lead to the directory `containers`. Raises OSError."""
     for place in _PLACES:
         path = containers.parent / place
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -25,12 +28,12 @@ def link(containers: Path) -> None:
             path.symlink_to("../" * place.count("/") + containers.name)
 
 
-def add(folder: Path) -> None:
-    """Create `mount-id` and `diff` in a container's folder, if they are missing. Raises OSError."""
-    name = folder / _NAME
+def add(directory: Path) -> None:
+    """Create `mount-id` and `diff` in a container's directory, if missing. Raises OSError."""
+    name = directory / _NAME
     with contextlib.suppress(FileNotFoundError):
-        if name.read_bytes() == folder.name.encode():
+        if name.read_bytes() == directory.name.encode():
             return
     with contextlib.suppress(FileExistsError):
-        (folder / _CHANGES).symlink_to("upper")
-    name.write_text(folder.name)
+        (directory / _CHANGES).symlink_to("upper")
+    name.write_text(directory.name)

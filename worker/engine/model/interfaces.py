@@ -24,7 +24,7 @@ class Images(Protocol):
         ...
 
     def lower_dirs(self, image_id: str) -> tuple[Path, ...]:
-        """Return the folders of an image's unpacked layers, topmost first. Raises NotFound."""
+        """Return the directories of an image's unpacked layers, topmost first. Raises NotFound."""
         ...
 
 

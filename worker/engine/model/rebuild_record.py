@@ -75,7 +75,7 @@ def state(text: str) -> State:
     """Return the state in a damaged `state.json`.
 
     Without a status, the container counts as running. The process that started the container
-    (the keeper) then reports whether and how it ended.
+    (the shim) then reports whether and how it ended.
     """
     members: dict[str, Any] = {"status": "running"} | _members(text, State)
     return State(**members)

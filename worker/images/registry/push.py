@@ -173,7 +173,7 @@ class Pusher:
         engine = compressor()
         total, size = hashlib.sha256(), 0
         with (
-            full_disk(self._store.folder),
+            full_disk(self._store.directory),
             self._store.blob(layer.blob).open("rb") as plain,
             temporary.open("wb") as out,
         ):

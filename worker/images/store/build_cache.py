@@ -45,12 +45,12 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 class BuildCache:
     """The build cache: all stored steps."""
 
-    def __init__(self, folder: Path, sync_store: Callable[[], None]) -> None:
+    def __init__(self, directory: Path, sync_store: Callable[[], None]) -> None:
         """Create an empty cache. `open` reads the stored steps.
 
         `sync_store` syncs the files of the image store to disk.
         """
-        self._folder = folder
+        self._directory = directory
         self._sync_store = sync_store
         self._unsaved: dict[str, Step] = {}
         self._steps: dict[str, Step] = {}
@@ -65,10 +65,10 @@ class BuildCache:
 
         `whole` says whether an image is complete. Call this method in a thread: it blocks.
         """
-        self._folder.mkdir(exist_ok=True)
+        self._directory.mkdir(exist_ok=True)
         shared: dict[Layer, Layer] = {}
         damaged = []
-        for path in self._folder.iterdir():
+        for path in self._directory.iterdir():
             if stored.DAMAGED in path.name:
                 continue
             try:
@@ -95,14 +95,14 @@ class BuildCache:
 
     def _read(self, key: str) -> Step:
         """Return a step with its configuration. Raises Damaged, OSError."""
-        step = stored.decode((self._folder / key).read_bytes(), Step)
+        step = stored.decode((self._directory / key).read_bytes(), Step)
         if step.key != key:
             raise stored.Damaged("it belongs to another step")
         return step
 
     def _put_aside(self, keys: list[str]) -> None:
         for key in keys:
-            path = self._folder / key
+            path = self._directory / key
             aside, number = f"{path}{stored.DAMAGED}", 1
             while os.path.lexists(aside):
                 number += 1
@@ -112,7 +112,7 @@ class BuildCache:
         log.error(
             "%d files of the build cache are damaged; they were put aside in %s as %s%s%s. Builds "
             "do these steps again: you can remove the damaged files",
-            len(keys), self._folder, keys[0], stored.DAMAGED, ", …" if keys[1:] else "",
+            len(keys), self._directory, keys[0], stored.DAMAGED, ", …" if keys[1:] else "",
         )  # fmt: skip
 
     def _read_again(self, known: Step) -> Step | None:
@@ -196,13 +196,13 @@ class BuildCache:
     def _write(self, steps: list[Step]) -> None:
         self._sync_store()  # first sync the layers that the steps refer to
         for step in steps:
-            files.replace(self._folder / step.key, stored.encode(step), sync=False)
+            files.replace(self._directory / step.key, stored.encode(step), sync=False)
 
     async def forget(self, step: Step) -> None:
         for steps in (self._steps, self._unsaved, self._noted):
             steps.pop(step.key, None)
         async with self._writing:  # `save` may be writing the step at the moment
-            await asyncio.to_thread((self._folder / step.key).unlink, True)
+            await asyncio.to_thread((self._directory / step.key).unlink, True)
 
     @contextlib.contextmanager
     def protect(self, step: Step) -> Iterator[None]:

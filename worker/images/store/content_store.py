@@ -8,7 +8,7 @@ images/
   last-use.json         when each image was last used (last_use.py)
   steps/KEY             results of build steps (build_cache.py)
   trash/                files that are being deleted
-  empty/                an empty folder, for images without layers
+  empty/                an empty directory, for images without layers
 
 Blobs and layers get their final names only when they are complete. A file is deleted if neither the
 index nor a build step refers to it. New files are synced before the index or a build step refers to
@@ -54,10 +54,10 @@ class DiskFull(Unavailable):
 
 
 class Store:
-    """The folder with all images, and its index. Only one daemon may use it."""
+    """The directory with all images, and its index. Only one daemon may use it."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.index = Index()
         # Returns further images whose layers are needed, such as build results.
         self.others: Callable[[], Iterable[Record]] = tuple
@@ -76,19 +76,19 @@ class Store:
 
         Raises Unavailable. Call it in a thread: it blocks.
         """
-        self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         for name in ("blobs/sha256", "ingest", "layers", "trash"):
-            (self.folder / name).mkdir(parents=True, exist_ok=True)
-        layers = self.folder / "layers"
+            (self.directory / name).mkdir(parents=True, exist_ok=True)
+        layers = self.directory / "layers"
         for name in os.listdir(layers):
             if is_digest(f"sha256:{name}") and os.path.isdir(f"{layers}/{name}/fs"):
                 self._sizes[f"sha256:{name}"] = layer_size.size_of(f"{layers}/{name}")
         self.index = self._read()
-        for path in (self.folder / "ingest").iterdir():
+        for path in (self.directory / "ingest").iterdir():
             if not is_digest(f"sha256:{path.name}"):
                 self._discard(path)
         self._discard_old_downloads()
-        for path in (self.folder / "layers").glob(".*"):
+        for path in (self.directory / "layers").glob(".*"):
             self._discard(path)
 
     def save(self, index: Index) -> None:
@@ -97,8 +97,8 @@ class Store:
         Calls must not overlap. Raises OSError, and Unavailable if the disk is full.
         """
         self.sync()
-        with full_disk(self.folder):
-            stored.replace(self.folder / _INDEX, stored.encode(index))
+        with full_disk(self.directory):
+            stored.replace(self.directory / _INDEX, stored.encode(index))
         self.index = index
 
     def save_removal(self, index: Index) -> None:
@@ -110,7 +110,7 @@ class Store:
         try:
             self.save(index)
         except DiskFull:
-            (self.folder / f"{_INDEX}{stored.COPY}").unlink(missing_ok=True)
+            (self.directory / f"{_INDEX}{stored.COPY}").unlink(missing_ok=True)
             self.save(index)
 
     def sync(self) -> None:
@@ -118,11 +118,11 @@ class Store:
 
         Call it in a thread, before an index or a build step that names these files is written.
         """
-        with self._syncing, full_disk(self.folder):
+        with self._syncing, full_disk(self.directory):
             if self._unsynced:
                 self._unsynced = False
                 try:
-                    _sync_all(self.folder)
+                    _sync_all(self.directory)
                 except OSError:
                     self._unsynced = True
                     raise
@@ -148,11 +148,11 @@ class Store:
         for digest in blobs:
             with contextlib.suppress(FileNotFoundError):
                 size -= self.partial(digest).stat().st_size
-        free = shutil.disk_usage(self.folder).free
+        free = shutil.disk_usage(self.directory).free
         if size > free:
             error = DiskFull(
-                f"no space left on the disk of {self.folder}: the image needs {size / 1e6:.1f} MB "
-                f"and {free / 1e6:.1f} MB are free: remove images or other files"
+                f"no space left on the disk of {self.directory}: the image needs {size / 1e6:.1f} "
+                f"MB and {free / 1e6:.1f} MB are free: remove images or other files"
             )
             error.missing = _UNPACKED * size - free
             raise error
@@ -160,7 +160,7 @@ class Store:
     def blob(self, digest: str) -> Path:
         """Return the path of a blob, whether it exists or not."""
         assert is_digest(digest), digest
-        return self.folder / "blobs" / "sha256" / digest.removeprefix("sha256:")
+        return self.directory / "blobs" / "sha256" / digest.removeprefix("sha256:")
 
     def has_blob(self, digest: str, size: int = -1) -> bool:
         """Whether a blob exists. With `size`, it must also have that many bytes."""
@@ -204,11 +204,11 @@ class Store:
 
     def partial(self, digest: str) -> Path:
         """Return the path of a partly downloaded blob, whether it exists or not."""
-        return self.folder / "ingest" / digest.removeprefix("sha256:")
+        return self.directory / "ingest" / digest.removeprefix("sha256:")
 
     def temporary(self, kind: str = "ingest") -> Path:
         """Return a new path for a temporary file, which is deleted when the daemon starts again."""
-        return self.folder / kind / f".{self._mark}-{next(self._serials)}"
+        return self.directory / kind / f".{self._mark}-{next(self._serials)}"
 
     def put_blob(self, data: bytes) -> str:
         """Store a small blob, and return its digest. Call it in a thread: it blocks."""
@@ -218,7 +218,7 @@ class Store:
         except OSError:  # an existing file that cannot be read is replaced
             temporary = self.temporary()
             try:
-                with full_disk(self.folder):
+                with full_disk(self.directory):
                     temporary.write_bytes(data)
                 self.adopt(temporary, digest)
             finally:
@@ -231,7 +231,7 @@ class Store:
 
         The caller must have checked the digest. Call it in a thread: it blocks.
         """
-        with full_disk(self.folder):
+        with full_disk(self.directory):
             if self.has_blob(digest):
                 # An image may need this blob, so a power failure must not leave an empty file.
                 with path.open("rb") as file:
@@ -240,15 +240,15 @@ class Store:
         self._unsynced = True
 
     def adopt_layer(self, path: Path, diff_id: str, size: int) -> None:
-        """Move a folder into the store as an unpacked layer, unless the layer exists.
+        """Move a directory into the store as an unpacked layer, unless the layer exists.
 
         `size` is the total size of its files, in bytes. Call it in a thread: it blocks.
         """
-        with full_disk(self.folder):
+        with full_disk(self.directory):
             (path / layer_size.NAME).write_text(layer_size.encode(size))
         layer = self.layer(diff_id)
         if layer.exists() and not (layer / "fs").exists():
-            self._discard(layer)  # the folder exists, but the layer's files are lost
+            self._discard(layer)  # the directory exists, but the layer's files are lost
         try:
             path.rename(layer)
         except OSError as error:
@@ -259,9 +259,9 @@ class Store:
         self._sizes[diff_id] = size
 
     def layer(self, diff_id: str) -> Path:
-        """Return the folder of an unpacked layer, whether it exists or not."""
+        """Return the directory of an unpacked layer, whether it exists or not."""
         assert is_digest(diff_id), diff_id
-        return self.folder / "layers" / diff_id.removeprefix("sha256:")
+        return self.directory / "layers" / diff_id.removeprefix("sha256:")
 
     def has_layer(self, diff_id: str) -> bool:
         return diff_id in self._sizes and self.layer(diff_id).exists()
@@ -296,13 +296,13 @@ class Store:
     def _discard_old_downloads(self) -> None:
         """Move the files of downloads that were interrupted long ago to the trash."""
         oldest = time.time() - _RESUME_S
-        for path in (self.folder / "ingest").iterdir():
+        for path in (self.directory / "ingest").iterdir():
             if is_digest(f"sha256:{path.name}") and path.stat().st_mtime < oldest:
                 self._discard(path)
 
     def is_in_doubt(self) -> bool:
         """Whether images may be missing in the index, because it was damaged."""
-        return bool(stored.damaged_files(self.folder, [_INDEX]))
+        return bool(stored.damaged_files(self.directory, [_INDEX]))
 
     def keep_all(self) -> None:
         """Keep all files that seem unneeded now, because containers may still need them."""
@@ -312,9 +312,9 @@ class Store:
         more = [layer for record in self.others() for layer in record.layers]
         blobs = self.index.blobs.union(layer.blob for layer in more)
         layers = self.index.layers.union(layer.diff_id for layer in more)
-        for folder, needed in (("blobs/sha256", blobs), ("layers", layers)):
+        for directory, needed in (("blobs/sha256", blobs), ("layers", layers)):
             # There may be thousands of files, so no Path objects are created here.
-            for name in os.listdir(self.folder / folder):
+            for name in os.listdir(self.directory / directory):
                 if f"sha256:{name}" in needed:
                     continue
                 hexadecimal, damaged, _ = name.partition(stored.DAMAGED)
@@ -322,12 +322,12 @@ class Store:
                 if is_digest(digest) and (
                     digest not in needed or (damaged and self.has_blob(digest))
                 ):
-                    yield self.folder / folder / name
+                    yield self.directory / directory / name
 
     def empty_trash(self) -> None:
         """Delete everything in the trash. Call it in a thread: it may block for long."""
         with contextlib.suppress(OSError):  # the next call tries again
-            for path in (self.folder / "trash").iterdir():
+            for path in (self.directory / "trash").iterdir():
                 with contextlib.suppress(OSError):
                     if path.is_dir():
                         shutil.rmtree(path, ignore_errors=True)
@@ -335,18 +335,18 @@ class Store:
                         path.unlink()
 
     def _discard(self, path: Path) -> None:
-        """Move a file or folder to the trash, if it exists. On a read-only disk, it stays.
+        """Move a file or directory to the trash, if it exists. On a read-only disk, it stays.
 
         On a full disk, the trash may have no room for another name. Then a file is deleted at once,
-        which frees space. A folder waits for the next `collect`, because a half-deleted layer must
-        not keep its name.
+        which frees space. A directory waits for the next `collect`, because a half-deleted layer
+        must not keep its name.
         """
         with contextlib.suppress(OSError):
             if put_away(path, self.temporary("trash")) == path:
                 path.unlink()
 
     def _read(self) -> Index:
-        path = self.folder / _INDEX
+        path = self.directory / _INDEX
         try:
             return stored.read(path, lambda data: stored.decode(data, Index))
         except (FileNotFoundError, stored.Damaged) as error:
@@ -367,7 +367,7 @@ class Store:
         left = [each for each in (path, copy) if each.exists()]
         # If both files are missing, use damaged files that an earlier start has renamed. That start
         # may have ended before it wrote a new index.
-        texts = left or stored.damaged_files(self.folder, [f"{_INDEX}*"])
+        texts = left or stored.damaged_files(self.directory, [f"{_INDEX}*"])
         log.warning("%s cannot be used; looking for images without it", path)
         index = damaged_index.rebuilt(self, [each.read_bytes() for each in texts])
         if copy.exists():
@@ -385,28 +385,28 @@ class Store:
         return index
 
 
-def _sync_all(folder: Path) -> None:
+def _sync_all(directory: Path) -> None:
     """Sync the whole file system, which is faster than syncing thousands of small files."""
     import ctypes
 
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
             number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number), str(folder))
+            raise OSError(number, os.strerror(number), str(directory))
     finally:
         os.close(descriptor)
 
 
 @contextlib.contextmanager
-def full_disk(folder: Path) -> Iterator[None]:
+def full_disk(directory: Path) -> Iterator[None]:
     """Turn the error for a full disk into DiskFull, whose text tells users what to do."""
     try:
         yield
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(
-                f"no space left on the disk of {folder}: remove images or other files"
+                f"no space left on the disk of {directory}: remove images or other files"
             ) from error
         raise
 

@@ -35,7 +35,7 @@ class Content(Protocol):
     """The blobs and unpacked layers to search. `Store` implements this interface."""
 
     @property
-    def folder(self) -> Path: ...
+    def directory(self) -> Path: ...
     def blob(self, digest: str) -> Path: ...
     def has_blob(self, digest: str, size: int = -1) -> bool: ...
     def has_layer(self, diff_id: str) -> bool: ...
@@ -70,7 +70,7 @@ def _known_layers(
     found: Mapping[str, Manifest],
     configs: Mapping[str, Config],
 ) -> dict[str, Layer]:
-    """Return the layers whose blob or unpacked folder exists, by diff id."""
+    """Return the layers whose blob or unpacked directory exists, by diff id."""
 
     def has_blob(layer: Layer) -> bool:
         return content.has_blob(layer.blob, layer.blob_size)
@@ -92,13 +92,13 @@ def _known_layers(
 
 
 def _steps(content: Content) -> Iterator[bytes]:
-    for path in (content.folder / "steps").glob("*"):
+    for path in (content.directory / "steps").glob("*"):
         with contextlib.suppress(OSError):
             yield path.read_bytes()
 
 
 def _blobs(content: Content) -> set[str]:
-    digests = {f"sha256:{path.name}" for path in (content.folder / "blobs" / "sha256").iterdir()}
+    digests = {f"sha256:{path.name}" for path in (content.directory / "blobs" / "sha256").iterdir()}
     return set(filter(is_digest, digests))
 
 

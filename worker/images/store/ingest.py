@@ -55,7 +55,7 @@ class ImageIngest:
 
     async def receive(self, stream: AsyncIterator[bytes], path: Path) -> None:
         """Write a stream to a file. Raises Unavailable if the disk is full."""
-        with full_disk(self._store.folder):
+        with full_disk(self._store.directory):
             out = await asyncio.to_thread(path.open, "wb")
             try:
                 async for chunk in stream:
@@ -64,10 +64,10 @@ class ImageIngest:
                 await asyncio.to_thread(out.close)
 
     @contextlib.asynccontextmanager
-    async def folder(self) -> AsyncIterator[Path]:
-        """Yield a folder that `add_unpacked_layer` can move into the store.
+    async def directory(self) -> AsyncIterator[Path]:
+        """Yield a directory that `add_unpacked_layer` can move into the store.
 
-        If the folder was not moved, it is deleted at the end.
+        If the directory was not moved, it is deleted at the end.
         """
         path = self._store.temporary("layers")
         await asyncio.to_thread(path.mkdir)
@@ -76,19 +76,19 @@ class ImageIngest:
         finally:
             await asyncio.to_thread(shutil.rmtree, path, True)
 
-    async def add_unpacked_layer(self, packed: Path, folder: Path, size: int) -> Layer:
+    async def add_unpacked_layer(self, packed: Path, directory: Path, size: int) -> Layer:
         """Add the layer of the uncompressed tar `packed`, whose files are unpacked already.
 
-        The unpacked files are in `folder`/fs, and have `size` bytes in total.
+        The unpacked files are in `directory`/fs, and have `size` bytes in total.
         """
         digest = await asyncio.to_thread(digest_of, packed)
         length = (await asyncio.to_thread(packed.stat)).st_size
 
         def move_to_store() -> None:
             self._store.adopt(packed, digest)
-            self._store.adopt_layer(folder, digest, size)
+            self._store.adopt_layer(directory, digest, size)
 
-        with full_disk(self._store.folder):
+        with full_disk(self._store.directory):
             await asyncio.to_thread(move_to_store)
         return Layer(blob=digest, diff_id=digest, blob_size=length, media_type=manifest.OCI_LAYER)
 
@@ -101,7 +101,7 @@ class ImageIngest:
         kind = await asyncio.to_thread(manifest.layer_media_type, path)
         if not kind:  # the file has a compression that layers must not have
             with self.temporary(1) as (plain,):
-                with full_disk(self._store.folder):
+                with full_disk(self._store.directory):
                     await asyncio.to_thread(archives.expand, path, plain)
                 return await self.add_layer(plain, diff_id)
         digest = await asyncio.to_thread(digest_of, path)

@@ -54,7 +54,7 @@ class Layers:
         temporary = self._store.temporary("layers")
         files = temporary / "fs"
         try:
-            with full_disk(self._store.folder):
+            with full_disk(self._store.directory):
                 async with self._slots:
                     await asyncio.to_thread(_fresh, files)
                     done = await self._run(blob, files)

@@ -1,12 +1,12 @@
-"""Unpacks an untrusted layer of an image into a folder for overlayfs.
+"""Unpacks an untrusted layer of an image into a directory for overlayfs.
 
 Small layers are unpacked in a thread. Large ones are unpacked by a separate program, so that they
-do not slow down the daemon: `python -m worker.images.tar.unpack ARCHIVE FOLDER MAX_BYTES` prints
+do not slow down the daemon: `python -m worker.images.tar.unpack ARCHIVE DIRECTORY MAX_BYTES` prints
 `DIFF_ID SIZE`.
 
-The kernel resolves all names within the layer's folder (openat2 with RESOLVE_IN_ROOT). So no `..`,
-absolute name or link leads out of the folder. The rules for layers are in layer.md of the OCI image
-specification.
+The kernel resolves all names within the layer's directory (openat2 with RESOLVE_IN_ROOT). So no
+`..`, absolute name or link leads out of the directory. The rules for layers are in layer.md of the
+OCI image specification.
 """
 
 import contextlib
@@ -22,12 +22,12 @@ from pathlib import Path
 import msgspec
 
 from common.errors import Invalid, ShoalError
-from worker.images.tar import implied_folders
+from worker.images.tar import implied_directories
 from worker.images.tar.tar_reader import ChunkReader, decompressed, members, plain_tar
 from worker.runtime.syscalls import RESOLVE_IN_ROOT, RESOLVE_NO_MAGICLINKS, openat2
 
 _RESOLVE = RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
-_FOLDER = os.O_RDONLY | os.O_DIRECTORY
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 WHITEOUT, OPAQUE = ".wh.", ".wh..wh..opq"
 _CHUNK = 256 * 1024
 MAX_DEPTH = 256  # maximum number of parts in a member's path
@@ -85,10 +85,10 @@ class _Plain(ChunkReader):
 
 
 class Tree:
-    """A folder into which a tar is unpacked. Nothing is written outside this folder."""
+    """A directory into which a tar is unpacked. Nothing is written outside this directory."""
 
     def __init__(self, root: int, owner: bool) -> None:
-        """Prepare unpacking into the folder `root`, a descriptor. `close` closes the descriptor."""
+        """Prepare unpacking into the directory `root`, a descriptor, which `close` closes."""
         self._root = root
         self._owner = owner  # whether this process can change owners and create devices
         self._times: list[tuple[str, float]] = []
@@ -104,18 +104,18 @@ class Tree:
         name = _clean(member.name)
         if not name:
             if member.isdir():
-                self._finish_folder(self._root, ".", member)
+                self._finish_directory(self._root, ".", member)
             return
-        folder, _, base = name.rpartition("/")
-        parent = self._open_parent(folder)
+        directory, _, base = name.rpartition("/")
+        parent = self._open_parent(directory)
         if not self._convert_mark(parent, base):
             self._make(parent, base, name, member, tar)
 
     def finish(self) -> None:
-        """Set the times of all folders, because creating files has changed these times."""
+        """Set the times of all directories, because creating files has changed these times."""
         for name, moment in self._times:
             with contextlib.suppress(OSError):
-                descriptor = openat2(self._root, name, _FOLDER | os.O_NOFOLLOW, _RESOLVE)
+                descriptor = openat2(self._root, name, _DIRECTORY | os.O_NOFOLLOW, _RESOLVE)
                 try:
                     os.utime(descriptor, (moment, moment))
                 finally:
@@ -132,7 +132,7 @@ class Tree:
         self, parent: int, base: str, name: str, member: tarfile.TarInfo, tar: tarfile.TarFile
     ) -> None:
         if member.isdir():
-            self._folder(parent, base, name, member)
+            self._directory(parent, base, name, member)
             return
         _clear(parent, base)
         if member.islnk():
@@ -151,25 +151,25 @@ class Tree:
         else:
             raise Invalid(f"layer member {member.name!r} is of a kind that cannot be unpacked")
 
-    def _folder(self, parent: int, base: str, name: str, member: tarfile.TarInfo) -> None:
+    def _directory(self, parent: int, base: str, name: str, member: tarfile.TarInfo) -> None:
         try:
             os.mkdir(base, 0o755, dir_fd=parent)
         except FileExistsError:
             there = os.stat(base, dir_fd=parent, follow_symlinks=False)
             if not stat.S_ISDIR(there.st_mode):
                 self._replace(parent, base, there)
-        descriptor = os.open(base, _FOLDER | os.O_NOFOLLOW, dir_fd=parent)
+        descriptor = os.open(base, _DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
         try:
-            self._finish_folder(descriptor, name, member)
+            self._finish_directory(descriptor, name, member)
         finally:
             os.close(descriptor)
 
     def _replace(self, parent: int, base: str, there: os.stat_result) -> None:
-        """Replace the file `base` by an empty folder."""
+        """Replace the file `base` by an empty directory."""
         _clear(parent, base)
         os.mkdir(base, 0o755, dir_fd=parent)
 
-    def _finish_folder(self, descriptor: int, name: str, member: tarfile.TarInfo) -> None:
+    def _finish_directory(self, descriptor: int, name: str, member: tarfile.TarInfo) -> None:
         self._set_attributes(descriptor, member)
         self._times.append((name, member.mtime))
 
@@ -190,15 +190,15 @@ class Tree:
 
         A hard link to a symbolic link refers to the link itself, not to its target.
         """
-        folder, _, target = _clean(member.linkname).rpartition("/")
+        directory, _, target = _clean(member.linkname).rpartition("/")
         try:
-            source = openat2(self._root, folder or ".", _FOLDER, _RESOLVE)
+            source = openat2(self._root, directory or ".", _DIRECTORY, _RESOLVE)
         except OSError as error:
             raise _no_target(member) from error
         try:
             os.link(target, base, src_dir_fd=source, dst_dir_fd=parent, follow_symlinks=False)
         except OSError as error:
-            if error.errno in (errno.ENOENT, errno.EPERM):  # EPERM: the target is a folder
+            if error.errno in (errno.ENOENT, errno.EPERM):  # EPERM: the target is a directory
                 raise _no_target(member) from error
             raise
         finally:
@@ -221,7 +221,7 @@ class Tree:
             os.chmod(base, member.mode & 0o7777, dir_fd=parent)
 
     def _set_attributes(self, descriptor: int, member: tarfile.TarInfo) -> None:
-        """Set the owner, mode and extended attributes of an open file or folder.
+        """Set the owner, mode and extended attributes of an open file or directory.
 
         The owner comes first, because setting it can reset the others.
         """
@@ -250,35 +250,35 @@ class Tree:
             uid, gid = _id(member.uid), _id(member.gid)
             os.chown(base, uid, gid, dir_fd=parent, follow_symlinks=False)
 
-    def _open_parent(self, folder: str) -> int:
-        """Return the descriptor of `folder`, and create the folder if it is missing."""
-        if folder == self._parent_name:
+    def _open_parent(self, directory: str) -> int:
+        """Return the descriptor of `directory`, and create the directory if it is missing."""
+        if directory == self._parent_name:
             return self._parent
         self._forget_parent()
-        self._parent = self._open_or_create(folder)
-        self._parent_name = folder
+        self._parent = self._open_or_create(directory)
+        self._parent_name = directory
         return self._parent
 
-    def _open_or_create(self, folder: str) -> int:
+    def _open_or_create(self, directory: str) -> int:
         try:
-            return openat2(self._root, folder or ".", _FOLDER, _RESOLVE)
+            return openat2(self._root, directory or ".", _DIRECTORY, _RESOLVE)
         except (FileNotFoundError, NotADirectoryError):
             pass
         except OSError as error:
-            raise Invalid(f"layer member in {folder!r}: {error.strerror}") from error
-        above, _, base = folder.rpartition("/")
+            raise Invalid(f"layer member in {directory!r}: {error.strerror}") from error
+        above, _, base = directory.rpartition("/")
         parent = self._open_or_create(above)
         try:
-            self._create_parent(parent, base, folder)
+            self._create_parent(parent, base, directory)
         finally:
             os.close(parent)
         try:
-            return openat2(self._root, folder, _FOLDER, _RESOLVE)
+            return openat2(self._root, directory, _DIRECTORY, _RESOLVE)
         except OSError as error:  # a part of the path is a file, or a link without a target
-            raise Invalid(f"layer member in {folder!r}: {error.strerror}") from error
+            raise Invalid(f"layer member in {directory!r}: {error.strerror}") from error
 
     def _create_parent(self, parent: int, base: str, name: str) -> None:
-        """Create the folder `base` for members below it. If the name exists already, do nothing."""
+        """Create the directory `base` for members below it. If the name exists, do nothing."""
         with contextlib.suppress(FileExistsError):
             os.mkdir(base, 0o755, dir_fd=parent)
 
@@ -299,11 +299,11 @@ class _Layer(Tree):
     def __init__(self, root: int, owner: bool, max_bytes: int) -> None:
         super().__init__(root, owner)
         self._max_bytes = max_bytes
-        self.implied: set[str] = set()  # folders that have members, but no entry of their own
+        self.implied: set[str] = set()  # directories that have members, but no entry of their own
 
-    def _finish_folder(self, descriptor: int, name: str, member: tarfile.TarInfo) -> None:
+    def _finish_directory(self, descriptor: int, name: str, member: tarfile.TarInfo) -> None:
         self.implied.discard(name)
-        super()._finish_folder(descriptor, name, member)
+        super()._finish_directory(descriptor, name, member)
 
     def add(self, member: tarfile.TarInfo, tar: tarfile.TarFile) -> None:
         """Add a member of the tar. Raises TooLarge if the layer is larger than `max_bytes`.
@@ -347,7 +347,7 @@ class _Layer(Tree):
             _hide_below(parent, base)
 
     def _create_parent(self, parent: int, base: str, name: str) -> None:
-        """Create the folder `base` for members below it, also in place of a deleted file's mark."""
+        """Create the directory `base` for members below it, also in place of a whiteout."""
         try:
             os.mkdir(base, 0o755, dir_fd=parent)
         except FileExistsError:
@@ -357,7 +357,7 @@ class _Layer(Tree):
             self._replace(parent, base, there)
         else:
             self.implied.add(name)
-        os.chmod(base, implied_folders.MODE, dir_fd=parent)  # whatever the umask is
+        os.chmod(base, implied_directories.MODE, dir_fd=parent)  # whatever the umask is
 
 
 def _is_whiteout(there: os.stat_result) -> bool:
@@ -365,27 +365,27 @@ def _is_whiteout(there: os.stat_result) -> bool:
 
 
 def _hide_below(parent: int, base: str) -> None:
-    """Make a folder of this layer hide the contents that it has in lower layers."""
-    descriptor = os.open(base, _FOLDER | os.O_NOFOLLOW, dir_fd=parent)
+    """Make a directory of this layer hide the contents that it has in lower layers."""
+    descriptor = os.open(base, _DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
     try:
         os.setxattr(descriptor, "trusted.overlay.opaque", b"y")
     finally:
         os.close(descriptor)
 
 
-def unpack(archive: Path, folder: Path, max_bytes: int) -> Unpacked:
-    """Unpack a layer into the empty `folder`. The layer is a tar, which can be compressed.
+def unpack(archive: Path, directory: Path, max_bytes: int) -> Unpacked:
+    """Unpack a layer into the empty `directory`. The layer is a tar, which can be compressed.
 
     Raises TooLarge, Invalid, OSError.
     """
     with archive.open("rb") as source:
         plain = _Plain(decompressed(source), max_bytes)
-        layer = _Layer(os.open(folder, _FOLDER), os.geteuid() == 0, max_bytes)
+        layer = _Layer(os.open(directory, _DIRECTORY), os.geteuid() == 0, max_bytes)
         try:
             _add_all(layer, plain)
             plain.drain()
             layer.finish()
-            implied_folders.save(folder, layer.implied)
+            implied_directories.save(directory, layer.implied)
         except (tarfile.TarError, EOFError, ValueError, OverflowError) as error:
             raise Invalid(f"a layer is damaged: {error}") from error
         except OSError as error:
@@ -423,7 +423,7 @@ def _clean(name: str) -> str:
 
 
 def _clear(parent: int, base: str) -> None:
-    """Remove the file or folder `base` in the folder `parent`, if it exists. Raises Invalid."""
+    """Remove the entry `base` of the directory `parent`, if it exists. Raises Invalid."""
     try:
         there = os.stat(base, dir_fd=parent, follow_symlinks=False)
     except FileNotFoundError:
@@ -433,7 +433,7 @@ def _clear(parent: int, base: str) -> None:
     if not stat.S_ISDIR(there.st_mode):
         os.unlink(base, dir_fd=parent)
         return
-    import shutil  # imported on first use, because folders are rarely replaced
+    import shutil  # imported on first use, because directories are rarely replaced
 
     shutil.rmtree(base, dir_fd=parent)
 
@@ -455,9 +455,9 @@ def main() -> int:
 
     With 4, the error text begins with errno.
     """
-    archive, folder, max_bytes = sys.argv[1:]
+    archive, directory, max_bytes = sys.argv[1:]
     try:
-        done = unpack(Path(archive), Path(folder), int(max_bytes))
+        done = unpack(Path(archive), Path(directory), int(max_bytes))
     except ShoalError as error:
         sys.stderr.write(f"{error}\n")
         return 3

@@ -56,7 +56,7 @@ class NodeBridge:
 
     @classmethod
     def open(cls, home: Channel, machine: int, owner: str, settings: HostSettings) -> "NodeBridge":
-        """Return the bridge of the daemon with the state folder `owner`.
+        """Return the bridge of the daemon with the state directory `owner`.
 
         Create missing interfaces.
         """
@@ -224,7 +224,7 @@ class NodeBridge:
 def _make(home: Channel, owner: str, name: str) -> None:
     """Create the daemon's bridge with a temporary name, and rename it to `name`.
 
-    The temporary name is derived from `owner`, the daemon's state folder. So if the daemon is
+    The temporary name is derived from `owner`, the daemon's state directory. So if the daemon is
     killed before it sets the alias, the next start still recognizes the bridge.
 
     The MAC address is derived from `owner`, too. So if another program removes the bridge, the new

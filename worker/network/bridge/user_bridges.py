@@ -1,8 +1,8 @@
 """Creates the bridges, macvlan and ipvlan links of the networks that users create on this node.
 
-Each bridge has an alias with the daemon's state folder and the network's id. So after a crash, the
-daemon finds its bridges, and removes those of networks that no longer exist on disk. Use `Bridges`
-only on the thread of `NamespaceHelper`.
+Each bridge has an alias with the daemon's state directory and the network's id. So after a crash,
+the daemon finds its bridges, and removes those of networks that no longer exist on disk. Use
+`Bridges` only on the thread of `NamespaceHelper`.
 """
 
 import errno

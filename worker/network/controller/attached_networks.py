@@ -63,18 +63,18 @@ class AttachedNetworks:
         *,
         helper: NamespaceHelper,
         journal: Journal,
-        folder: Path,
+        directory: Path,
         present: PresentSandboxes,
         flows: StaleFlows,
         underlay_mtu: int,
     ) -> None:
         """Create the list of networks. Call `open` before you use it.
 
-        `folder`: where the namespaces of overlays are mounted.
+        `directory`: where the namespaces of overlays are mounted.
         """
         self._helper = helper
         self._journal = journal
-        self._folder = folder
+        self._directory = directory
         self._present = present
         self.underlay_mtu = underlay_mtu
         self.member: Membership | None = None
@@ -273,7 +273,7 @@ class AttachedNetworks:
 
     def path_of(self, network_id: str) -> str:
         """Return the path at which the namespace of an overlay is mounted."""
-        return str(self._folder / f"overlay-{network_id}")
+        return str(self._directory / f"overlay-{network_id}")
 
     def fill(self, network_id: str, table: Table) -> None:
         """Set an overlay's remote endpoints, and read its virtual IPs, from `table`."""

@@ -94,7 +94,7 @@ class DataPlane:
         self._networks = AttachedNetworks(
             helper=helper,
             journal=journal,
-            folder=self._netns,
+            directory=self._netns,
             present=present,
             flows=self.flows,
             underlay_mtu=mtu or _UNDERLAY_MTU,
@@ -102,7 +102,7 @@ class DataPlane:
         self.sandboxes = SandboxManager(
             helper=helper,
             journal=journal,
-            folder=self._netns,
+            directory=self._netns,
             ports=self._ports,
             attacher=self._networks,
             present=present,

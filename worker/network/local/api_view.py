@@ -21,7 +21,7 @@ ID_LENGTH = 64  # Ids of a node's own networks are this long; ids of cluster net
 
 @functools.lru_cache(16)
 def network_id(owner: str, name: str) -> str:
-    """Return the id of a predefined network. `owner`: the daemon's state folder."""
+    """Return the id of a predefined network. `owner`: the daemon's state directory."""
     return hashlib.sha256(f"{owner}\0{name}".encode()).hexdigest()
 
 

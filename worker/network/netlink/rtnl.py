@@ -209,7 +209,7 @@ def add_veth(name: str, index: int, peer: str, *, mac: str, mtu: int, namespace:
     messages can use this number.
 
     Each end has one queue, because only XDP uses more. Otherwise, the kernel would create one for
-    each processor, with folders in sysfs and events for udev.
+    each processor, with directories in sysfs and events for udev.
     """
     single: dict[int, Value] = {_LINK_TX_QUEUES: u32(1), _LINK_RX_QUEUES: u32(1)}
     far = _IFINFO.pack(0, 0, 0, 0, 0) + attributes(

@@ -83,7 +83,7 @@ class SandboxManager:
         *,
         helper: NamespaceHelper,
         journal: Journal,
-        folder: Path,
+        directory: Path,
         ports: Ports,
         attacher: NetworkAttacher,
         present: PresentSandboxes,
@@ -93,7 +93,7 @@ class SandboxManager:
         self._flows = flows
         self._helper = helper
         self._journal = journal
-        self._folder = folder
+        self._directory = directory
         self._ports = ports
         self._attacher = attacher
         self._rng = rng
@@ -234,7 +234,7 @@ class SandboxManager:
         not get these.
         """
         known = {record.sandbox.netns for record in self.records.values()} | set(others)
-        unknown = [path for path in self._folder.glob("*") if str(path) not in known]
+        unknown = [path for path in self._directory.glob("*") if str(path) not in known]
         if self._present.lost:
             return [address for path in unknown for address in self._addresses(path)]
         for path in unknown:
@@ -301,7 +301,7 @@ class SandboxManager:
 
         Raises OSError, or Invalid if the kernel refuses one of `sysctls`.
         """
-        path = self._folder / f"{self._rng.getrandbits(48):012x}"
+        path = self._directory / f"{self._rng.getrandbits(48):012x}"
         return EmptyNamespace.make(self._helper, path, sysctls)
 
     def prepare_spare(self) -> None:

@@ -2,7 +2,7 @@
 
 There is one module for each version. Its functions convert OCI's `linux.resources` to cgroup files
 and their values, and its class writes these values. Each cgroup is identified by its path below the
-mount point, such as "shoal/<id>". This package needs no third-party packages, because the keeper
+mount point, such as "shoal/<id>". This package needs no third-party packages, because the shim
 (the process that starts containers and outlives the daemon) imports it.
 """
 

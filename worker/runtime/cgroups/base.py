@@ -114,7 +114,7 @@ class Hierarchy(Protocol):
         """Move the calling process into the cgroup, but do not count its memory there yet.
 
         Return a function that starts to count the memory. This function opens no file, so it also
-        works after a change of the root folder. With cgroup version 2, the memory is counted at
+        works after a change of the root directory. With cgroup version 2, the memory is counted at
         once.
         """
 
@@ -126,7 +126,7 @@ class Hierarchy(Protocol):
         """
 
     def bind_sources(self, path: str, whole: bool = False) -> list[tuple[str, str]]:
-        """Return the folders that a container sees at /sys/fs/cgroup, and their names there.
+        """Return the directories that a container sees at /sys/fs/cgroup, and their names there.
 
         They show the cgroup that the container is in. With `whole` and cgroup version 2, they show
         all cgroups.
@@ -214,29 +214,29 @@ def read(path: str) -> str:
 
 
 def paths(root: str) -> dict[str, str]:
-    """Return the paths of all folders below `root`, by the name of the folder."""
+    """Return the paths of all directories below `root`, by the name of the directory."""
     return {
-        name: os.path.relpath(f"{folder}/{name}", root)
-        for folder, below, _ in os.walk(root)
+        name: os.path.relpath(f"{directory}/{name}", root)
+        for directory, below, _ in os.walk(root)
         for name in below
     }
 
 
-def processes(folder: str) -> list[int]:
+def processes(directory: str) -> list[int]:
     """Return the processes of a cgroup and of all cgroups below it.
 
     A container has cgroups below its own if it runs systemd or Docker, for example. Raises
-    FileNotFoundError if `folder` is gone.
+    FileNotFoundError if `directory` is gone.
     """
     try:
-        found = [int(pid) for pid in read(f"{folder}/cgroup.procs").split()]
+        found = [int(pid) for pid in read(f"{directory}/cgroup.procs").split()]
     except OSError as error:
         # EOPNOTSUPP means that the cgroup has the type "threaded". Its processes are listed in a
         # cgroup above it.
         if error.errno != errno.EOPNOTSUPP:
             raise
         found = []
-    for entry in os.scandir(folder):
+    for entry in os.scandir(directory):
         if entry.is_dir(follow_symlinks=False):
             with contextlib.suppress(FileNotFoundError):
                 found += processes(entry.path)

@@ -120,10 +120,10 @@ class Programs:
                 self._available = True
         return self._available
 
-    def attach(self, folder: str, rules: "list[dict[str, Any]]") -> None:
-        """Restrict the devices that processes of the cgroup `folder` can open. Raises OSError."""
+    def attach(self, directory: str, rules: "list[dict[str, Any]]") -> None:
+        """Restrict the devices that processes of the cgroup `directory` may use. Raises OSError."""
         loaded = self._load(program(rules))
-        cgroup = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        cgroup = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             bpf_syscall.attach(loaded, cgroup, _ATTACH_CGROUP_DEVICE)
         finally:

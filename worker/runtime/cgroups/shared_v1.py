@@ -20,7 +20,7 @@ USUAL_DEVICES = [devices.DENY_ALL, *devices.USUAL]
 
 
 class SharedCgroups:
-    """The shared cgroups in the folders of the `controllers` below `root`.
+    """The shared cgroups in the directories of the `controllers` below `root`.
 
     `pids` returns a container's processes, and raises FileNotFoundError if the container has ended.
     """
@@ -49,7 +49,7 @@ class SharedCgroups:
         return self._controllers - own
 
     def place(self, controller: str, path: str) -> str:
-        """Return the folder of the cgroup that the container's processes are in."""
+        """Return the directory of the cgroup that the container's processes are in."""
         own = f"{self._root}/{controller}/{path}"
         if controller not in self._controllers or os.path.isdir(own):
             return own

@@ -1,4 +1,4 @@
-"""Manages cgroups of version 1, where each controller has its own folder and tree of cgroups."""
+"""Manages cgroups of version 1, where each controller has its own directory and tree of cgroups."""
 
 import contextlib
 import errno
@@ -154,7 +154,7 @@ def supported(files: set[str]) -> Supported:
 
 
 class V1:
-    """The cgroup controllers of version 1, each mounted at its own folder below `root`."""
+    """The cgroup controllers of version 1, each mounted at its own directory below `root`."""
 
     version = 1
 
@@ -175,8 +175,8 @@ class V1:
 
     def supported(self, parent: str) -> Supported:
         if self._supported is None:
-            folders = [f"{self._root}/{controller}" for controller in self.controllers]
-            files = {name for folder in folders for name in os.listdir(folder)}
+            directories = [f"{self._root}/{controller}" for controller in self.controllers]
+            files = {name for directory in directories for name in os.listdir(directory)}
             # The top cgroup of the controller `pids` has no file for its limit.
             files |= {"pids.max"} if "pids" in self.controllers else set()
             self._supported = supported(files)
@@ -249,13 +249,13 @@ class V1:
         self._parents.add(parent)
 
     def _inherit_cpuset(self, path: str) -> None:
-        folder = self._dir("cpuset", path)
+        directory = self._dir("cpuset", path)
         for file in ("cpuset.cpus", "cpuset.mems"):
-            if not read(f"{folder}/{file}").strip():
-                value = read(f"{os.path.dirname(folder)}/{file}").strip()
-                write(f"{folder}/{file}", Write("cpuset", file, value))
+            if not read(f"{directory}/{file}").strip():
+                value = read(f"{os.path.dirname(directory)}/{file}").strip()
+                write(f"{directory}/{file}", Write("cpuset", file, value))
         inherit = Write("cpuset", "cgroup.clone_children", "1", True)
-        write(f"{folder}/cgroup.clone_children", inherit)
+        write(f"{directory}/cgroup.clone_children", inherit)
 
     def join(self, path: str) -> None:
         self.begin_join(path)()
@@ -270,8 +270,8 @@ class V1:
             memory = os.open(f"{self._dir('memory', path)}/tasks", os.O_WRONLY | os.O_CLOEXEC)
         for controller in self.controllers:
             if controller != "memory":
-                folder = self._shared.place(controller, path)
-                write(f"{folder}/tasks", Write(controller, "tasks", "0"))
+                directory = self._shared.place(controller, path)
+                write(f"{directory}/tasks", Write(controller, "tasks", "0"))
 
         def finish() -> None:
             if memory >= 0:
@@ -287,16 +287,16 @@ class V1:
         return [(self._shared.place(c, path), c) for c in self.controllers]
 
     def watch_oom(self, path: str) -> tuple[int, ...]:
-        folder = self._dir("memory", path)
+        directory = self._dir("memory", path)
         event = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         try:
-            control = os.open(f"{folder}/memory.oom_control", os.O_RDONLY | os.O_CLOEXEC)
+            control = os.open(f"{directory}/memory.oom_control", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
             os.close(event)
             raise
         line = Write("memory", "cgroup.event_control", f"{event} {control}")
         try:
-            write(f"{folder}/cgroup.event_control", line)
+            write(f"{directory}/cgroup.event_control", line)
         except OSError:
             os.close(event)
             raise
@@ -362,9 +362,9 @@ class V1:
         )
 
     def _disks(self, path: str) -> tuple[Disk, ...]:
-        folder, rows = self._dir("blkio", path), []
+        directory, rows = self._dir("blkio", path), []
         for what, file in (("bytes", "io_service_bytes"), ("ios", "io_serviced")):
-            rows += disk_rows(what, read_if(f"{folder}/blkio.throttle.{file}_recursive", ""))
+            rows += disk_rows(what, read_if(f"{directory}/blkio.throttle.{file}_recursive", ""))
         return disks(rows)
 
     def discard_empty(self, path: str) -> None:
@@ -383,7 +383,7 @@ class V1:
         return all(gone)
 
     def _hierarchies(self) -> list[str]:
-        """Return the names of all folders at the mount point.
+        """Return the names of all directories at the mount point.
 
         Shoal does not use all of them, but other runtimes create cgroups in them.
         """

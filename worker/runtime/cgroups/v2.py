@@ -183,20 +183,20 @@ def below(path: str, text: str) -> str:
     return f"{path}/{rest}".rstrip("/") if found else path
 
 
-def _take_back(folder: str) -> None:
+def _take_back(directory: str) -> None:
     """Undo the changes that an earlier run of the container made to its cgroup.
 
     The container may have created cgroups below its own, and passed controllers on to them. No
     process can be started in a cgroup that passes controllers on.
     """
-    for entry in os.scandir(folder):
+    for entry in os.scandir(directory):
         if entry.is_dir(follow_symlinks=False):
             with contextlib.suppress(OSError):  # the cgroup's last process is still ending
                 _take_back(entry.path)
                 os.rmdir(entry.path)
-    if given := read_if(f"{folder}/{_SUBTREE}", "").split():
+    if given := read_if(f"{directory}/{_SUBTREE}", "").split():
         text = " ".join(f"-{name}" for name in given)
-        write(f"{folder}/{_SUBTREE}", Write("", _SUBTREE, text))
+        write(f"{directory}/{_SUBTREE}", Write("", _SUBTREE, text))
 
 
 class V2:
@@ -230,18 +230,18 @@ class V2:
         parent = os.path.dirname(path)
         if parent not in self._parents:
             self._make_parent(parent)
-        folder = f"{self._root}/{path}"
+        directory = f"{self._root}/{path}"
         try:
-            os.mkdir(folder, 0o755)
+            os.mkdir(directory, 0o755)
         except FileNotFoundError:
             self._make_parent(parent)
-            mkdir(folder)
+            mkdir(directory)
         except FileExistsError:
-            _take_back(folder)
+            _take_back(directory)
         self._write(path, resources)
         rules = resources.get("devices")
         if rules and self.filters_devices:
-            self._programs.attach(folder, rules)
+            self._programs.attach(directory, rules)
 
     def update(self, path: str, resources: dict[str, Any]) -> None:
         present = {name: read_if(f"{self._root}/{path}/{name}", "max") for name in _PRESENT_FILES}
@@ -253,18 +253,18 @@ class V2:
 
     def _make_parent(self, parent: str) -> None:
         """Create the parent cgroups. Each of them must pass its controllers on to the next."""
-        folder = self._root
+        directory = self._root
         for part in ("", *parent.split("/")):
-            folder = f"{folder}/{part}" if part else folder
-            mkdir(folder)
-            available = set(read(f"{folder}/cgroup.controllers").split())
+            directory = f"{directory}/{part}" if part else directory
+            mkdir(directory)
+            available = set(read(f"{directory}/cgroup.controllers").split())
             wanted = sorted(available & _HANDED_DOWN)
             text = " ".join(f"+{name}" for name in wanted)
             if text:
-                self._hand_down(folder, text)
+                self._hand_down(directory, text)
         self._parents.add(parent)
 
-    def _hand_down(self, folder: str, controllers: str) -> None:
+    def _hand_down(self, directory: str, controllers: str) -> None:
         """Pass the controllers of a cgroup on to the cgroups below it.
 
         If Shoal runs in a container, the top cgroup contains processes, such as this one. The
@@ -273,15 +273,15 @@ class V2:
         """
         entry = Write("", _SUBTREE, controllers)
         try:
-            write(f"{folder}/{_SUBTREE}", entry)
+            write(f"{directory}/{_SUBTREE}", entry)
         except OSError as error:
-            if error.errno != errno.EBUSY or folder != self._root:
+            if error.errno != errno.EBUSY or directory != self._root:
                 raise
-            mkdir(f"{folder}/init")
-            for pid in read(f"{folder}/cgroup.procs").split():
+            mkdir(f"{directory}/init")
+            for pid in read(f"{directory}/cgroup.procs").split():
                 with contextlib.suppress(ProcessLookupError):
-                    write(f"{folder}/init/cgroup.procs", Write("", "cgroup.procs", pid))
-            write(f"{folder}/{_SUBTREE}", entry)
+                    write(f"{directory}/init/cgroup.procs", Write("", "cgroup.procs", pid))
+            write(f"{directory}/{_SUBTREE}", entry)
 
     def join(self, path: str) -> None:
         write(f"{self._root}/{path}/cgroup.procs", Write("", "cgroup.procs", "0"))
@@ -311,16 +311,16 @@ class V2:
         return paths(self._root)
 
     def freeze(self, path: str, frozen: bool) -> None:
-        folder, wanted = f"{self._root}/{path}", int(frozen)
-        write(f"{folder}/cgroup.freeze", Write("", "cgroup.freeze", str(wanted)))
+        directory, wanted = f"{self._root}/{path}", int(frozen)
+        write(f"{directory}/cgroup.freeze", Write("", "cgroup.freeze", str(wanted)))
 
         def attempt() -> bool:
-            return fields(read(f"{folder}/cgroup.events")).get("frozen") == wanted
+            return fields(read(f"{directory}/cgroup.events")).get("frozen") == wanted
 
         try:
             until(attempt, f"{path} did not {'freeze' if frozen else 'thaw'}")
         except TimeoutError:
-            write(f"{folder}/cgroup.freeze", Write("", "cgroup.freeze", "0"))
+            write(f"{directory}/cgroup.freeze", Write("", "cgroup.freeze", "0"))
             raise
 
     def is_frozen(self, path: str) -> bool:
@@ -333,8 +333,8 @@ class V2:
             kill_each(lambda: self.pids(path))
 
     def usage(self, path: str) -> Usage:
-        folder = f"{self._root}/{path}"
-        cpu = fields(read(f"{folder}/cpu.stat"))
+        directory = f"{self._root}/{path}"
+        cpu = fields(read(f"{directory}/cpu.stat"))
         return Usage(
             cpu_ns=cpu.get("usage_usec", 0) * 1000,
             cpu_user_ns=cpu.get("user_usec", 0) * 1000,
@@ -342,12 +342,12 @@ class V2:
             throttled_periods=cpu.get("nr_throttled", 0),
             throttled_ns=cpu.get("throttled_usec", 0) * 1000,
             periods=cpu.get("nr_periods", 0),
-            memory=number(read_if(f"{folder}/memory.current", "0")),
-            memory_limit=number(read_if(f"{folder}/memory.max", "max")),
-            memory_stat=fields(read_if(f"{folder}/memory.stat", "")),
-            pids=number(read_if(f"{folder}/pids.current", "0")),
-            pids_limit=number(read_if(f"{folder}/pids.max", "max")),
-            disks=disk_list(read_if(f"{folder}/io.stat", "")),
+            memory=number(read_if(f"{directory}/memory.current", "0")),
+            memory_limit=number(read_if(f"{directory}/memory.max", "max")),
+            memory_stat=fields(read_if(f"{directory}/memory.stat", "")),
+            pids=number(read_if(f"{directory}/pids.current", "0")),
+            pids_limit=number(read_if(f"{directory}/pids.max", "max")),
+            disks=disk_list(read_if(f"{directory}/io.stat", "")),
         )
 
     def discard_empty(self, path: str) -> None:

@@ -1,6 +1,6 @@
 """Turns a forked child into the first process of a container, or into an exec.
 
-The parent is the keeper (the process that starts containers and outlives the daemon), or the
+The parent is the shim (the process that starts containers and outlives the daemon), or the
 program `shoal-runtime`. `mount_base` makes the mounts that are the same for most containers, in the
 child's own mount namespace. `Child.container` does the other steps, and executes the program. The
 child runs Python with a copy of the parent's memory, so it must end with exec or `os._exit`.
@@ -24,7 +24,7 @@ from worker.runtime.init.exec import NotExecutable, execute, find_executable, te
 from worker.runtime.plan import BaseMounts, Capabilities, Plan, Process
 
 if TYPE_CHECKING:
-    # Imported only for type checks, to save memory: the keeper process runs no hooks.
+    # Imported only for type checks, to save memory: the shim process runs no hooks.
     from worker.runtime.init.oci_hooks import Gate
 
 _NEVER_RESET = {signal.SIGKILL, signal.SIGSTOP}
@@ -69,9 +69,9 @@ class MountedBase(NamedTuple):
     """The result of `mount_base`. The numbers are descriptors."""
 
     namespace: int  # the child's mount namespace
-    place: int  # the folder where the container's root will be mounted
+    place: int  # the directory where the container's root will be mounted
     parts: mounts.Parts  # mounts to move into the container's root
-    covered: int  # a folder in /dev that is hidden by the mount on top of it; -1: none
+    covered: int  # a directory in /dev that is hidden by the mount on top of it; -1: none
     sysctls: int  # /proc/sys, opened before it was made read-only; -1: none
 
 
@@ -126,7 +126,7 @@ def run(report: int, body: Callable[[], None]) -> NoReturn:
         tell(report, error.code, str(error))
     except OSError as error:
         tell(report, 128, error.strerror or str(error))
-    except BaseException as error:  # noqa: BLE001 - nothing may return into the keeper's loop
+    except BaseException as error:  # noqa: BLE001 - nothing may return into the shim's loop
         tell(report, 128, str(error) or type(error).__name__)
     finally:
         os._exit(127)
@@ -140,7 +140,7 @@ class Child:
 
     def __init__(self, hierarchy: Hierarchy) -> None:
         self._hierarchy = hierarchy
-        # The signals that the keeper process ignores, which do not change later. They are read only
+        # The signals that the shim process ignores, which do not change later. They are read only
         # once, because this takes as long as a few mounts.
         self._ignored = tuple(
             number
@@ -150,7 +150,7 @@ class Child:
         with open("/proc/sys/kernel/cap_last_cap") as file:
             self._last_capability = int(file.read())
         self._available = capabilities.own()  # root does not have all capabilities on every machine
-        # Containers get the present limit of open files. The keeper process raises its own limit
+        # Containers get the present limit of open files. The shim process raises its own limit
         # later.
         self.open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.machine = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
@@ -188,7 +188,7 @@ class Child:
         account = process_setup.account_in(process)
         directory = process_setup.make_cwd(process.cwd)
         # With cgroup version 1, count this process's memory for the cgroup only from here on. The
-        # kernel caches the folders that the steps above have created. If they counted for the
+        # kernel caches the directories that the steps above have created. If they counted for the
         # cgroup, the kernel would keep the removed cgroup in memory as long as it caches them.
         finish_join()
         if stage.join and plan.namespaces & sc.CLONE_NEWCGROUP:
@@ -239,7 +239,7 @@ class Child:
         mounts.make_devices(plan, root)
 
     def _cgroups(self, plan: Plan) -> list[tuple[str, str]]:
-        """Return the folders that the container sees at /sys/fs/cgroup, and their names there.
+        """Return the directories that the container sees at /sys/fs/cgroup, and their names there.
 
         In the machine's cgroup namespace, the container sees all cgroups (version 2 only). The
         paths in its /proc/self/cgroup then begin at the top cgroup.
@@ -311,11 +311,12 @@ class Child:
         except OSError as error:
             text = f"working directory {directory}: {error.strerror}"
             raise OSError(error.errno, text) from error
-        # The path begins with "(unreachable)" if the folder is outside the root (CVE-2024-21626).
+        # The path begins with "(unreachable)" if the directory is outside the root
+        # (CVE-2024-21626).
         if not os.getcwd().startswith("/"):
             raise OSError(errno.ENOENT, f"the working directory {directory} is outside the root")
         # Set the limit of open files only now. This process may still have the many descriptors of
-        # the keeper process. If they exceeded the limit, the steps above could open no files.
+        # the shim process. If they exceeded the limit, the steps above could open no files.
         resource.setrlimit(resource.RLIMIT_NOFILE, self.open_files)
         for limit, soft, hard in process.rlimits:
             try:

@@ -1,6 +1,6 @@
-"""Copies the files of an image's folder into the file system that will hide it (`tmpcopyup`).
+"""Copies the files of an image's directory into the file system that will hide it (`tmpcopyup`).
 
-The image may be hostile. So each file is opened by its name within its opened folder, and no
+The image may be hostile. So each file is opened by its name within its opened directory, and no
 symbolic link is followed.
 """
 
@@ -9,18 +9,18 @@ import errno
 import os
 import stat
 
-_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _CHUNK = 1 << 20
 _MAX_DEPTH = 256
 
 
 def fill(covered: int, mount: int, *, keep_mode: bool) -> None:
-    """Copy the content, owner and mode of the folder `covered` to `mount`. Raises OSError.
+    """Copy the content, owner and mode of the directory `covered` to `mount`. Raises OSError.
 
-    With `keep_mode`, the owner and mode of `mount` do not change. Both folders are given as
+    With `keep_mode`, the owner and mode of `mount` do not change. Both directories are given as
     descriptors. Descriptors that were opened with O_PATH are enough.
     """
-    source, target = (os.open(".", _FOLDER, dir_fd=folder) for folder in (covered, mount))
+    source, target = (os.open(".", _DIRECTORY, dir_fd=directory) for directory in (covered, mount))
     try:
         copy_up(source, target)
         if not keep_mode:
@@ -31,7 +31,7 @@ def fill(covered: int, mount: int, *, keep_mode: bool) -> None:
 
 
 def copy_up(source: int, target: int, depth: int = 0) -> None:
-    """Copy the content of the folder `source` to `target`, with owners and modes. Raises OSError.
+    """Copy the content of `source` to `target`, with owners and modes. Raises OSError.
 
     Sockets, pipes and devices are left out.
     """
@@ -41,7 +41,9 @@ def copy_up(source: int, target: int, depth: int = 0) -> None:
         info = os.stat(name, dir_fd=source, follow_symlinks=False)
         if stat.S_ISDIR(info.st_mode):
             os.mkdir(name, 0o700, dir_fd=target)
-            inner, made = (os.open(name, _FOLDER, dir_fd=folder) for folder in (source, target))
+            inner, made = (
+                os.open(name, _DIRECTORY, dir_fd=directory) for directory in (source, target)
+            )
             try:
                 copy_up(inner, made, depth + 1)
                 copy_attributes(made, info)
@@ -69,7 +71,7 @@ def _copy_file(source: int, target: int, name: str, info: os.stat_result) -> Non
 
 
 def copy_attributes(fd: int, info: os.stat_result) -> None:
-    """Give the file or folder `fd` the mode and times in `info`, and if permitted the owner."""
+    """Give the file or directory `fd` the mode and times in `info`, and if permitted the owner."""
     with contextlib.suppress(PermissionError):
         os.fchown(fd, info.st_uid, info.st_gid)
     os.fchmod(fd, stat.S_IMODE(info.st_mode))

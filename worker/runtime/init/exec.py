@@ -40,8 +40,8 @@ def find_executable(name: str, path: str) -> str:
         _check_executable(name, name)
         return name
     refused = None
-    for folder in path.split(":"):
-        candidate = f"{folder or '.'}/{name}"
+    for directory in path.split(":"):
+        candidate = f"{directory or '.'}/{name}"
         try:
             _check_executable(candidate, name)
         except NotExecutable as error:

@@ -1,6 +1,6 @@
 """Starts processes in new namespaces, or in those of a running container.
 
-The parent is the keeper (the process that starts containers and outlives the daemon), or the
+The parent is the shim (the process that starts containers and outlives the daemon), or the
 program `shoal-runtime`. Between the fork and the exec, the child runs Python with a copy of the
 parent's memory. So it must end with exec or `os._exit`, and never return. It reports failures
 through a pipe.
@@ -22,14 +22,14 @@ from worker.runtime.plan import Plan, Process, base_of
 from worker.runtime.reactor import Reactor
 
 if TYPE_CHECKING:
-    # Imported only for type checks, to save memory: the keeper process runs no hooks.
+    # Imported only for type checks, to save memory: the shim process runs no hooks.
     from worker.runtime.init.oci_hooks import Gate
 
 
 class Launcher:
     """Starts the processes of containers.
 
-    A keeper process has one launcher, and uses it in a single thread.
+    A shim process has one launcher, and uses it in a single thread.
     """
 
     def __init__(self, hierarchy: Hierarchy) -> None:

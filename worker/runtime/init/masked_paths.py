@@ -16,7 +16,7 @@ def hide(masked: tuple[str, ...], read_only: tuple[str, ...]) -> None:
             fd = mounts.clone(path, sc.MOUNT_ATTR_RDONLY, recursive=True)
             sc.move_mount(fd, sc.AT_FDCWD, path)
             os.close(fd)
-    empty = _empty_folder()
+    empty = _empty_directory()
     for path in masked:
         try:
             is_directory = stat.S_ISDIR(os.stat(path).st_mode)
@@ -47,11 +47,11 @@ def _null() -> int:
     return cover
 
 
-def _empty_folder() -> int:
-    """Return a descriptor of an empty folder in /proc, or -1 if the kernel has none.
+def _empty_directory() -> int:
+    """Return a descriptor of an empty directory in /proc, or -1 if the kernel has none.
 
-    This folder is mounted over each folder that is to be hidden. A new tmpfs would take about 10 KB
-    of kernel memory, and 8 bytes more for each memory cgroup of the machine.
+    This directory is mounted over each directory that is to be hidden. A new tmpfs would take about
+    10 KB of kernel memory, and 8 bytes more for each memory cgroup of the machine.
     """
     try:
         return os.open("/proc/sys/fs/binfmt_misc", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -16,10 +16,10 @@ from worker.runtime import secure_join
 from worker.runtime import syscalls as sc
 from worker.runtime.init import copy_up
 from worker.runtime.overlayfs import overlay
-from worker.runtime.plan import BASE_FOLDERS, Device, Mount, Plan
+from worker.runtime.plan import BASE_DIRECTORIES, Device, Mount, Plan
 
 Parts = tuple[tuple[Mount, int], ...]
-_COVERED = "/dev/pts"  # the folder that this mount hides can hold the mounts of cgroups
+_COVERED = "/dev/pts"  # the directory that this mount hides can hold the mounts of cgroups
 _SHARED_MEMORY = "/dev/shm"
 
 _NODES = (
@@ -56,24 +56,24 @@ def filesystem(kind: str, data: tuple[tuple[str, str | None], ...], attributes: 
 
 
 def clone_inside(path: str, subpath: str, attributes: int = 0, recursive: bool = False) -> int:
-    """Return a detached bind mount of the file or folder at `subpath` in the folder `path`.
+    """Return a detached bind mount of the file or directory at `subpath` in the directory `path`.
 
-    Links cannot lead out of the folder, even if a hostile process changes them meanwhile.
+    Links cannot lead out of the directory, even if a hostile process changes them meanwhile.
     """
-    folder = os.open(path, secure_join.DIRECTORY)
+    directory = os.open(path, secure_join.DIRECTORY)
     try:
-        return _clone_part(folder, subpath, path, attributes, recursive)
+        return _clone_part(directory, subpath, path, attributes, recursive)
     finally:
-        os.close(folder)
+        os.close(directory)
 
 
-def _clone_part(folder: int, subpath: str, whole: str, attributes: int, recursive: bool) -> int:
-    """Return a detached bind mount of the file or folder at `subpath` in `folder`.
+def _clone_part(directory: int, subpath: str, whole: str, attributes: int, recursive: bool) -> int:
+    """Return a detached bind mount of the file or directory at `subpath` in `directory`.
 
-    `whole` describes `folder` in error messages.
+    `whole` describes `directory` in error messages.
     """
     try:
-        inner = sc.openat2(folder, subpath, os.O_PATH, secure_join.INSIDE)
+        inner = sc.openat2(directory, subpath, os.O_PATH, secure_join.INSIDE)
     except (FileNotFoundError, NotADirectoryError):
         message = f"subpath {subpath!r} does not exist in {whole}"
         raise FileNotFoundError(errno.ENOENT, message) from None
@@ -84,7 +84,7 @@ def _clone_part(folder: int, subpath: str, whole: str, attributes: int, recursiv
 
 
 def clone(path: str, attributes: int = 0, recursive: bool = False, at: int = sc.AT_FDCWD) -> int:
-    """Return a detached bind mount of the file or folder at `path`."""
+    """Return a detached bind mount of the file or directory at `path`."""
     flags = sc.OPEN_TREE_CLONE | (sc.AT_RECURSIVE if recursive else 0)
     fd = sc.open_tree(at, path, flags | (0 if path else sc.AT_EMPTY_PATH))
     if attributes:
@@ -104,7 +104,7 @@ def prepare_root(plan: Plan) -> None:
 
 
 def open_place(root: str) -> int:
-    """Open the folder where the container's root will be mounted, before a mount can hide it."""
+    """Open the directory where the container's root will be mounted, before a mount can hide it."""
     try:
         return os.open(root, secure_join.DIRECTORY)
     except OSError as error:
@@ -144,8 +144,8 @@ def overlay_for_users(
         lower = tuple(mapped(layer) for layer in lower)
         if upper:
             # The kernel wants `upper` and `work` in the same mount.
-            folder = mapped(os.path.dirname(upper))
-            upper, work = (f"{folder}/{os.path.basename(path)}" for path in (upper, work))
+            directory = mapped(os.path.dirname(upper))
+            upper, work = (f"{directory}/{os.path.basename(path)}" for path in (upper, work))
         return overlay(lower, upper, work, attributes)
     finally:
         for fd in held:
@@ -164,7 +164,7 @@ class Sources(NamedTuple):
     """Detached mounts of files from outside the container's image, such as volumes."""
 
     binds: dict[int, int]  # descriptors, by the mount's index in the plan
-    # Descriptors of cgroups, with their names below /sys/fs/cgroup; "": this folder itself.
+    # Descriptors of cgroups, with their names below /sys/fs/cgroup; "": this directory itself.
     cgroups: list[tuple[int, str]]
     modes: dict[int, str]  # see `tmpfs_modes.inherited`
 
@@ -191,14 +191,14 @@ def _is_of_images(mount: Mount) -> bool:
     return mount.kind == "overlay" and len(names) > 1 and set(names) == {"lowerdir"}
 
 
-def open_cgroups(plan: Plan, folders: list[tuple[str, str]]) -> list[tuple[int, str]]:
-    """Return a detached mount of each folder, with its name. `folders` are paths and names.
+def open_cgroups(plan: Plan, directories: list[tuple[str, str]]) -> list[tuple[int, str]]:
+    """Return a detached mount of each directory, with its name. `directories` are paths and names.
 
     The list is empty if the plan has no mount for cgroups.
     """
     if all(mount.kind != "cgroup" for mount in plan.mounts):
         return []
-    return [(clone(path), name) for path, name in folders]
+    return [(clone(path), name) for path, name in directories]
 
 
 def open_bind(mount: Mount, users: int) -> int:
@@ -242,19 +242,19 @@ def shared_memory_of(namespace: str) -> int:
 
 
 def make_base(entries: tuple[Mount, ...], root: int) -> tuple[Parts, int]:
-    """Make the first mounts of a container, at and below /proc and /dev in the folder `root`.
+    """Make the first mounts of a container, at and below /proc and /dev in the directory `root`.
 
     Return the mounts at /proc and /dev, which contain the other ones. Also return a descriptor of
-    the folder that the mount at /dev/pts hides, or -1.
+    the directory that the mount at /dev/pts hides, or -1.
     """
     found, covered = [], -1
     memory = next((entry for entry in entries if _fits_dev(entry)), None)
     for entry in entries:
         with _named(entry):
             if entry is memory:
-                mount = _folder_of_dev(root, entry)
+                mount = _directory_of_dev(root, entry)
             elif entry.target == "/dev" and memory is not None:
-                # Here, /dev/shm is a folder in the file system at /dev. So this file system gets
+                # Here, /dev/shm is a directory in the file system at /dev. So this file system gets
                 # the size of /dev/shm.
                 mount = _make(entry._replace(data=entry.data + memory.data[1:]))
             else:
@@ -262,7 +262,7 @@ def make_base(entries: tuple[Mount, ...], root: int) -> tuple[Parts, int]:
             if entry.target == _COVERED:
                 covered = secure_join.open_target(root, entry.target, directory=True)
             place(mount, root, entry.target)
-        if entry.target in BASE_FOLDERS:
+        if entry.target in BASE_DIRECTORIES:
             found.append((entry, mount))
         else:
             os.close(mount)
@@ -270,7 +270,7 @@ def make_base(entries: tuple[Mount, ...], root: int) -> tuple[Parts, int]:
 
 
 def _fits_dev(entry: Mount) -> bool:
-    """Whether `entry` is a /dev/shm that can be a folder in the tmpfs at /dev.
+    """Whether `entry` is a /dev/shm that can be a directory in the tmpfs at /dev.
 
     This saves a tmpfs, which would take about 4 KB. Each tmpfs also enlarges a table that the
     kernel keeps for every memory cgroup.
@@ -279,17 +279,17 @@ def _fits_dev(entry: Mount) -> bool:
     return (entry.target, entry.kind, options) == (_SHARED_MEMORY, "tmpfs", ["mode", "size"])
 
 
-def _folder_of_dev(root: int, entry: Mount) -> int:
-    """Return a mount of the folder /dev/shm.
+def _directory_of_dev(root: int, entry: Mount) -> int:
+    """Return a mount of the directory /dev/shm.
 
-    The mount will be placed on top of this folder, so its options apply to every access.
+    The mount will be placed on top of this directory, so its options apply to every access.
     """
-    folder = secure_join.open_target(root, entry.target, directory=True)
+    directory = secure_join.open_target(root, entry.target, directory=True)
     try:
-        os.chmod(f"/proc/self/fd/{folder}", int(dict(entry.data)["mode"] or "1777", 8))
-        return clone("", entry.attributes, at=folder)
+        os.chmod(f"/proc/self/fd/{directory}", int(dict(entry.data)["mode"] or "1777", 8))
+        return clone("", entry.attributes, at=directory)
     finally:
-        os.close(folder)
+        os.close(directory)
 
 
 def move_base(parts: Parts, root: int) -> None:
@@ -303,7 +303,7 @@ def move_base(parts: Parts, root: int) -> None:
 def mount_all(plan: Plan, root: int, sources: Sources, first: int, covered: int) -> None:
     """Make the plan's mounts below the directory `root`, beginning with the one at index `first`.
 
-    `covered` is the folder that `make_base` returned.
+    `covered` is the directory that `make_base` returned.
     """
     for index, entry in enumerate(plan.mounts[first:], first):
         with _named(entry):
@@ -351,11 +351,11 @@ def _made(entry: Mount, root: int) -> int:
         return _make(entry)
     # Set the attributes after the copy, because one of them may make the file system read-only.
     mount = _make(entry._replace(attributes=0))
-    folder = secure_join.open_target(root, entry.target, directory=True)
+    directory = secure_join.open_target(root, entry.target, directory=True)
     try:
-        copy_up.fill(folder, mount, keep_mode="mode" in dict(entry.data))
+        copy_up.fill(directory, mount, keep_mode="mode" in dict(entry.data))
     finally:
-        os.close(folder)
+        os.close(directory)
     if entry.attributes:
         sc.mount_setattr(mount, entry.attributes)
     return mount
@@ -370,18 +370,18 @@ def _make(mount: Mount) -> int:
 
 def place(mount: int, root: int, target: str) -> None:
     """Move a mount to the path `target` in the directory `root`."""
-    is_folder = stat.S_ISDIR(os.fstat(mount).st_mode)
+    is_directory = stat.S_ISDIR(os.fstat(mount).st_mode)
     try:
-        fd = secure_join.open_target(root, target, is_folder)
+        fd = secure_join.open_target(root, target, is_directory)
     except NotADirectoryError as error:
-        if not is_folder:
+        if not is_directory:
             raise
         raise OSError(error.errno, "the source is a directory, but the target is a file") from error
     try:
         _check_links(root, target, fd)
         sc.move_mount(mount, fd)
     except OSError as error:
-        if is_folder or error.errno == errno.EPERM or not stat.S_ISDIR(os.fstat(fd).st_mode):
+        if is_directory or error.errno == errno.EPERM or not stat.S_ISDIR(os.fstat(fd).st_mode):
             raise
         raise OSError(error.errno, "the source is a file, but the target is a directory") from error
     finally:
@@ -406,9 +406,9 @@ def _check_links(root: int, target: str, resolved: int) -> None:
 def _mount_cgroups(mount: Mount, root: int, cgroups: list[tuple[int, str]], covered: int) -> None:
     """Mount `cgroups`, the result of `open_cgroups`, at the target of `mount`.
 
-    With cgroup version 1, the controllers need a folder for their mounts. If possible, this is
-    `covered`, the folder that the mount at /dev/pts hides. A new tmpfs would take about 20 KB, and
-    enlarge a table that the kernel keeps for every memory cgroup.
+    With cgroup version 1, the controllers need a directory for their mounts. If possible, this is
+    `covered`, the directory that the mount at /dev/pts hides. A new tmpfs would take about 20 KB,
+    and enlarge a table that the kernel keeps for every memory cgroup.
     """
     if len(cgroups) == 1 and not cgroups[0][1]:
         top = cgroups[0][0]
@@ -448,13 +448,13 @@ def make_devices(plan: Plan, root: int) -> None:
     """Create the device files that the container has in addition to the usual ones."""
     for device in plan.devices:
         parent, name = os.path.split(device.path)
-        folder = secure_join.open_target(root, parent, directory=True)
+        directory = secure_join.open_target(root, parent, directory=True)
         try:
             with contextlib.suppress(FileExistsError):
                 # A descriptor that was opened with O_PATH can be used as `dir_fd`.
-                make_node(folder, name, device)
+                make_node(directory, name, device)
         finally:
-            os.close(folder)
+            os.close(directory)
 
 
 def enter(root: int) -> None:

@@ -1,15 +1,15 @@
 """Forks a child in advance for the next container, so that the container starts faster.
 
 Three things take most of the time of a start: the fork, the copying of memory after the fork, and
-mounts that are the same in most containers. So after a start, the keeper (the process that starts
+mounts that are the same in most containers. So after a start, the shim (the process that starts
 containers and outlives the daemon) forks a child for the next start. The child makes the mounts
-that the last container needed, and waits. It ends when its socket to the keeper closes, for example
-because the keeper was killed. It sees no mounts of the machine. Otherwise, a disk would stay in use
+that the last container needed, and waits. It ends when its socket to the shim closes, for example
+because the shim was killed. It sees no mounts of the machine. Otherwise, a disk would stay in use
 after the machine unmounts it. With cgroup version 2, no child is forked in advance.
 
 The forked process needs a small table of descriptors, because the table stays with the container. A
-copy of the keeper's table would take 16 KB if 500 containers run, and the kernel never makes a
-table smaller. So the process first shares the keeper's table, and then creates its own small one.
+copy of the shim's table would take 16 KB if 500 containers run, and the kernel never makes a
+table smaller. So the process first shares the shim's table, and then creates its own small one.
 After that, it starts the child, which uses its memory: see `clone_vm.py`.
 """
 
@@ -29,14 +29,14 @@ from worker.runtime.init import container_init, mounts
 from worker.runtime.init.clone_vm import clone_sharing_memory
 from worker.runtime.init.container_init import Child, ChildFds, StartContext
 from worker.runtime.ipc import LARGEST
-from worker.runtime.plan import BASE_FOLDERS, BaseMounts
+from worker.runtime.plan import BASE_DIRECTORIES, BaseMounts
 from worker.runtime.reactor import READ, Reactor
 
 _PLACE = "/root"
 
 
 class PreforkedChild(NamedTuple):
-    """The data that the keeper process has about a child that was forked in advance."""
+    """The data that the shim process has about a child that was forked in advance."""
 
     base: BaseMounts
     lender: int  # pidfd of the sleeping process whose memory the child uses (`clone_vm.py`)
@@ -119,7 +119,7 @@ class Prefork:
     def _find(self, spare: PreforkedChild) -> tuple[int, int] | None:
         """Return the pid and pidfd of the prepared child, or None if it has ended."""
         lives = spare.await_own_descriptors()
-        # The keeper process also has a copy of the child's end of the socket. Close this copy, so
+        # The shim process also has a copy of the child's end of the socket. Close this copy, so
         # that the socket closes when the child ends.
         os.dup2(self._children.machine, self._end, inheritable=False)
         pid = int(spare.channel.recv(16) or 0) if lives else 0
@@ -173,14 +173,14 @@ class Prefork:
             return  # the next start then forks its own child
         os.dup2(theirs.fileno(), self._end, inheritable=False)
         theirs.close()
-        keeper = os.getpid()
+        shim = os.getpid()
         try:
             pid, pidfd = sc.clone3(sc.CLONE_FILES)
         except OSError:
             ours.close()  # the next start then forks its own child
             return
         if pid == 0:
-            _wait(self._children, self._last, self._end, keeper)
+            _wait(self._children, self._last, self._end, shim)
         # Write to the memory pages that a start writes to, so that the kernel copies them now. The
         # child does the same in `_wait`.
         pack(self._last)
@@ -208,19 +208,19 @@ def _fits(base: BaseMounts) -> bool:
     namespace, or if it uses the machine's own /proc or /dev.
     """
     tops = {mount.target for mount in base.mounts}
-    return not base.joins and tops.issuperset(BASE_FOLDERS)
+    return not base.joins and tops.issuperset(BASE_DIRECTORIES)
 
 
-def _wait(children: Child, model: StartContext, channel: int, keeper: int) -> NoReturn:
+def _wait(children: Child, model: StartContext, channel: int, shim: int) -> NoReturn:
     """Make the first mounts that the start `model` needed. Then wait for a container to start.
 
     Runs in the prepared child.
     """
     try:
         sc.prctl(sc.PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != keeper:
+        if os.getppid() != shim:
             os._exit(0)
-        # The new table still has the lower descriptors of the keeper process. Close them.
+        # The new table still has the lower descriptors of the shim process. Close them.
         sc.part_descriptors(max(channel, children.machine) + 1)
         sc.close_all_but(channel, children.machine)
         connection = socket.socket(fileno=channel)
@@ -242,7 +242,7 @@ def _wait(children: Child, model: StartContext, channel: int, keeper: int) -> No
         if not data:
             os._exit(0)
         stage = unpack(data, fds)
-    except BaseException:  # noqa: BLE001 - nothing may return into the keeper's loop
+    except BaseException:  # noqa: BLE001 - nothing may return into the shim's loop
         os._exit(127)
 
     def cgroup_made() -> None:
@@ -258,11 +258,11 @@ def _wait(children: Child, model: StartContext, channel: int, keeper: int) -> No
 def _alone() -> int:
     """Change to an empty root, without the machine's mounts.
 
-    Return a descriptor of the folder in it where the container's root will be mounted.
+    Return a descriptor of the directory in it where the container's root will be mounted.
     """
     sc.make_private("/")
     root = mounts.filesystem("tmpfs", (("mode", "700"), ("nr_inodes", "8")), 0)
-    for path in (*BASE_FOLDERS, _PLACE):
+    for path in (*BASE_DIRECTORIES, _PLACE):
         os.mkdir(path.lstrip("/"), 0o700, dir_fd=root)
     sc.move_mount(root, sc.AT_FDCWD, "/")
     mounts.enter(root)

@@ -115,15 +115,15 @@ def make_cwd(path: str) -> str:
     return path
 
 
-def write_sysctls(plan: Plan, folder: int) -> None:
+def write_sysctls(plan: Plan, directory: int) -> None:
     """Write the container's sysctls.
 
-    `folder` is a descriptor of /proc/sys that was opened before it became read-only, or -1.
+    `directory` is a descriptor of /proc/sys that was opened before it became read-only, or -1.
     """
     for path, value in plan.sysctls:
         try:
-            if folder >= 0:
-                fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC, dir_fd=folder)
+            if directory >= 0:
+                fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC, dir_fd=directory)
             else:
                 fd = os.open(f"/proc/sys/{path}", os.O_WRONLY | os.O_CLOEXEC)
             with open(fd, "w") as file:

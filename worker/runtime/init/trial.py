@@ -55,8 +55,8 @@ def _private_root(plan: Plan) -> int:
     os.umask(0)
     sc.move_mount(mounts.filesystem("tmpfs", (), 0), sc.AT_FDCWD, plan.work)
     upper, work = f"{plan.work}/upper", f"{plan.work}/work"
-    for folder in (upper, work):
-        os.mkdir(folder, 0o755)
+    for directory in (upper, work):
+        os.mkdir(directory, 0o755)
     root = mounts.make_root(plan._replace(upper=upper, work=work))
     sc.move_mount(root, sc.AT_FDCWD, plan.root)
     return root
@@ -106,8 +106,8 @@ def _try(
             raise NotExecutable(127, f"exec {path}: {text}")
 
 
-def _is_below(path: str, folders: tuple[str, ...]) -> bool:
-    return any(f"{path}/".startswith(f"{folder}/") for folder in folders)
+def _is_below(path: str, directories: tuple[str, ...]) -> bool:
+    return any(f"{path}/".startswith(f"{directory}/") for directory in directories)
 
 
 def _try_strings(process: Process) -> None:

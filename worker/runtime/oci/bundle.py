@@ -23,7 +23,7 @@ _REMEDIES = {
     "hugepageLimits": "start the container without limits for huge pages",
 }
 _REFUSED_RESOURCES = ("hugepageLimits", "network", "rdma")
-_LONGEST_ID = 255  # maximum length in bytes, because the id is the name of a folder
+_LONGEST_ID = 255  # maximum length in bytes, because the id is the name of a directory
 _PROPAGATION = ("private", "rprivate", "slave", "rslave", "")
 
 

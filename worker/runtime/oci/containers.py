@@ -1,6 +1,6 @@
-"""Runs containers from OCI bundles for `shoal-runtime`, without a daemon or a keeper process.
+"""Runs containers from OCI bundles for `shoal-runtime`, without a daemon or a shim process.
 
-Each container has a folder with its state below the runtime's root. After `create`, its process
+Each container has a directory with its state below the runtime's root. After `create`, its process
 waits for `start`. The caller has to reap that process.
 """
 
@@ -70,13 +70,13 @@ class Console(NamedTuple):
 
 
 class Containers:
-    """The containers that have their state below the folder `root`."""
+    """The containers that have their state below the directory `root`."""
 
     def __init__(self, root: str, hierarchy: cgroups.Hierarchy) -> None:
         self._root = root
         self._hierarchy = hierarchy
 
-    def _folder(self, identity: str) -> str:
+    def _directory(self, identity: str) -> str:
         return f"{self._root}/{bundles.check_id(identity)}"
 
     # --- creating and starting containers
@@ -87,60 +87,60 @@ class Containers:
         If this fails, the container's files and its cgroup are removed again. Raises
         RuntimeFailure, OSError, ValueError.
         """
-        folder = self._folder(identity)
+        directory = self._directory(identity)
         os.makedirs(self._root, mode=0o700, exist_ok=True)
         with contextlib.ExitStack() as stack:
             with self._alone():
-                if os.path.exists(folder):
-                    if not self._is_left_over(folder):
+                if os.path.exists(directory):
+                    if not self._is_left_over(directory):
                         raise RuntimeFailure(f"container {identity} exists already")
-                    self._clear_left_over(folder)
-                os.mkdir(folder, 0o700)
-                making = stack.enter_context(_opened(folder, os.O_RDONLY))
+                    self._clear_left_over(directory)
+                os.mkdir(directory, 0o700)
+                making = stack.enter_context(_opened(directory, os.O_RDONLY))
                 fcntl.flock(making, fcntl.LOCK_EX)
             config: dict[str, Any] = {}
             try:
-                config = self._read_bundle(folder, bundle, identity)
-                return self._create(folder, identity, bundle, config, console)
+                config = self._read_bundle(directory, bundle, identity)
+                return self._create(directory, identity, bundle, config, console)
             except BaseException:
-                self._clear(folder, config)
+                self._clear(directory, config)
                 raise
 
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:
-        """Lock the runtime's root, so that no other process creates a folder in it meanwhile."""
+        """Lock the runtime's root, so that no other process creates a directory in it meanwhile."""
         with _opened(self._root, os.O_RDONLY) as root:
             fcntl.flock(root, fcntl.LOCK_EX)
             yield
 
-    def _is_left_over(self, folder: str) -> bool:
-        """Whether the process that made `folder` was killed before the container had a state."""
-        if os.path.exists(f"{folder}/{_STATE}"):
+    def _is_left_over(self, directory: str) -> bool:
+        """Whether the process that made `directory` was killed before the container had a state."""
+        if os.path.exists(f"{directory}/{_STATE}"):
             return False
-        with _opened(folder, os.O_RDONLY) as making:
+        with _opened(directory, os.O_RDONLY) as making:
             try:
                 fcntl.flock(making, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return False
         return True
 
-    def _clear_left_over(self, folder: str) -> None:
+    def _clear_left_over(self, directory: str) -> None:
         config: dict[str, Any] = {}
-        with contextlib.suppress(OSError, ValueError), open(f"{folder}/{_CONFIG}") as file:
+        with contextlib.suppress(OSError, ValueError), open(f"{directory}/{_CONFIG}") as file:
             config = json.load(file)
-        self._clear(folder, config)
+        self._clear(directory, config)
 
-    def _read_bundle(self, folder: str, bundle: str, identity: str) -> dict[str, Any]:
+    def _read_bundle(self, directory: str, bundle: str, identity: str) -> dict[str, Any]:
         with open(f"{bundle}/config.json") as file:
             given = json.load(file)
-        config = bundles.convert(given, bundle, identity, f"{folder}/{_FILTER}")
+        config = bundles.convert(given, bundle, identity, f"{directory}/{_FILTER}")
         with plan.refusing_wrong_fields():
             oci_hooks.check(config.get("hooks") or {})
         self._check_cgroup(config["linux"]["cgroupsPath"])
         if profile := config["linux"].get("seccomp"):
-            with open(f"{folder}/{_FILTER}", "wb") as file_:
+            with open(f"{directory}/{_FILTER}", "wb") as file_:
                 file_.write(seccomp_profile.compile_oci(profile))
-        with open(f"{folder}/{_CONFIG}", "w") as kept:
+        with open(f"{directory}/{_CONFIG}", "w") as kept:
             json.dump(config, kept)
         return config
 
@@ -151,7 +151,7 @@ class Containers:
                 raise RuntimeFailure(f"cgroup {path} has processes already: use an empty one")
 
     def _create(
-        self, folder: str, identity: str, bundle: str, config: dict[str, Any], console: Console
+        self, directory: str, identity: str, bundle: str, config: dict[str, Any], console: Console
     ) -> int:
         steps = plan.plan(config)
         if console.sockets:
@@ -160,13 +160,13 @@ class Containers:
             steps = steps._replace(process=process)
         if steps.process.tty and not console.socket:
             raise RuntimeFailure("process.terminal is true: give --console-socket")
-        os.mkfifo(f"{folder}/{_FIFO}", 0o600)
+        os.mkfifo(f"{directory}/{_FIFO}", 0o600)
         known = hooks_of(config)
         shown = bundles.state(identity, "creating", 0, bundle, notes_of(config))
         with contextlib.ExitStack() as stack:
             ready, go = _pipe(stack)
             report, reported = _pipe(stack)
-            start = stack.enter_context(_opened(f"{folder}/{_FIFO}", os.O_RDWR))
+            start = stack.enter_context(_opened(f"{directory}/{_FIFO}", os.O_RDWR))
             stdio = _stdio(stack, steps.process.tty, console.socket)
             preserved = console.preserved + console.sockets
             gate = oci_hooks.Gate(ready, start, known, shown, preserved)
@@ -180,7 +180,7 @@ class Containers:
             stack.callback(os.close, pidfd)
             os.close(reported)
             try:
-                self._save(folder, identity, bundle, pid)
+                self._save(directory, identity, bundle, pid)
                 _await(report, oci_hooks.MOUNTED)
                 oci_hooks.run(known, "prestart", shown | {"pid": pid})
                 oci_hooks.run(known, "createRuntime", shown | {"pid": pid})
@@ -198,27 +198,27 @@ class Containers:
                 raise
         return pid
 
-    def _save(self, folder: str, identity: str, bundle: str, pid: int) -> None:
+    def _save(self, directory: str, identity: str, bundle: str, pid: int) -> None:
         kept = RuntimeState(
             identity, bundle, pid, state_file.start_time(pid), state_file.boot_id(), time.time_ns()
         )
-        _write_whole(f"{folder}/{_STATE}", json.dumps(kept._asdict()))
+        _write_whole(f"{directory}/{_STATE}", json.dumps(kept._asdict()))
 
     def start(self, identity: str) -> list[str]:
         """Start a created container, and return the errors of its poststart hooks.
 
         Raises RuntimeFailure.
         """
-        kept, folder = self._kept(identity), self._folder(identity)
+        kept, directory = self._kept(identity), self._directory(identity)
         if self._status(kept) != "created":
             raise RuntimeFailure(f"container {identity} is {self._status(kept)}, not created")
         try:
-            fifo = os.open(f"{folder}/{_FIFO}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            fifo = os.open(f"{directory}/{_FIFO}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         except OSError:
             raise RuntimeFailure(f"container {identity} has ended before its start") from None
         os.write(fifo, b"s")
         os.close(fifo)
-        os.unlink(f"{folder}/{_FIFO}")
+        os.unlink(f"{directory}/{_FIFO}")
         config = self._config(identity)
         return oci_hooks.run_leniently(hooks_of(config), "poststart", self._shown(kept, config))
 
@@ -226,7 +226,7 @@ class Containers:
 
     def _kept(self, identity: str) -> RuntimeState:
         try:
-            with open(f"{self._folder(identity)}/{_STATE}") as file:
+            with open(f"{self._directory(identity)}/{_STATE}") as file:
                 return RuntimeState(**json.load(file))
         except FileNotFoundError:
             raise RuntimeFailure(f"container {identity} does not exist") from None
@@ -245,7 +245,7 @@ class Containers:
 
     def _config(self, identity: str) -> dict[str, Any]:
         try:
-            with open(f"{self._folder(identity)}/{_CONFIG}") as file:
+            with open(f"{self._directory(identity)}/{_CONFIG}") as file:
                 config: dict[str, Any] = json.load(file)
         except FileNotFoundError:
             raise RuntimeFailure(f"container {identity} does not exist") from None
@@ -262,7 +262,7 @@ class Containers:
     def _status(self, kept: RuntimeState) -> str:
         if not kept.lives:
             return "stopped"
-        if os.path.exists(f"{self._folder(kept.id)}/{_FIFO}"):
+        if os.path.exists(f"{self._directory(kept.id)}/{_FIFO}"):
             return "created"
         return "paused" if self._hierarchy.is_frozen(self.plan(kept.id).cgroup) else "running"
 
@@ -375,13 +375,13 @@ class Containers:
         Raises RuntimeFailure if the container runs or does not exist. With `force`, a running
         container is killed first, and it is no error if the container does not exist.
         """
-        folder = self._folder(identity)
-        if force and not os.path.exists(f"{folder}/{_STATE}"):
-            if os.path.exists(folder):
+        directory = self._directory(identity)
+        if force and not os.path.exists(f"{directory}/{_STATE}"):
+            if os.path.exists(directory):
                 with self._alone():
-                    if not self._is_left_over(folder):
+                    if not self._is_left_over(directory):
                         raise RuntimeFailure(f"container {identity} is being created; try again")
-                    self._clear_left_over(folder)
+                    self._clear_left_over(directory)
             return []
         kept = self._kept(identity)
         if kept.lives:
@@ -393,7 +393,7 @@ class Containers:
             self._kill(kept)
         config = self._config(identity)
         shown = self._shown(kept, config) | {"status": "stopped"}
-        self._clear(folder, config)
+        self._clear(directory, config)
         return oci_hooks.run_leniently(hooks_of(config), "poststop", shown)
 
     def _kill(self, kept: RuntimeState) -> None:
@@ -402,7 +402,7 @@ class Containers:
             if not select.select([pidfd], [], [], _GONE_S)[0]:
                 raise RuntimeFailure(f"container {kept.id} does not end")
 
-    def _clear(self, folder: str, config: dict[str, Any]) -> None:
+    def _clear(self, directory: str, config: dict[str, Any]) -> None:
         path = (config.get("linux") or {}).get("cgroupsPath")
         if path:
             deadline = time.monotonic() + _GONE_S
@@ -410,10 +410,10 @@ class Containers:
                 time.sleep(0.01)
             self._hierarchy.discard_empty(os.path.dirname(path))
         # Delete the state first. If this process is then killed, a new container can replace the
-        # folder.
+        # directory.
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(f"{folder}/{_STATE}")
-        shutil.rmtree(folder, ignore_errors=True)
+            os.unlink(f"{directory}/{_STATE}")
+        shutil.rmtree(directory, ignore_errors=True)
 
     def _remove(self, path: str) -> bool:
         with contextlib.suppress(FileNotFoundError):

@@ -271,7 +271,7 @@ def _any_of(values: tuple[int, ...]) -> bpf.Block:
 class FilterCache:
     """Stores each seccomp filter once, as a file.
 
-    The keeper (the process that starts containers and outlives the daemon) reads the files.
+    The shim (the process that starts containers and outlives the daemon) reads the files.
     """
 
     def __init__(self, directory: Path) -> None:

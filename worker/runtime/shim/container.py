@@ -1,6 +1,6 @@
-"""Defines the data that the keeper has about a container: its processes, stdio and record.
+"""Defines the data that the shim has about a container: its processes, stdio and record.
 
-The keeper is the process that starts containers and outlives the daemon.
+The shim is the process that starts containers and outlives the daemon.
 """
 
 import os
@@ -15,7 +15,7 @@ from worker.runtime.shim.handover import ContainerState, ProcessState
 
 
 class OperationError(Exception):
-    """Raised if the keeper process refuses a request of the daemon.
+    """Raised if the shim process refuses a request of the daemon.
 
     `code` is the exit code that the daemon reports for a failed start; 0 means none.
     """
@@ -26,7 +26,7 @@ class OperationError(Exception):
 
 
 class Process:
-    """A process whose end the keeper process waits for.
+    """A process whose end the shim process waits for.
 
     This is a container's first process, an exec, or another OCI runtime that starts a container.
     """
@@ -38,8 +38,8 @@ class Process:
         self.number = 0  # id of the request that waits for the start of this process
         self.session = 0  # id of the daemon connection that sent the request
         self.failure: exec.Failure | None = None
-        self.attempts = 0  # how often the keeper process has tried to get the process's exit code
-        self.mine = True  # False: not a child of this keeper process, so another process reaps it
+        self.attempts = 0  # how often the shim process has tried to get the process's exit code
+        self.mine = True  # False: not a child of this shim process, so another process reaps it
 
     def hand_over(self) -> ProcessState:
         return ProcessState(self.pid, self.pidfd, self.mine)
@@ -48,7 +48,7 @@ class Process:
 def taken_over(state: ProcessState) -> Process:
     """Return the process that `state` describes.
 
-    The keeper process stored `state` before its code was replaced.
+    The shim process stored `state` before its code was replaced.
     """
     process = Process(state.pid, state.pidfd)
     process.mine = state.mine
@@ -56,9 +56,9 @@ def taken_over(state: ProcessState) -> Process:
 
 
 class Container:
-    def __init__(self, identity: str, folder: str, stdio: relay.Relay) -> None:
+    def __init__(self, identity: str, directory: str, stdio: relay.Relay) -> None:
         self.id = identity
-        self.folder = folder
+        self.directory = directory
         self.relay = stdio
         self.process: Process | None = None
         self.record: state_file.Record | None = None
@@ -67,7 +67,7 @@ class Container:
         self.oom: tuple[int, ...] = ()
         # Number of processes killed for lack of memory, as last read (cgroup version 2).
         self.oom_count = 0
-        # How often the keeper process will still search the kernel's log for the killed process.
+        # How often the shim process will still search the kernel's log for the killed process.
         self.oom_looks = 0
         # Whether the kernel's log named the process that was last killed for lack of memory.
         self.oom_named = False

@@ -1,9 +1,9 @@
 """Starts containers through another OCI runtime (`--runtime crun`), and follows them.
 
-The keeper (the process that starts containers and outlives the daemon) forks a child. The child
+The shim (the process that starts containers and outlives the daemon) forks a child. The child
 mounts the container's root in its own mount namespace, so that the mount is not visible on the
-machine. Then it executes the runtime, which starts the container and exits. The keeper is a
-subreaper, so the container's first process now becomes a child of the keeper. The keeper follows
+machine. Then it executes the runtime, which starts the container and exits. The shim is a
+subreaper, so the container's first process now becomes a child of the shim. The shim follows
 this process as in all other containers. Execs are started by the built-in runtime.
 """
 
@@ -28,7 +28,7 @@ from worker.runtime.shim.container import ChildPipes, Container, Process
 from worker.runtime.shim.server import DaemonConnection
 from worker.runtime.shim.supervisor import Supervisor
 
-FOLDER = "oci"  # folder in the container's folder, for the bundle and the runtime's files
+DIRECTORY = "oci"  # directory in the container's directory, for the bundle and the runtime's files
 _PID, _LOG, _CONFIG = "pid", "log", "config.json"
 _STRAYS_S = 5.0
 _VERSION = "1.0.2"
@@ -45,7 +45,7 @@ def configuration(
 
     Shoal's annotations are removed, and so are capabilities that are not in `available`. The user
     is written as a number. If the container has no limit of open files, it gets the limit
-    `open_files`, because it would otherwise inherit the higher limit of the keeper process.
+    `open_files`, because it would otherwise inherit the higher limit of the shim process.
     """
     mounts = [
         mount | {"options": [word for word in mount.get("options") or () if word != "idmap"]}
@@ -145,22 +145,22 @@ class ExternalRuntime:
         """Start a container through its runtime.
 
         The runtime is executed when the container's network is ready. The pipe `connected` reports
-        this; -1 means that the network is ready already. When the runtime has ended, the keeper
+        this; -1 means that the network is ready already. When the runtime has ended, the shim
         process answers the request `number`.
         """
-        folder = f"{container.folder}/{FOLDER}"
-        _remove(folder)
-        os.mkdir(folder, 0o700)
+        directory = f"{container.directory}/{DIRECTORY}"
+        _remove(directory)
+        os.mkdir(directory, 0o700)
         self._delete_state(container.id, steps.runtime)
         console = self._listen(container) if steps.process.tty else ""
         ends = ChildPipes()
         try:
-            command = self._command(steps.runtime, container.id, folder, console)
+            command = self._command(steps.runtime, container.id, directory, console)
             report, reported = ends.pipe()
-            keeper, files = os.getpid(), self._launcher.open_files
+            shim, files = os.getpid(), self._launcher.open_files
             pid, pidfd = self._launcher.run_in_child(
                 lambda: _execute_runtime(
-                    container.folder, steps, stdio, command, connected, keeper, files
+                    container.directory, steps, stdio, command, connected, shim, files
                 ),
                 reported,
             )
@@ -174,11 +174,11 @@ class ExternalRuntime:
         starter.number, starter.session = number, self._link.session
         container.process = starter
         self._reactor.watch(pidfd, READ, lambda _: self._done(container, steps))
-        # If this keeper process is killed, the next one uses this record to look for the container.
+        # If this shim process is killed, the next one uses this record to look for the container.
         try:
             born = state_file.start_time(pid)
             begun = state_file.Record(pid, born, state_file.boot_id(), time.time_ns())
-            state_file.save(container.folder, begun)
+            state_file.save(container.directory, begun)
         except OSError as error:
             starter.failure = exec.Failure(128, f"cannot write its record: {error.strerror}")
             signal.pidfd_send_signal(pidfd, signal.SIGKILL)
@@ -234,10 +234,10 @@ class ExternalRuntime:
         os.makedirs(root, mode=0o700, exist_ok=True)
         return root
 
-    def _command(self, runtime: str, identity: str, folder: str, console: str) -> list[str]:
+    def _command(self, runtime: str, identity: str, directory: str, console: str) -> list[str]:
         words = [runtime, "--root", self._root(runtime)]
-        words += ["--log", f"{folder}/{_LOG}", "--log-format", "json"]
-        words += ["run", "--detach", "--bundle", folder, "--pid-file", f"{folder}/{_PID}"]
+        words += ["--log", f"{directory}/{_LOG}", "--log-format", "json"]
+        words += ["run", "--detach", "--bundle", directory, "--pid-file", f"{directory}/{_PID}"]
         if console:
             words += ["--console-socket", console]
         return [*words, identity]
@@ -254,13 +254,13 @@ class ExternalRuntime:
         failure = starter.failure or exec.failure(os.read(starter.report, 4096))
         os.close(starter.report)
         starter.report = -1
-        folder = f"{container.folder}/{FOLDER}"
+        directory = f"{container.directory}/{DIRECTORY}"
         if failure is None and os.waitstatus_to_exitcode(status[1]) != 0:
-            failure = reported_failure(_text(f"{folder}/{_LOG}"))
+            failure = reported_failure(_text(f"{directory}/{_LOG}"))
         process = None
         if failure is None:
             try:
-                process = _open(f"{folder}/{_PID}")
+                process = _open(f"{directory}/{_PID}")
             except (ValueError, FileNotFoundError, ProcessLookupError):
                 failure = exec.Failure(128, "the runtime started no process")
             except OSError as error:
@@ -286,7 +286,7 @@ class ExternalRuntime:
 
         def told() -> None:
             container.process = None
-            state_file.forget(container.folder)
+            state_file.forget(container.directory)
             self._supervisor.kill_all(container)  # the runtime may have failed to do that
             container.relay.finish()
             self._supervisor.leave_cgroup(container)
@@ -306,7 +306,7 @@ class ExternalRuntime:
     def discard(self, identity: str, steps: Plan) -> None:
         """Delete what the runtime has stored about a container that has ended.
 
-        This is needed if the container ended while no keeper process ran.
+        This is needed if the container ended while no shim process ran.
         """
         with contextlib.suppress(OSError):
             self._delete_state(identity, steps.runtime)
@@ -314,7 +314,7 @@ class ExternalRuntime:
     def _delete_state(self, identity: str, runtime: str) -> None:
         """Delete what the runtime has stored about an earlier start of the container.
 
-        Such data remains if the keeper process was killed.
+        Such data remains if the shim process was killed.
         """
         left = f"{self._root(runtime)}/{identity}"
         if os.path.isdir(left):
@@ -351,47 +351,47 @@ class ExternalRuntime:
             os.close(null)
 
     def _reap_strays(self) -> None:
-        """Reap orphans regularly. As a subreaper, the keeper process becomes their parent."""
+        """Reap orphans regularly. As a subreaper, the shim process becomes their parent."""
         # During a start, a dead child may be the first process of the new container.
         if not self._supervisor.is_starting:
             self._supervisor.reap_strays(self._tools)
         self._reactor.later(_STRAYS_S, self._reap_strays)
 
 
-def _remove(folder: str) -> None:
+def _remove(directory: str) -> None:
     import shutil  # imported only if another runtime is used, because it needs 0.5 MB
 
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
 
 
 def find_left(container: Container, cgroup_pids: list[int]) -> state_file.Record | None:
-    """Return a record for a container whose keeper process died during the container's start.
+    """Return a record for a container whose shim process died during the container's start.
 
     Return None if the runtime has stored no process id, or if that process has ended.
     """
     with contextlib.suppress(ValueError, OSError):
-        pid = int(_text(f"{container.folder}/{FOLDER}/{_PID}"))
+        pid = int(_text(f"{container.directory}/{DIRECTORY}/{_PID}"))
         if pid in cgroup_pids:
             return state_file.Record(pid, state_file.start_time(pid), state_file.boot_id(), 0)
     return None
 
 
 def _execute_runtime(
-    folder: str,
+    directory: str,
     steps: Plan,
     stdio: container_init.Stdio,
     command: list[str],
     connected: int,
-    keeper: int,
+    shim: int,
     open_files: tuple[int, int],
 ) -> None:
     """Mount the container's root where only the runtime sees it, and execute the runtime.
 
-    This runs in a child of the keeper process. If the keeper process dies, the kernel also kills
-    the runtime, which could otherwise start a container that the next keeper process does not know.
+    This runs in a child of the shim process. If the shim process dies, the kernel also kills
+    the runtime, which could otherwise start a container that the next shim process does not know.
     """
     sc.prctl(sc.PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != keeper:
+    if os.getppid() != shim:
         os._exit(1)
     os.setsid()
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -406,14 +406,14 @@ def _execute_runtime(
         sc.unmount("/sys/fs/cgroup/unified", sc.MNT_DETACH)
     mounts.prepare_root(steps)
     account = process_setup.account_in(steps.process, steps.root)
-    with open(f"{folder}/config.json") as file:
+    with open(f"{directory}/config.json") as file:
         config = configuration(
             json.load(file), account, process_setup.available_names(), open_files
         )
-    external_mounts.prepare(config, steps, sources, f"{folder}/{FOLDER}")
-    with open(f"{folder}/{FOLDER}/{_CONFIG}", "w") as file:
+    external_mounts.prepare(config, steps, sources, f"{directory}/{DIRECTORY}")
+    with open(f"{directory}/{DIRECTORY}/{_CONFIG}", "w") as file:
         json.dump(config, file)
-    if config["process"].get("oomScoreAdj") == 0:  # crun 1.8 would keep that of the keeper
+    if config["process"].get("oomScoreAdj") == 0:  # crun 1.8 would keep that of the shim
         with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
             file.write("0")
     if connected >= 0:
@@ -426,7 +426,7 @@ def _execute_runtime(
 def _open(pid_file: str) -> Process:
     """Return the process whose id is in a file. Raises ValueError, OSError.
 
-    The process is a child of the keeper process by now, and may be dead.
+    The process is a child of the shim process by now, and may be dead.
     """
     with open(pid_file) as file:
         pid = int(file.read(32))

@@ -1,12 +1,12 @@
-"""Defines the state that the keeper process passes to its own new code, as JSON.
+"""Defines the state that the shim process passes to its own new code, as JSON.
 
-The keeper starts containers and outlives the daemon. After an upgrade, it executes its new code.
+The shim starts containers and outlives the daemon. After an upgrade, it executes its new code.
 Descriptors are passed as numbers, because the new code runs in the same process. The code that
 reads the state may be of a later release than the code that wrote it:
 
 - A new field has a default; readers ignore fields that they do not know.
 - If the meaning of a field changes, or a new field must not be ignored, VERSION grows. Code that
-  does not know a version refuses it, and the keeper continues with its old code.
+  does not know a version refuses it, and the shim continues with its old code.
 """
 
 import json
@@ -19,7 +19,7 @@ VERSION = 1
 
 
 class UnknownVersion(ValueError):
-    """Raised if the state of the keeper process has a version that this release does not know."""
+    """Raised if the state of the shim process has a version that this release does not know."""
 
 
 class Output(NamedTuple):
@@ -65,7 +65,7 @@ class StdioState(NamedTuple):
 class ProcessState(NamedTuple):
     pid: int
     pidfd: int
-    mine: bool = True  # False: its parent is another process, not this keeper process
+    mine: bool = True  # False: its parent is another process, not this shim process
 
 
 class ContainerState(NamedTuple):
@@ -84,20 +84,20 @@ class ContainerState(NamedTuple):
     oom_told: bool = False
 
 
-class KeeperState(NamedTuple):
+class ShimState(NamedTuple):
     run_dir: str
-    directory: str  # the folder that has the containers' folders
+    directory: str  # the directory that has the containers' directories
     cgroup_root: str
     open_files: int
     lock: int
     server: int  # the socket that daemons connect to
-    # Whether orphans become children of the keeper process, because another OCI runtime was used.
+    # Whether orphans become children of the shim process, because another OCI runtime was used.
     subreaper: bool = False
     containers: tuple[ContainerState, ...] = ()
 
 
-def encode(state: KeeperState) -> bytes:
-    """Return the `state` of the keeper process as JSON. Does no I/O."""
+def encode(state: ShimState) -> bytes:
+    """Return the `state` of the shim process as JSON. Does no I/O."""
     fields = {"version": VERSION, **_plain(state)}
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
 
@@ -116,8 +116,8 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def decode(data: bytes) -> KeeperState:
-    """Return the state of the keeper process (the parent of all containers) from its JSON text.
+def decode(data: bytes) -> ShimState:
+    """Return the state of the shim process (the parent of all containers) from its JSON text.
 
     Does no I/O. `encode` has written the text, perhaps in another release.
     Raises UnknownVersion, or ValueError if the text has another format.
@@ -127,11 +127,11 @@ def decode(data: bytes) -> KeeperState:
         version = fields["version"]
         if version > VERSION:
             raise UnknownVersion(
-                f"the keeper's state has version {version}, and this release knows {VERSION}"
+                f"the shim's state has version {version}, and this release knows {VERSION}"
             )
-        state: KeeperState = _read(KeeperState, fields)
+        state: ShimState = _read(ShimState, fields)
     except (LookupError, TypeError, RecursionError) as error:
-        raise ValueError(f"the keeper's state has an unknown format: {error!r}") from error
+        raise ValueError(f"the shim's state has an unknown format: {error!r}") from error
     return state
 
 
@@ -139,7 +139,7 @@ def _read(kind: Any, value: Any) -> Any:
     """Undo `_plain` for a value of the type `kind`. Raises TypeError, ValueError.
 
     Each type is checked, because a state that is refused now leaves the old code running. An error
-    after the change would end the keeper process.
+    after the change would end the shim process.
     """
     parts = get_args(kind)
     if type(None) in parts:
@@ -158,8 +158,8 @@ def _read(kind: Any, value: Any) -> Any:
     return value
 
 
-def descriptors(state: KeeperState) -> list[int]:
-    """Return the descriptors that must stay open when the code of the keeper process is replaced.
+def descriptors(state: ShimState) -> list[int]:
+    """Return the descriptors that must stay open when the code of the shim process is replaced.
 
     Does no I/O.
     """

@@ -1,10 +1,10 @@
 """Compresses the rotated log files of containers whose log options ask for it.
 
-The keeper (the process that starts containers and outlives the daemon) forks a child, which
-compresses one file at a time into a temporary file. The keeper then replaces the original file by
-the compressed one. The child does not do this itself, because the keeper may have renamed the
+The shim (the process that starts containers and outlives the daemon) forks a child, which
+compresses one file at a time into a temporary file. The shim then replaces the original file by
+the compressed one. The child does not do this itself, because the shim may have renamed the
 original file meanwhile. Work that fails or is interrupted is repeated after the next rotation, or
-when the keeper opens the log again.
+when the shim opens the log again.
 """
 
 import contextlib
@@ -89,7 +89,7 @@ class LogCompressor:
                 raise OSError("the child has failed")
             replace(work.log, work.source)
         except OSError:
-            # Remove the log from the queue. Otherwise, the keeper process would try again
+            # Remove the log from the queue. Otherwise, the shim process would try again
             # immediately, forever.
             self._waiting.pop(work.log, None)
         discard(work.log)
@@ -99,7 +99,7 @@ class LogCompressor:
 
 
 def discard(log: str) -> None:
-    """Remove the log's temporary file, which a killed keeper process may have left."""
+    """Remove the log's temporary file, which a killed shim process may have left."""
     with contextlib.suppress(OSError):
         os.unlink(_temporary(log))
 
@@ -150,12 +150,12 @@ def _compress(source: int, target: int) -> NoReturn:
     """Compress `source` into `target`, and exit this process. Runs in the child."""
     code = 1
     try:
-        # This also closes the lock file of the keeper process. Otherwise, no new keeper process
+        # This also closes the lock file of the shim process. Otherwise, no new shim process
         # could start until this child has ended.
         sc.close_all_but(source, target)
         sc.set_name("shoal-packer")
         os.nice(19)
-        import zlib  # imported in the child only, to keep the keeper process small
+        import zlib  # imported in the child only, to keep the shim process small
 
         packer = zlib.compressobj(wbits=_GZIP)
         with open(target, "wb") as file:

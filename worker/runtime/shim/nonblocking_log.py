@@ -1,6 +1,6 @@
 """Writes the logs of containers that have the log option `mode=non-blocking`.
 
-These containers do not wait for a full disk, and rarely for a slow one. One process, the keeper,
+These containers do not wait for a full disk, and rarely for a slow one. One process, the shim,
 writes the logs of all containers.
 """
 
@@ -71,7 +71,7 @@ class NonBlockingLog:
     def widen(self, pipe: int) -> None:
         """Enlarge the buffer of the container's `pipe`.
 
-        So the container need not wait while the keeper process writes the logs of other containers.
+        So the container need not wait while the shim process writes the logs of other containers.
         """
         with contextlib.suppress(OSError):  # it is a terminal, or the machine refuses this size
             fcntl.fcntl(pipe, _F_SETPIPE_SZ, min(self._size, WIDEST))

@@ -1,6 +1,6 @@
 """Finds out from the kernel's log which processes were killed for lack of memory.
 
-This module uses only the standard library, because the keeper (the process that starts containers
+This module uses only the standard library, because the shim (the process that starts containers
 and outlives the daemon) imports it.
 """
 

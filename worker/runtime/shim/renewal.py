@@ -1,9 +1,9 @@
-"""Replaces the code of the keeper process while it runs: the process executes the new code.
+"""Replaces the code of the shim process while it runs: the process executes the new code.
 
-The keeper starts containers and outlives the daemon. Its new code is first tested in a child, which
-reads the keeper's state and exits. If that fails, the keeper continues with its old code. The state
-is passed in a file in memory. If the keeper is killed during the change, the next keeper restores
-the state from the containers' folders.
+The shim starts containers and outlives the daemon. Its new code is first tested in a child, which
+reads the shim's state and exits. If that fails, the shim continues with its old code. The state
+is passed in a file in memory. If the shim is killed during the change, the next shim restores
+the state from the containers' directories.
 """
 
 import os
@@ -14,10 +14,10 @@ from worker.runtime import syscalls as sc
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import handover
 
-# Argument for the newly installed code: only read the state of the keeper process, or continue with
+# Argument for the newly installed code: only read the state of the shim process, or continue with
 # this state.
 CHECK, TAKE_OVER = "check", "take-over"
-# After this many seconds, the child that tests the newly installed code is killed, and the keeper
+# After this many seconds, the child that tests the newly installed code is killed, and the shim
 # process continues with its present code.
 _CHECK_S = 20.0
 _QUIET_RETRY_S = 0.01
@@ -37,39 +37,39 @@ class Program(NamedTuple):
 
 
 class Renewable(Protocol):
-    """The methods of the keeper process that a renewal calls."""
+    """The methods of the shim process that a renewal calls."""
 
     def is_quiet(self) -> bool:
-        """Whether the keeper process can change to the newly installed code now."""
+        """Whether the shim process can change to the newly installed code now."""
 
-    def hand_over(self) -> handover.KeeperState:
+    def hand_over(self) -> handover.ShimState:
         """Return the state with which the newly installed code continues."""
 
     def stop_work(self) -> None:
-        """Stop work that cannot continue after the code of the keeper process is replaced."""
+        """Stop work that cannot continue after the code of the shim process is replaced."""
 
     def report_refusal(self, reason: str) -> None:
-        """Tell the daemon the `reason` why the keeper process continues with its present code."""
+        """Tell the daemon the `reason` why the shim process continues with its present code."""
 
 
 class Renewal:
-    """One attempt to replace the code of the keeper process."""
+    """One attempt to replace the code of the shim process."""
 
-    def __init__(self, reactor: Reactor, program: Program, keeper: Renewable) -> None:
+    def __init__(self, reactor: Reactor, program: Program, shim: Renewable) -> None:
         self._reactor = reactor
         self._program = program
-        self._keeper = keeper
+        self._shim = shim
         self._path = f"/proc/self/fd/{program.binary}"
         self._child = -1  # pidfd of the child that tests the newly installed code
 
     def begin(self) -> None:
         """Start a child that tests the newly installed code.
 
-        If the test succeeds, the keeper process changes to this code at the next moment in which
+        If the test succeeds, the shim process changes to this code at the next moment in which
         `is_quiet` allows it, or gives up after some seconds without such a moment.
         """
         told = os.memfd_create("keeper-check")
-        state = _in_memory(self._keeper.hand_over())
+        state = _in_memory(self._shim.hand_over())
         command = [*self._program.arguments, CHECK, str(state)]
         output = [(os.POSIX_SPAWN_DUP2, told, fd) for fd in (1, 2)]
         try:
@@ -102,7 +102,7 @@ class Renewal:
             self._refuse(text.rpartition("\n")[2] or f"the new code ended with code {code}")
 
     def _execute_when_quiet(self, attempts: int) -> None:
-        if self._keeper.is_quiet():
+        if self._shim.is_quiet():
             try:
                 self._execute()
             except OSError as error:
@@ -115,8 +115,8 @@ class Renewal:
 
     def _execute(self) -> NoReturn:
         """Replace this process's program by the newly installed code. Raises OSError."""
-        self._keeper.stop_work()
-        state = self._keeper.hand_over()
+        self._shim.stop_work()
+        state = self._shim.hand_over()
         inherited, data = handover.descriptors(state), _in_memory(state)
         try:
             for fd in inherited:
@@ -131,10 +131,10 @@ class Renewal:
 
     def _refuse(self, reason: str) -> None:
         os.close(self._program.binary)
-        self._keeper.report_refusal(reason)
+        self._shim.report_refusal(reason)
 
 
-def _in_memory(state: handover.KeeperState) -> int:
+def _in_memory(state: handover.ShimState) -> int:
     """Write `state` to a file in memory, and return the file's descriptor.
 
     An executed program inherits the descriptor.
@@ -145,6 +145,6 @@ def _in_memory(state: handover.KeeperState) -> int:
     return fd
 
 
-def read(fd: int) -> handover.KeeperState:
+def read(fd: int) -> handover.ShimState:
     """Return the state in a file that `_in_memory` has written. Raises ValueError."""
     return handover.decode(os.pread(fd, os.fstat(fd).st_size, 0))

@@ -1,6 +1,6 @@
-"""Takes over the containers of an earlier keeper process when a new one starts.
+"""Takes over the containers of an earlier shim process when a new one starts.
 
-The keeper is the process that starts containers and outlives the daemon.
+The shim is the process that starts containers and outlives the daemon.
 """
 
 import contextlib
@@ -22,9 +22,9 @@ from worker.runtime.shim.unwritten_output import UnwrittenOutput
 _NO_LIMIT = Log(max_size=0, max_files=1, compress=False, buffer=0)
 
 
-def read_plan(folder: str) -> Plan:
+def read_plan(directory: str) -> Plan:
     """Return the plan in the container's configuration file. Raises OSError, ValueError."""
-    with open(f"{folder}/config.json") as file, oci_plan.refusing_wrong_fields():
+    with open(f"{directory}/config.json") as file, oci_plan.refusing_wrong_fields():
         return oci_plan.plan(json.load(file))
 
 
@@ -40,27 +40,27 @@ def open_log(container: Container, log: Log | None, packer: log_compression.LogC
     if log is None:
         container.relay.log_to(None)
         return
-    path = f"{container.folder}/{logfile.NAME}"
+    path = f"{container.directory}/{logfile.NAME}"
 
     def pack() -> None:
         if log.compress:
             packer.add(path)
 
     container.relay.log_to(logfile.Writer(path, log.max_size, log.max_files, pack), log.buffer)
-    pack()  # compress rotated files that an earlier keeper process has not compressed
+    pack()  # compress rotated files that an earlier shim process has not compressed
 
 
 def write_left(directory: str, unlogged: UnwrittenOutput) -> None:
-    """Log the output that a killed keeper process has read from a container, but not logged."""
+    """Log the output that a killed shim process has read from a container, but not logged."""
     left = unlogged.left
     if left is None:
         return
-    folder = f"{directory}/{left.container}"
+    own = f"{directory}/{left.container}"
     with contextlib.suppress(OSError):
-        steps, path = _known_plan(folder), f"{folder}/{logfile.NAME}"
+        steps, path = _known_plan(own), f"{own}/{logfile.NAME}"
         log = _NO_LIMIT if steps is None else steps.log
         if log is not None:
-            # The earlier keeper process may have written a part of the output, or all of it.
+            # The earlier shim process may have written a part of the output, or all of it.
             missing = logfile.unwritten(path, left.data, left.time_ns, log.max_size)
             with contextlib.closing(logfile.Writer(path, log.max_size, log.max_files)) as writer:
                 for time_ns, piece in missing:
@@ -92,11 +92,11 @@ def _adopt(
     others: Callable[[], ExternalRuntime],
     packer: log_compression.LogCompressor,
 ) -> None:
-    steps = _known_plan(container.folder)
+    steps = _known_plan(container.directory)
     if steps is not None:
         set_from_plan(container, steps)
-    missing = not os.path.lexists(f"{container.folder}/{state_file.NAME}")
-    kept = container.record = state_file.load(container.folder)
+    missing = not os.path.lexists(f"{container.directory}/{state_file.NAME}")
+    kept = container.record = state_file.load(container.directory)
     unsure = steps is None or (kept is not None and state_file.lives(kept))
     if unsure and not supervisor.pids(container):
         container.cgroup = supervisor.find_cgroup(container) or container.cgroup
@@ -117,14 +117,14 @@ def _adopt(
         _adopt_dead(supervisor, container, kept)
 
 
-def _known_plan(folder: str) -> Plan | None:
+def _known_plan(directory: str) -> Plan | None:
     """Return the container's plan; None if its configuration cannot be read."""
     try:
-        return read_plan(folder)
+        return read_plan(directory)
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
-        state_file.say(f"cannot read {folder}/config.json: {error}")
+        state_file.say(f"cannot read {directory}/config.json: {error}")
         return None
 
 
@@ -133,7 +133,7 @@ def _corrected(
 ) -> state_file.Record:
     """Return the record of a container whose first process is `process`.
 
-    If the last keeper's record is wrong, it is corrected, and stored again.
+    If the last shim's record is wrong, it is corrected, and stored again.
     """
     boot_id = state_file.boot_id()
     right = (kept or state_file.Record(0, 0, "", 0))._replace(
@@ -145,16 +145,16 @@ def _corrected(
     )
     if right != kept:
         container.record = right
-        # If the disk is full, the next keeper process will correct the record again.
+        # If the disk is full, the next shim process will correct the record again.
         with contextlib.suppress(OSError):
-            state_file.save(container.folder, right)
+            state_file.save(container.directory, right)
     return right
 
 
 def _discard_begun(supervisor: Supervisor, container: Container) -> None:
     """Kill a container that has no record, and remove its cgroup.
 
-    This is needed if the keeper process was killed before it stored the record.
+    This is needed if the shim process was killed before it stored the record.
     """
     if container.cgroup:
         supervisor.kill_all(container)
@@ -180,8 +180,8 @@ def _adopt_foreign(
         kept = find_left(container, supervisor.pids(container)) or kept
         container.record = kept
     if kept is not None and supervisor.contains(container, kept.pid):
-        with contextlib.suppress(OSError):  # the next keeper process will find the process again
-            state_file.save(container.folder, kept)
+        with contextlib.suppress(OSError):  # the next shim process will find the process again
+            state_file.save(container.directory, kept)
         others.adopt(container, steps.runtime)
     else:
         others.discard(container.id, steps)
@@ -206,12 +206,12 @@ def _adopt_living(
     process.mine = False
     container.process = process
     try:
-        logfile.repair(f"{container.folder}/{logfile.NAME}")
+        logfile.repair(f"{container.directory}/{logfile.NAME}")
         open_log(container, _NO_LIMIT if steps is None else steps.log, packer)
     except OSError as error:  # an error of the disk must not end the container
         state_file.say(f"the output of container {container.id} is lost: {error}")
     if steps is None or not steps.process.tty:
-        container.relay.connect(stdio.open_fifos(container.folder))
+        container.relay.connect(stdio.open_fifos(container.directory))
     if steps is not None:
         with contextlib.suppress(OSError):
             supervisor.watch_oom(container, steps)
@@ -220,18 +220,18 @@ def _adopt_living(
 
 
 def _adopt_dead(supervisor: Supervisor, container: Container, kept: state_file.Record) -> None:
-    """Record the end of a container that ended while no keeper process ran, and remove its cgroup.
+    """Record the end of a container that ended while no shim process ran, and remove its cgroup.
 
     Processes that are left in the cgroup are killed. Output that was still in the container's pipes
     is lost.
     """
     with contextlib.suppress(OSError):  # readers of the log skip damaged parts
-        logfile.repair(f"{container.folder}/{logfile.NAME}")
+        logfile.repair(f"{container.directory}/{logfile.NAME}")
     if not kept.finished_ns:
         oom = supervisor.oom_kills(container) > 0
         container.record = kept._replace(finished_ns=time.time_ns(), oom_killed=oom)
         with contextlib.suppress(OSError):  # if the disk is full, the end is still reported
-            state_file.save(container.folder, container.record)
+            state_file.save(container.directory, container.record)
     if container.cgroup:
         # Some of the container's processes may still run, if a runtime did not finish the start, or
         # if the container has no pid namespace of its own.

@@ -1,6 +1,6 @@
-"""The connection between the daemon and the keeper, on the keeper's side.
+"""The connection between the daemon and the shim, on the shim's side.
 
-The keeper is the process that starts containers. It outlives the daemon, which may disconnect and
+The shim is the process that starts containers. It outlives the daemon, which may disconnect and
 connect again.
 """
 

@@ -1,13 +1,13 @@
-"""The keeper: the process that starts the containers of a daemon, and outlives the daemon.
+"""The shim: the process that starts the containers of a daemon, and outlives the daemon.
 
-The keeper has one thread, and needs no third-party packages. It holds the stdio of containers,
+The shim has one thread, and needs no third-party packages. It holds the stdio of containers,
 writes their logs and reaps them. It reports to the daemon through the socket RUN_DIR/keeper.sock,
-and continues while no daemon runs. Each container has a folder below CONTAINERS_DIR. The folder
-contains the container's config.json, and the record and the log that the keeper writes. The keeper
-exits if no container runs, and the daemon has said goodbye or has been away for some time.
+and continues while no daemon runs. Each container has a directory below CONTAINERS_DIR. The
+directory contains the container's config.json, and the record and the log that the shim writes. The
+shim exits if no container runs, and the daemon has said goodbye or has been away for some time.
 
-A daemon of a later release makes the keeper continue with the code of that release (`renewal.py`).
-The files of its old code may be missing by then, so the keeper imports all its own modules at its
+A daemon of a later release makes the shim continue with the code of that release (`renewal.py`).
+The files of its old code may be missing by then, so the shim imports all its own modules at its
 start.
 
 A request is a JSON object with the members `op` (the operation) and `n` (a number). Its reply has
@@ -31,13 +31,13 @@ from worker.runtime.shim import renewal, restore
 from worker.runtime.shim import stdio as relay
 from worker.runtime.shim.container import ChildPipes, Container, OperationError, Process
 from worker.runtime.shim.external_runtime import ExternalRuntime
-from worker.runtime.shim.handover import ContainerState, KeeperState
+from worker.runtime.shim.handover import ContainerState, ShimState
 from worker.runtime.shim.log_compression import LogCompressor
 from worker.runtime.shim.server import DaemonConnection
 from worker.runtime.shim.supervisor import Supervisor
 from worker.runtime.shim.unwritten_output import UnwrittenOutput
 
-# While no daemon is connected, the keeper process checks at this interval, in seconds, whether a
+# While no daemon is connected, the shim process checks at this interval, in seconds, whether a
 # container runs. If none does, it exits.
 _LONELY_S = 20.0
 # After a container's start, wait this many seconds before a child is forked for the next start,
@@ -49,16 +49,16 @@ _BREAK_OFF_S = 5.0  # together less than the daemon waits for an answer
 _STRAYS_S = 1.0  # this many seconds after a renewal, reap the children that were killed for it
 
 
-class Keeper:
+class Shim:
     """Carries out the daemon's requests.
 
     The attribute `_link` receives the requests, and `_supervisor` follows the processes.
     """
 
-    def __init__(self, state: KeeperState, code: str) -> None:
-        """Prepare a keeper process. Raises OSError.
+    def __init__(self, state: ShimState, code: str) -> None:
+        """Prepare a shim process. Raises OSError.
 
-        `code` is the version of the keeper's code (see `shim_version.py`).
+        `code` is the version of the shim's code (see `shim_version.py`).
         """
         self._given = state
         self._code = code
@@ -78,13 +78,13 @@ class Keeper:
         self._waiting_viewers: dict[str, relay.Relay] = {}
         # Containers with new output that was not reported to the daemon yet.
         self._grown: set[str] = set()
-        # Folder of the last started container, until the keeper process prepares for the next one.
+        # Directory of the last started container, until the shim process prepares for the next one.
         self._started = ""
         # Number and session of the last request for a renewal; None if none is in progress.
         self._renewal_asked: tuple[int, int] | None = None
 
     def adopt(self) -> None:
-        """Continue to follow the containers of a keeper process that has ended."""
+        """Continue to follow the containers of a shim process that has ended."""
         restore.write_left(self._directory, self._unlogged)
         restore.adopt_all(
             self._directory, self._supervisor, self._new_relay, self._others, self._packer
@@ -112,7 +112,7 @@ class Keeper:
         self._supervisor.resume(container)
 
     def run(self) -> None:
-        """Serve the daemon until no container runs and no daemon needs this keeper process."""
+        """Serve the daemon until no container runs and no daemon needs this shim process."""
         self._link.open()
         self._reactor.later(_LONELY_S, self._check_lonely)
         self._reactor.run(self._after_turn)
@@ -124,7 +124,7 @@ class Keeper:
         op = request.get("op", "")
         action: Callable[..., dict[str, Any] | None] | None = getattr(self, f"op_{op}", None)
         if action is None:
-            raise OperationError(f"the keeper knows no operation {op!r}")
+            raise OperationError(f"the shim knows no operation {op!r}")
         return action(request, fds)
 
     def _on_daemon_gone(self) -> None:
@@ -137,18 +137,18 @@ class Keeper:
             self._link.send({"event": "log", "container": identity})
         self._grown.clear()
         if self._started and not self._supervisor.is_starting:
-            folder, self._started = self._started, ""
-            self._reactor.later(_ANSWERED_S, lambda: self._get_ready(folder))
+            directory, self._started = self._started, ""
+            self._reactor.later(_ANSWERED_S, lambda: self._get_ready(directory))
         if self._link.left and self._supervisor.idle:
             self._reactor.running = False
 
-    def _get_ready(self, folder: str) -> None:
-        """Do some work of the next start in advance. `folder` is that of the last container."""
+    def _get_ready(self, directory: str) -> None:
+        """Do some work of the next start in advance. `directory` is that of the last container."""
         self._launcher.replenish(self._reactor)
         with contextlib.suppress(OSError, ValueError):
             # Write to the memory pages that a start writes to, so that the kernel copies them now,
             # and not during the start.
-            restore.read_plan(folder)
+            restore.read_plan(directory)
 
     def _check_lonely(self) -> None:
         if self._link.connected:
@@ -164,7 +164,7 @@ class Keeper:
         return {"pid": os.getpid(), "cgroup": self._hierarchy.version, "code": self._code}
 
     def op_renew(self, request: dict[str, Any], fds: list[int]) -> None:
-        """Replace the code of the keeper process.
+        """Replace the code of the shim process.
 
         `program`: the arguments for the new code. Descriptor: the file to execute. The connection
         closes when the new code begins, and the daemon connects again. There is a reply only if
@@ -180,7 +180,7 @@ class Keeper:
     def op_bye(self, request: dict[str, Any], fds: list[int]) -> dict[str, Any]:
         """Note that the daemon stops as planned.
 
-        The keeper process then exits as soon as no container runs, unless a daemon connects again.
+        The shim process then exits as soon as no container runs, unless a daemon connects again.
         """
         self._link.left = True
         return {}
@@ -189,7 +189,7 @@ class Keeper:
         """Send a `container` event for each container, and then the reply.
 
         Containers whose end the daemon has confirmed are left out. If an earlier daemon has started
-        a container that is not running yet, the keeper process waits up to 10 seconds, because the
+        a container that is not running yet, the shim process waits up to 10 seconds, because the
         start may still fail. After that, it breaks off the starts of other runtimes, because they
         have no process yet that it could list.
         """
@@ -219,15 +219,15 @@ class Keeper:
         present = self._containers.get(identity)
         if present is not None and present.process is not None:
             raise OperationError(f"container {identity} is running already")
-        folder = f"{self._directory}/{identity}"
-        steps = restore.read_plan(folder)
+        directory = f"{self._directory}/{identity}"
+        steps = restore.read_plan(directory)
         self._check_required(steps)
         # A client may have attached before the start.
         stdio = self._waiting_viewers.pop(identity, None) or self._new_relay(identity)
-        container = Container(identity, folder, stdio)
+        container = Container(identity, directory, stdio)
         restore.set_from_plan(container, steps)
         self._containers[identity] = container
-        self._started = folder
+        self._started = directory
         try:
             self._start(container, steps, request["n"], fds[0] if fds else -1)
         except Exception:
@@ -310,10 +310,10 @@ class Keeper:
             ends.add(theirs.detach())
             self._reactor.watch(ours.fileno(), READ, lambda _: self._take_terminal(container, ours))
             return container_init.Stdio(null, null, null, ends.last)
-        fifos = relay.make_fifos(container.folder)
+        fifos = relay.make_fifos(container.directory)
         for fd in fifos.values():
             ends.add(fd)
-        container.relay.connect(relay.open_fifos(container.folder))
+        container.relay.connect(relay.open_fifos(container.directory))
         if steps.stdin:
             theirs_in, ours_in = os.pipe()
             ends.add(theirs_in)
@@ -420,7 +420,7 @@ class Keeper:
         container = self._containers.get(identity)
         if container is not None and container.process is None:
             del self._containers[identity]
-            state_file.forget(container.folder)
+            state_file.forget(container.directory)
         if request.get("removed") and (stdio := self._waiting_viewers.pop(identity, None)):
             stdio.finish()
         return {}
@@ -444,7 +444,7 @@ class Keeper:
     # --- the methods of `renewal.Renewable`
 
     def is_quiet(self) -> bool:
-        """Whether the keeper process can change to the newly installed code now.
+        """Whether the shim process can change to the newly installed code now.
 
         It cannot while a container or an exec is being started, while a cleanup is in progress, or
         if another daemon has connected since the renewal was requested.
@@ -464,7 +464,7 @@ class Keeper:
         if session == self._link.session:
             self._link.fail(number, reason, 0)
 
-    def hand_over(self) -> KeeperState:
+    def hand_over(self) -> ShimState:
         known = self._containers.values()
         return self._given._replace(
             open_files=self._launcher.open_files[0],

@@ -1,8 +1,8 @@
 """Connects a container's stdio with its log and with attached clients.
 
 The output pipes are FIFOs, which the container's processes also have open for reading. So if the
-keeper (the process that starts containers and outlives the daemon) is killed, writing processes
-wait, and are not killed by SIGPIPE. The next keeper continues to read.
+shim (the process that starts containers and outlives the daemon) is killed, writing processes
+wait, and are not killed by SIGPIPE. The next shim continues to read.
 
 An attached client gets packets: one byte for the stream, then the data. If more than `_HIGH` bytes
 wait for a slow client, the container has to wait, as with a slow reader of a pipe.
@@ -33,33 +33,33 @@ _LAST_DRAIN = WIDEST
 FIFOS = {STDOUT: "stdout.fifo", STDERR: "stderr.fifo"}
 
 
-def make_fifos(folder: str) -> dict[int, int]:
-    """Create FIFOs in `folder` for a container's output, and return their descriptors by stream.
+def make_fifos(directory: str) -> dict[int, int]:
+    """Create FIFOs in `directory` for a container's output, and return their descriptors by stream.
 
     The FIFOs are open for reading and writing.
     """
     for name in FIFOS.values():
-        path = f"{folder}/{name}"
+        path = f"{directory}/{name}"
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
         os.mkfifo(path, 0o600)
-    return _open_all(folder, os.O_RDWR)
+    return _open_all(directory, os.O_RDWR)
 
 
-def open_fifos(folder: str) -> dict[int, int]:
+def open_fifos(directory: str) -> dict[int, int]:
     """Open the FIFOs for reading, and return the descriptors by stream.
 
     Missing FIFOs are left out.
     """
-    return _open_all(folder, os.O_RDONLY | os.O_NONBLOCK)
+    return _open_all(directory, os.O_RDONLY | os.O_NONBLOCK)
 
 
-def _open_all(folder: str, flags: int) -> dict[int, int]:
+def _open_all(directory: str, flags: int) -> dict[int, int]:
     ends: dict[int, int] = {}
     try:
         for stream, name in FIFOS.items():
             with contextlib.suppress(FileNotFoundError):
-                ends[stream] = os.open(f"{folder}/{name}", flags | os.O_CLOEXEC)
+                ends[stream] = os.open(f"{directory}/{name}", flags | os.O_CLOEXEC)
     except OSError:
         for fd in ends.values():
             os.close(fd)
@@ -329,7 +329,7 @@ class Relay:
             os.close(self._input)
         self._input = -1
 
-    # --- renewal of the keeper
+    # --- renewal of the shim
 
     def hand_over(self) -> StdioState:
         """Return the state of the stdio, for `take_over` after this process's code is replaced."""

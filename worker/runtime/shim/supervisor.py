@@ -1,6 +1,6 @@
 """Follows the processes of containers from their start to their end, and cleans up after them.
 
-The keeper (the process that starts containers and outlives the daemon) uses this module.
+The shim (the process that starts containers and outlives the daemon) uses this module.
 """
 
 import contextlib
@@ -74,7 +74,7 @@ class Supervisor:
     def begin(self, container: Container, process: Process) -> None:
         """Follow a container's first process, and store its record.
 
-        If the record cannot be written, the process is killed. Without a record, a later keeper
+        If the record cannot be written, the process is killed. Without a record, a later shim
         process might not find the container.
         """
         container.process = process
@@ -83,7 +83,7 @@ class Supervisor:
         try:
             born = state_file.start_time(process.pid)
             container.record = container.record._replace(start_time=born)
-            state_file.save(container.folder, container.record)
+            state_file.save(container.directory, container.record)
         except OSError as error:
             process.failure = exec.Failure(128, f"cannot write its record: {error.strerror}")
             signal.pidfd_send_signal(process.pidfd, signal.SIGKILL)
@@ -103,7 +103,7 @@ class Supervisor:
         self._reactor.watch(pidfd, READ, lambda _: self._exec_ended(container, name))
 
     def resume(self, container: Container) -> None:
-        """Follow a container again, after the keeper process has renewed its code."""
+        """Follow a container again, after the shim process has renewed its code."""
         self.containers[container.id] = container
         if container.cgroup:
             self.parents.add(os.path.dirname(container.cgroup))
@@ -190,11 +190,11 @@ class Supervisor:
                 oom_process=killed.name, oom_pid=killed.pid
             )
         with contextlib.suppress(OSError):  # if the disk is full, the end is still reported
-            state_file.save(container.folder, container.record)
+            state_file.save(container.directory, container.record)
         self._link.send(self.describe("exit", container))
 
     def _start_failed(self, container: Container, failure: exec.Failure, process: Process) -> None:
-        state_file.forget(container.folder)
+        state_file.forget(container.directory)
         del self.containers[container.id]
         if process.session == self._link.session:
             self._link.fail(process.number, failure.message, failure.code)
@@ -226,7 +226,7 @@ class Supervisor:
         """Call `again` soon, to reap the process then. Return False after too many attempts.
 
         This is needed in two cases. The process may have another parent, which is just reaping it.
-        Or another runtime has started the process, which becomes a child of the keeper process a
+        Or another runtime has started the process, which becomes a child of the shim process a
         little later.
         """
         process.attempts += 1
@@ -374,7 +374,7 @@ class Supervisor:
     def find_cgroup(self, container: Container) -> str:
         """Return the path of the container's cgroup, without reading the container's configuration.
 
-        "" means that the container had no cgroup when the keeper process started.
+        "" means that the container had no cgroup when the shim process started.
         """
         if self._cgroups is None:
             self._cgroups = self._hierarchy.paths()

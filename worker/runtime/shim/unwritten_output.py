@@ -1,9 +1,9 @@
 """Saves output that was read from a container's pipe, but is not in the container's log yet.
 
-The keeper (the process that starts containers and outlives the daemon) reads output into a
-memory-mapped file in the run folder. If the keeper is killed, the next keeper finds the output in
-this file, and writes it to the log. If the run folder is not in a tmpfs, there is no such file,
-because a full disk could then kill the keeper while it writes to the mapped memory.
+The shim (the process that starts containers and outlives the daemon) reads output into a
+memory-mapped file in the run directory. If the shim is killed, the next shim finds the output in
+this file, and writes it to the log. If the run directory is not in a tmpfs, there is no such file,
+because a full disk could then kill the shim while it writes to the mapped memory.
 """
 
 import contextlib
@@ -35,7 +35,7 @@ class Output(NamedTuple):
 def _shared(path: str) -> mmap.mmap | None:
     """Map the file at `path` into memory, and return the map.
 
-    Return None if its folder is not in a tmpfs, or if the file cannot be created.
+    Return None if its directory is not in a tmpfs, or if the file cannot be created.
     """
     with contextlib.suppress(OSError):
         if sc.is_in_memory(os.path.dirname(path)):
@@ -49,9 +49,9 @@ def _shared(path: str) -> mmap.mmap | None:
 
 
 class UnwrittenOutput:
-    """The buffer into which the keeper process reads output. If possible, it is a file at `path`.
+    """The buffer into which the shim process reads output. If possible, it is a file at `path`.
 
-    `left` is the output in this file that a killed keeper process has read, but not logged.
+    `left` is the output in this file that a killed shim process has read, but not logged.
     """
 
     def __init__(self, path: str) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from common.errors import Conflict
-from worker.volumes.transfer.items import Data, Entry, FileEnd, FolderEnd
+from worker.volumes.transfer.items import Data, DirectoryEnd, Entry, FileEnd
 from worker.volumes.transfer.reader import TreeItem, read_tree, shown
 
 
@@ -29,7 +29,7 @@ def check_tree(top: Path, told: Iterable[TreeItem]) -> Iterator[int]:
         if item != other:
             place = shown(b"/".join(path[1:]))
             raise Conflict(f"the copy of {place} is wrong: {_difference(item, other)}; try again")
-        if isinstance(item, FileEnd | FolderEnd) or item.kind not in ("file", "folder"):
+        if isinstance(item, FileEnd | DirectoryEnd) or item.kind not in ("file", "folder"):
             path.pop()
     if next(expected, None) is not None:
         raise Conflict("the copy lacks files; try again")

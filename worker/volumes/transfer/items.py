@@ -3,9 +3,10 @@
 The stream is a series of items. Each begins with its length (4 bytes, big-endian), and is a
 MessagePack array:
 
-    Volume, then the top folder; the entries of each folder are sent in the order of their names
+    Volume, then the top directory; the entries of each directory are sent in the order of their
+    names
     a file     Entry, Data …, FileEnd
-    a folder   Entry, its entries, FolderEnd
+    a directory   Entry, its entries, DirectoryEnd
     others     Entry
     finally    End, or Failed with the reason why the rest is missing
 """
@@ -32,13 +33,14 @@ class Volume(msgspec.Struct, frozen=True, array_like=True, tag="volume"):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, tag="entry"):
-    """An entry of a folder: its name and attributes.
+    """An entry of a directory: its name and attributes.
 
-    `kind` is file, folder, symlink, fifo, socket, char, block or link. A `link` is another name of
-    an earlier file (hard link). Its `target` is the path of the earlier file from the top folder.
+    `kind` is file, directory, symlink, fifo, socket, char, block or link. A `link` is another name
+    of an earlier file (hard link). Its `target` is the path of the earlier file from the top
+    directory.
     """
 
-    name: bytes  # name in the folder; empty for the top folder itself
+    name: bytes  # name in the directory; empty for the top directory itself
     kind: str
     mode: int = 0  # permission bits
     uid: int = 0
@@ -67,8 +69,8 @@ class FileEnd(msgspec.Struct, frozen=True, array_like=True, tag="file-end"):
     digest: bytes
 
 
-class FolderEnd(msgspec.Struct, frozen=True, array_like=True, tag="folder-end"):
-    """The end of the innermost open folder, which has no more entries."""
+class DirectoryEnd(msgspec.Struct, frozen=True, array_like=True, tag="folder-end"):
+    """The end of the innermost open directory, which has no more entries."""
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
@@ -81,7 +83,7 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, tag="failed"):
     reason: str
 
 
-Item = Volume | Entry | Data | FileEnd | FolderEnd | End | Failed
+Item = Volume | Entry | Data | FileEnd | DirectoryEnd | End | Failed
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Item] = msgspec.msgpack.Decoder(Item)

@@ -2,8 +2,8 @@
 
 Its functions block: call them in a thread.
 
-Symbolic links below the top folder are never followed. Only the names in open folders, and a list
-of files with several names (hard links), are kept in memory.
+Symbolic links below the top directory are never followed. Only the names in open directories, and a
+list of files with several names (hard links), are kept in memory.
 """
 
 import errno
@@ -16,10 +16,10 @@ from pathlib import Path
 import msgspec
 
 from common.errors import Invalid, NotSupported
-from worker.volumes.transfer.items import Data, Entry, FileEnd, FolderEnd
+from worker.volumes.transfer.items import Data, DirectoryEnd, Entry, FileEnd
 
 BLOCK = 256 * 1024  # number of bytes that are read at once
-DEPTH_MAX = 500  # maximum depth of folders; each level needs an open file
+DEPTH_MAX = 500  # maximum depth of directories; each level needs an open file
 _ZEROS = bytes(BLOCK)
 _KINDS = {
     stat.S_IFREG: "file",
@@ -31,15 +31,15 @@ _KINDS = {
     stat.S_IFBLK: "block",
 }
 
-TreeItem = Entry | Data | FileEnd | FolderEnd
+TreeItem = Entry | Data | FileEnd | DirectoryEnd
 
 
-class _Folder:
-    """An open folder, with the names in it that are not read yet."""
+class _Directory:
+    """An open directory, with the names in it that are not read yet."""
 
     def __init__(self, descriptor: int, path: bytes) -> None:
         self.descriptor = descriptor
-        # Path from the top folder, with a / at the end; empty for the top folder itself.
+        # Path from the top directory, with a / at the end; empty for the top directory itself.
         self.path = path
         try:
             self.left = sorted(map(os.fsencode, os.listdir(descriptor)), reverse=True)
@@ -52,20 +52,20 @@ def read_tree(top: Path) -> Iterator[TreeItem]:
     """Yield the items for `top` and everything in it. Raises OSError, NotSupported, Invalid."""
     # Files with several names: inode -> first path, and how many names have not been read yet.
     links: dict[int, tuple[bytes, int]] = {}
-    folders = [_Folder(os.open(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), b"")]
+    directories = [_Directory(os.open(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), b"")]
     try:
-        info = os.fstat(folders[0].descriptor)
+        info = os.fstat(directories[0].descriptor)
         device = info.st_dev
-        yield _entry(b"", info, b"/proc/self/fd/%d" % folders[0].descriptor)
-        while folders:
-            folder = folders[-1]
-            if not folder.left:
-                yield FolderEnd()
-                os.close(folders.pop().descriptor)
+        yield _entry(b"", info, b"/proc/self/fd/%d" % directories[0].descriptor)
+        while directories:
+            directory = directories[-1]
+            if not directory.left:
+                yield DirectoryEnd()
+                os.close(directories.pop().descriptor)
                 continue
-            name = folder.left.pop()
-            info = os.stat(name, dir_fd=folder.descriptor, follow_symlinks=False)
-            path = folder.path + name
+            name = directory.left.pop()
+            info = os.stat(name, dir_fd=directory.descriptor, follow_symlinks=False)
+            path = directory.path + name
             if info.st_dev != device:
                 raise NotSupported(f"another file system is mounted at {shown(path)}; unmount it")
             if not stat.S_ISDIR(info.st_mode) and info.st_nlink > 1:
@@ -77,18 +77,20 @@ def read_tree(top: Path) -> Iterator[TreeItem]:
                 if first != path:
                     yield Entry(name, "link", target=first)
                     continue
-            entry = _entry(name, info, _path(folder.descriptor, name))
+            entry = _entry(name, info, _path(directory.descriptor, name))
             if entry.kind == "file":
-                yield from _file(folder.descriptor, entry)
+                yield from _file(directory.descriptor, entry)
                 continue
             yield entry
             if entry.kind == "folder":
-                if len(folders) >= DEPTH_MAX:
+                if len(directories) >= DEPTH_MAX:
                     raise Invalid(f"{shown(path)} is deeper than {DEPTH_MAX} directories")
-                folders.append(_Folder(_open(folder.descriptor, name, os.O_DIRECTORY), path + b"/"))
+                directories.append(
+                    _Directory(_open(directory.descriptor, name, os.O_DIRECTORY), path + b"/")
+                )
     finally:
-        for folder in folders:
-            os.close(folder.descriptor)
+        for directory in directories:
+            os.close(directory.descriptor)
 
 
 def shown(path: bytes) -> str:
@@ -96,8 +98,8 @@ def shown(path: bytes) -> str:
     return repr(os.fsdecode(path) or "/")
 
 
-def _file(folder: int, entry: Entry) -> Iterator[TreeItem]:
-    descriptor = _open(folder, entry.name)
+def _file(directory: int, entry: Entry) -> Iterator[TreeItem]:
+    descriptor = _open(directory, entry.name)
     try:
         entry = msgspec.structs.replace(entry, size=os.fstat(descriptor).st_size)
         yield entry
@@ -160,10 +162,10 @@ def _xattrs(path: bytes, *, follow: bool) -> tuple[tuple[bytes, bytes], ...]:
     )
 
 
-def _open(folder: int, name: bytes, flags: int = 0) -> int:
-    return os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | flags, dir_fd=folder)
+def _open(directory: int, name: bytes, flags: int = 0) -> int:
+    return os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | flags, dir_fd=directory)
 
 
-def _path(folder: int, name: bytes) -> bytes:
-    """Return a path to the file `name` in an open folder, for functions that need a path."""
-    return b"/proc/self/fd/%d/%s" % (folder, name)
+def _path(directory: int, name: bytes) -> bytes:
+    """Return a path to the file `name` in an open directory, for functions that need a path."""
+    return b"/proc/self/fd/%d/%s" % (directory, name)

@@ -1,8 +1,8 @@
 """Writes the tree of files that another node sends. Its functions block: call them in a thread.
 
 An attacker may control the other node. So nothing that it sends can be written outside the top
-folder. Names such as ".." and "a/b" are refused. Each entry is created relative to the descriptor
-of its folder. Symbolic links are never followed.
+directory. Names such as ".." and "a/b" are refused. Each entry is created relative to the
+descriptor of its directory. Symbolic links are never followed.
 """
 
 import os
@@ -10,7 +10,7 @@ import stat
 from pathlib import Path
 
 from common.errors import Invalid
-from worker.volumes.transfer.items import Data, Entry, FileEnd, FolderEnd
+from worker.volumes.transfer.items import Data, DirectoryEnd, Entry, FileEnd
 from worker.volumes.transfer.reader import DEPTH_MAX, TreeItem, shown
 
 _TYPES = {
@@ -19,22 +19,24 @@ _TYPES = {
     "char": stat.S_IFCHR,
     "block": stat.S_IFBLK,
 }
-_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class TreeWriter:
-    """Writes a tree of files into the empty folder `top`, item by item."""
+    """Writes a tree of files into the empty directory `top`, item by item."""
 
     def __init__(self, top: Path) -> None:
         self._top = top
-        self._folders: list[tuple[int, Entry]] = []  # open folders, beginning with the top folder
+        self._directories: list[
+            tuple[int, Entry]
+        ] = []  # open directories, beginning with the top directory
         self._file: tuple[int, Entry] | None = None
         self._is_over = False
 
     @property
     def is_complete(self) -> bool:
-        """Whether the item that ends the top folder was written."""
+        """Whether the item that ends the top directory was written."""
         return self._is_over
 
     def put(self, item: TreeItem) -> None:
@@ -51,52 +53,52 @@ class TreeWriter:
                 descriptor, entry = self._file
                 self._file = None
                 os.close(descriptor)
-                _describe(self._folders[-1][0], entry)
-            case FolderEnd() if self._folders and self._file is None:
-                self._end_folder()
+                _describe(self._directories[-1][0], entry)
+            case DirectoryEnd() if self._directories and self._file is None:
+                self._end_directory()
             case _:
                 raise Invalid(f"the stream has a {type(item).__name__} in the wrong place")
 
     def close(self) -> None:
-        """Close all open files and folders. Safe to repeat."""
+        """Close all open files and directories. Safe to repeat."""
         if self._file is not None:
             os.close(self._file[0])
             self._file = None
-        while self._folders:
-            os.close(self._folders.pop()[0])
+        while self._directories:
+            os.close(self._directories.pop()[0])
 
     def _entry(self, entry: Entry) -> None:
         _check_fields(entry)
-        if not self._folders:
+        if not self._directories:
             if entry.name or entry.kind != "folder":
                 raise Invalid("the stream does not begin with the top directory")
             top = os.open(self._top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            self._folders.append((top, entry))
+            self._directories.append((top, entry))
             return
-        folder, name = self._folders[-1][0], entry.name
+        directory, name = self._directories[-1][0], entry.name
         if name in (b"", b".", b"..") or b"/" in name or b"\0" in name:
             raise Invalid(f"{shown(name)} cannot be the name of a file")
         if entry.kind == "file":
-            self._file = os.open(name, _NEW_FILE, 0o600, dir_fd=folder), entry
+            self._file = os.open(name, _NEW_FILE, 0o600, dir_fd=directory), entry
             os.ftruncate(self._file[0], entry.size)
         elif entry.kind == "folder":
-            if len(self._folders) >= DEPTH_MAX:
+            if len(self._directories) >= DEPTH_MAX:
                 raise Invalid(f"{shown(name)} is deeper than {DEPTH_MAX} directories")
-            os.mkdir(name, 0o700, dir_fd=folder)
-            self._folders.append((os.open(name, _FOLDER, dir_fd=folder), entry))
+            os.mkdir(name, 0o700, dir_fd=directory)
+            self._directories.append((os.open(name, _DIRECTORY, dir_fd=directory), entry))
         elif entry.kind == "link":
-            self._link(folder, entry)
+            self._link(directory, entry)
         else:
             if entry.kind == "symlink":
-                os.symlink(entry.target, name, dir_fd=folder)
+                os.symlink(entry.target, name, dir_fd=directory)
             elif entry.kind in _TYPES:
                 device = os.makedev(*entry.device)
-                os.mknod(name, _TYPES[entry.kind] | 0o600, device, dir_fd=folder)
+                os.mknod(name, _TYPES[entry.kind] | 0o600, device, dir_fd=directory)
             else:
                 raise Invalid(f"{shown(name)} is a {entry.kind[:20]!r}, which is not known here")
-            _describe(folder, entry)
+            _describe(directory, entry)
 
-    def _link(self, folder: int, entry: Entry) -> None:
+    def _link(self, directory: int, entry: Entry) -> None:
         """Create a hard link to an earlier file."""
         *parents, name = entry.target.split(b"/")
         if name in (b"", b".", b"..") or b".." in parents:
@@ -105,24 +107,24 @@ class TreeWriter:
             )
         opened: list[int] = []
         try:
-            place = self._folders[0][0]
+            place = self._directories[0][0]
             for parent in parents:
-                place = os.open(parent, _FOLDER, dir_fd=place)
+                place = os.open(parent, _DIRECTORY, dir_fd=place)
                 opened.append(place)
-            os.link(name, entry.name, src_dir_fd=place, dst_dir_fd=folder, follow_symlinks=False)
+            os.link(name, entry.name, src_dir_fd=place, dst_dir_fd=directory, follow_symlinks=False)
         finally:
             for descriptor in opened:
                 os.close(descriptor)
 
-    def _end_folder(self) -> None:
-        """Close a folder, and set its attributes.
+    def _end_directory(self) -> None:
+        """Close a directory, and set its attributes.
 
-        The attributes are set last, because each new entry changes the folder's time.
+        The attributes are set last, because each new entry changes the directory's time.
         """
-        descriptor, entry = self._folders.pop()
+        descriptor, entry = self._directories.pop()
         try:
-            if self._folders:
-                _describe(self._folders[-1][0], entry)
+            if self._directories:
+                _describe(self._directories[-1][0], entry)
             else:
                 _describe_path(b"/proc/self/fd/%d" % descriptor, entry, follow=True)
                 self._is_over = True
@@ -158,8 +160,8 @@ def _write(descriptor: int, item: Data) -> None:
         view, offset = view[count:], offset + count
 
 
-def _describe(folder: int, entry: Entry) -> None:
-    _describe_path(b"/proc/self/fd/%d/%s" % (folder, entry.name), entry, follow=False)
+def _describe(directory: int, entry: Entry) -> None:
+    _describe_path(b"/proc/self/fd/%d/%s" % (directory, entry.name), entry, follow=False)
 
 
 def _describe_path(path: bytes, entry: Entry, *, follow: bool) -> None:

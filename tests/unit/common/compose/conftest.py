@@ -1,4 +1,4 @@
-"""Writes compose files to the test's folder."""
+"""Writes compose files to the test's directory."""
 
 import textwrap
 from collections.abc import Callable
@@ -12,8 +12,8 @@ from common.compose import project, stack
 Files = dict[str, str]
 
 
-class Folder:
-    """A folder with the files of a project."""
+class Directory:
+    """A directory with the files of a project."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -25,7 +25,7 @@ class Folder:
             file.write_text(textwrap.dedent(text))
 
     def project(self, *names: str, **outside: str) -> project.Project:
-        request = project.Request(folder=self.path, files=tuple(map(Path, names)))
+        request = project.Request(directory=self.path, files=tuple(map(Path, names)))
         return project.load(request, outside, Path.read_bytes)
 
     def stack(self, *names: str, profiles: tuple[str, ...] = (), **outside: str) -> Any:
@@ -34,17 +34,17 @@ class Folder:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Folder:
-    return Folder(tmp_path)
+def directory(tmp_path: Path) -> Directory:
+    return Directory(tmp_path)
 
 
 @pytest.fixture
-def service(folder: Folder) -> Callable[[str], Any]:
+def service(directory: Directory) -> Callable[[str], Any]:
     """Return the spec of a service with these lines in the compose file."""
 
     def made(text: str) -> Any:
         body = textwrap.indent(textwrap.dedent(text), "    ")
-        folder.write({"c.yaml": f"services:\n  web:\n    image: web:1\n{body}"})
-        return folder.stack()["Services"][0]
+        directory.write({"c.yaml": f"services:\n  web:\n    image: web:1\n{body}"})
+        return directory.stack()["Services"][0]
 
     return made

@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.unit.common.compose.conftest import Folder
+from tests.unit.common.compose.conftest import Directory
 
 COMPOSE = Path(sys.executable).parent / "docker-compose"
 
@@ -39,11 +39,11 @@ DOLLARS=a$$b
 """ + "LINES=a\u2028b\x0cc\n"  # fmt: skip
 
 
-def test_docker_compose_merges_files_in_the_same_way(folder: Folder) -> None:
+def test_docker_compose_merges_files_in_the_same_way(directory: Directory) -> None:
     """The merged file of `docker compose` and the original files give the same services."""
     first = [f"  s{place}:\n    image: a\n    {text}" for place, (text, _) in enumerate(MERGED)]
     second = [f"  s{place}:\n    {text}" for place, (_, text) in enumerate(MERGED)]
-    folder.write(
+    directory.write(
         {
             "a.yaml": "\n".join(
                 ["volumes: {data: {}}", "configs: {site: {content: a}}", "services:", *first]
@@ -52,12 +52,12 @@ def test_docker_compose_merges_files_in_the_same_way(folder: Folder) -> None:
             "e": ENV,
         }
     )
-    files = [word for name in ("a.yaml", "b.yaml") for word in ("-f", folder.path / name)]
-    env = {"HOME": str(folder.path), "HERE": "h"}
+    files = [word for name in ("a.yaml", "b.yaml") for word in ("-f", directory.path / name)]
+    env = {"HOME": str(directory.path), "HERE": "h"}
     told = subprocess.check_output([COMPOSE, *files, "config", "--no-normalize"], env=env)
-    (folder.path / "theirs.yaml").write_bytes(told)
+    (directory.path / "theirs.yaml").write_bytes(told)
     ours, theirs = (
-        {service["Name"]: service for service in folder.stack(*files, HERE="h")["Services"]}
+        {service["Name"]: service for service in directory.stack(*files, HERE="h")["Services"]}
         for files in (["a.yaml", "b.yaml"], ["theirs.yaml"])
     )
     assert ours == theirs

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from common import compose
 from common.errors import Invalid
-from tests.unit.common.compose.conftest import Folder
+from tests.unit.common.compose.conftest import Directory
 
 EXAMPLES = int(os.environ.get("EXAMPLES", "60"))
 # All keys of compose files that Shoal supports, read from its source code.
@@ -55,9 +55,9 @@ parts = st.dictionaries(st.sampled_from(KEYS), values, max_size=5)
 )
 @given(service=parts, top=parts)
 def test_any_compose_file_gives_a_stack_or_an_error(
-    folder: Folder, service: object, top: dict[str, object]
+    directory: Directory, service: object, top: dict[str, object]
 ) -> None:
     tree = top | {"services": {"a": service}} if top.get("services") is None else top
-    (folder.path / "c.yaml").write_text(json.dumps(tree))
+    (directory.path / "c.yaml").write_text(json.dumps(tree))
     with contextlib.suppress(Invalid):
-        folder.stack()
+        directory.stack()

@@ -29,7 +29,7 @@ def made(
             raise FileNotFoundError(2, "No such file or directory")
         return texts[str(path)].encode()
 
-    request = project.Request(folder=Path("/p"), files=tuple(map(Path, files)), name=name)
+    request = project.Request(directory=Path("/p"), files=tuple(map(Path, files)), name=name)
     found = project.load(request, outside, read_file)
     services = stack.stack(found, found.name or "s", found.profiles)["Services"]
     images = [each["TaskTemplate"]["ContainerSpec"]["Image"] for each in services]
@@ -77,4 +77,4 @@ def test_a_missing_compose_file_is_reported() -> None:
         raise FileNotFoundError(2, "No such file or directory")
 
     with pytest.raises(Invalid, match=r"there is no compose.yaml in /p: name the file with -f"):
-        project.load(project.Request(folder=Path("/p")), {}, read_file)
+        project.load(project.Request(directory=Path("/p")), {}, read_file)

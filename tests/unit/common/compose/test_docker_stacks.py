@@ -16,7 +16,7 @@ EXPECTED = json.loads(SENT.read_text())
 
 def load(name: str) -> project.Project:
     files = tuple(STACKS / file for file in files_of(name))
-    return project.load(project.Request(folder=STACKS, files=files), VARIABLES, Path.read_bytes)
+    return project.load(project.Request(directory=STACKS, files=files), VARIABLES, Path.read_bytes)
 
 
 def comparable(value: Any) -> Any:
@@ -82,7 +82,7 @@ def test_the_printed_config_gives_the_same_stack(name: str) -> None:
     def read_file(path: Path) -> bytes:
         return text.encode() if path.name == "printed.yaml" else path.read_bytes()
 
-    request = project.Request(folder=STACKS, files=(Path("printed.yaml"),))
+    request = project.Request(directory=STACKS, files=(Path("printed.yaml"),))
     again = project.load(request, VARIABLES, read_file)
     assert stack.stack(again, "s") == stack.stack(loaded, "s")
     assert stack.text(again) == text

@@ -8,7 +8,7 @@ import yaml
 
 from common.compose import stack as compose
 from common.errors import Invalid
-from tests.unit.common.compose.conftest import Folder
+from tests.unit.common.compose.conftest import Directory
 
 SHOP = """
     x-shared: &shared
@@ -43,9 +43,9 @@ SHOP = """
 NETWORKS = "networks: {old: {}, new: {}}"
 
 
-def test_a_complete_compose_file_becomes_a_stack(folder: Folder) -> None:
-    folder.write({"c.yaml": SHOP, "key.txt": "sesame", ".env": "PORT=80\nVERSION=3\n"})
-    stack = folder.stack(VERSION="4")  # a variable of the environment has priority over .env
+def test_a_complete_compose_file_becomes_a_stack(directory: Directory) -> None:
+    directory.write({"c.yaml": SHOP, "key.txt": "sesame", ".env": "PORT=80\nVERSION=3\n"})
+    stack = directory.stack(VERSION="4")  # a variable of the environment has priority over .env
     web, db, _ = stack["Services"]
     container = web["TaskTemplate"]["ContainerSpec"]
     assert (container["Image"], container["Env"]) == ("web:4", ["TIER=shop"])
@@ -78,7 +78,7 @@ def test_a_complete_compose_file_becomes_a_stack(folder: Folder) -> None:
     assert base64.b64decode(stack["Configs"][0]["Data"]) == b"port 80 for $PORT"
 
 
-def test_later_compose_files_override_earlier_ones(folder: Folder) -> None:
+def test_later_compose_files_override_earlier_ones(directory: Directory) -> None:
     base = """
         services:
           web:
@@ -101,12 +101,12 @@ def test_later_compose_files_override_earlier_ones(folder: Folder) -> None:
             cap_add: !override [SYS_TIME]
           gone: !reset null
     """
-    folder.write({"a.yaml": base, "b.yaml": top})
-    (web,) = folder.stack("a.yaml", "b.yaml")["Services"]
+    directory.write({"a.yaml": base, "b.yaml": top})
+    (web,) = directory.stack("a.yaml", "b.yaml")["Services"]
     container = web["TaskTemplate"]["ContainerSpec"]
     assert (container["Args"], container["Env"]) == (["debug"], ["B=3"])
     assert container["CapabilityAdd"] == ["SYS_TIME"]
-    assert [mount.get("Source") for mount in container["Mounts"]] == [None, f"{folder.path}/new"]
+    assert [mount.get("Source") for mount in container["Mounts"]] == [None, f"{directory.path}/new"]
     assert [port["PublishedPort"] for port in web["EndpointSpec"]["Ports"]] == [80, 81]
 
 
@@ -124,7 +124,7 @@ def test_later_compose_files_override_earlier_ones(folder: Folder) -> None:
     ],
 )
 def test_a_value_with_the_mark_override_is_read_like_any_other(
-    folder: Folder, field: str, old: str, new: str
+    directory: Directory, field: str, old: str, new: str
 ) -> None:
     files = {
         "old.yaml": f"services: {{web: {{image: web, {field}: {old}}}}}\n{NETWORKS}",
@@ -134,15 +134,15 @@ def test_a_value_with_the_mark_override_is_read_like_any_other(
         "old.env": "OLD=1",
         "new.env": "NEW=1",
     }
-    folder.write(files)
-    wanted = folder.stack("alone.yaml")
-    assert folder.stack("old.yaml", "new.yaml") == wanted
-    assert folder.stack("old.yaml", "all.yaml") == wanted
+    directory.write(files)
+    wanted = directory.stack("alone.yaml")
+    assert directory.stack("old.yaml", "new.yaml") == wanted
+    assert directory.stack("old.yaml", "all.yaml") == wanted
 
 
-def test_compose_files_can_extend_and_include_other_files(folder: Folder) -> None:
+def test_compose_files_can_extend_and_include_other_files(directory: Directory) -> None:
     """Paths are relative to the file that contains them."""
-    folder.write(
+    directory.write(
         {
             "c.yaml": """
                 include: [{path: db/c.yaml, env_file: db.env}]
@@ -161,12 +161,12 @@ def test_compose_files_can_extend_and_include_other_files(folder: Folder) -> Non
             "db/.env": "V=8",
         }
     )
-    specs = {item["Name"]: item["TaskTemplate"] for item in folder.stack()["Services"]}
+    specs = {item["Name"]: item["TaskTemplate"] for item in directory.stack()["Services"]}
     assert specs["s_web"]["ContainerSpec"] == {"Image": "web:2", "Env": ["A=1", "B=2"]}
     assert specs["s_own"]["ContainerSpec"]["Args"] == ["own"]
     database = specs["s_db"]["ContainerSpec"]
     assert database["Image"] == "db:7"
-    assert database["Mounts"][0]["Source"] == str(folder.path / "db/data")
+    assert database["Mounts"][0]["Source"] == str(directory.path / "db/data")
 
 
 @pytest.mark.parametrize(
@@ -174,11 +174,11 @@ def test_compose_files_can_extend_and_include_other_files(folder: Folder) -> Non
     [("A=$B 'b' ", {"A": "$B 'b' "}), (" # no\n A=", {"A": ""}), ("HERE\nGONE", {"HERE": "h"})],
 )
 def test_an_env_file_in_raw_format_keeps_values_unchanged(
-    folder: Folder, line: str, variables: dict[str, str]
+    directory: Directory, line: str, variables: dict[str, str]
 ) -> None:
     text = "services: {a: {image: a, env_file: [{path: e, format: raw}]}}"
-    folder.write({"c.yaml": text, "e": line})
-    (spec,) = folder.stack(HERE="h")["Services"]
+    directory.write({"c.yaml": text, "e": line})
+    (spec,) = directory.stack(HERE="h")["Services"]
     env = spec["TaskTemplate"]["ContainerSpec"].get("Env", ())
     assert dict(each.split("=", 1) for each in env) == variables
 
@@ -193,19 +193,19 @@ def test_an_env_file_in_raw_format_keeps_values_unchanged(
     ],
 )
 def test_cluster_volumes_are_named_like_other_volumes(
-    folder: Folder, volumes: str, source: str
+    directory: Directory, volumes: str, source: str
 ) -> None:
     mount = "{type: cluster, source: v, target: /v}"
     text = f"services: {{a: {{image: a, volumes: [{mount}]}}}}\nvolumes: {volumes}"
-    folder.write({"c.yaml": text})
-    (spec,) = folder.stack()["Services"]
+    directory.write({"c.yaml": text})
+    (spec,) = directory.stack()["Services"]
     wanted = [{"Type": "cluster", "Source": source, "Target": "/v"}]
     assert spec["TaskTemplate"]["ContainerSpec"]["Mounts"] == wanted
 
 
-def test_names_of_services_and_volumes_can_begin_with_x(folder: Folder) -> None:
+def test_names_of_services_and_volumes_can_begin_with_x(directory: Directory) -> None:
     """Only keys of the compose file itself can be extensions (x-…)."""
-    folder.write(
+    directory.write(
         {
             "c.yaml": """
                 x-own: {services: 1}
@@ -224,7 +224,7 @@ def test_names_of_services_and_volumes_can_begin_with_x(folder: Folder) -> None:
             """
         }
     )
-    stack = folder.stack(KEY="k")
+    stack = directory.stack(KEY="k")
     ui, db = stack["Services"]
     assert (ui["Name"], db["Name"]) == ("s_x-ui", "s_x-db")
     assert ui["Labels"] == {"shoal.depends_on": "x-db:started"}
@@ -233,9 +233,9 @@ def test_names_of_services_and_volumes_can_begin_with_x(folder: Folder) -> None:
     assert [each["Name"] for each in stack["Secrets"]] == ["s_x-key"]
 
 
-def test_symbolic_links_in_paths_are_not_resolved(folder: Folder) -> None:
-    """Nodes may have other links: /var/run can be a link here, and a folder there."""
-    folder.write(
+def test_symbolic_links_in_paths_are_not_resolved(directory: Directory) -> None:
+    """Nodes may have other links: /var/run can be a link here, and a directory there."""
+    directory.write(
         {
             "releases/42/c.yaml": """
                 services:
@@ -243,15 +243,15 @@ def test_symbolic_links_in_paths_are_not_resolved(folder: Folder) -> None:
             """
         }
     )
-    (folder.path / "current").symlink_to("releases/42")
-    (folder.path / "run").symlink_to("releases")
-    (spec,) = folder.stack("current/c.yaml")["Services"]
+    (directory.path / "current").symlink_to("releases/42")
+    (directory.path / "run").symlink_to("releases")
+    (spec,) = directory.stack("current/c.yaml")["Services"]
     sources = [each["Source"] for each in spec["TaskTemplate"]["ContainerSpec"]["Mounts"]]
-    assert sources == [f"{folder.path}/current/x", f"{folder.path}/z", "/data/run/sock"]
+    assert sources == [f"{directory.path}/current/x", f"{directory.path}/z", "/data/run/sock"]
 
 
-def test_services_that_extend_others_can_override_earlier_files(folder: Folder) -> None:
-    folder.write(
+def test_services_that_extend_others_can_override_earlier_files(directory: Directory) -> None:
+    directory.write(
         {
             "a.yaml": """
                 services:
@@ -266,25 +266,25 @@ def test_services_that_extend_others_can_override_earlier_files(folder: Folder) 
             """,
         }
     )
-    part, whole, _ = folder.stack("a.yaml", "b.yaml")["Services"]
+    part, whole, _ = directory.stack("a.yaml", "b.yaml")["Services"]
     assert part["TaskTemplate"]["ContainerSpec"] == {"Image": "b", "CapabilityAdd": ["C"]}
     assert whole["TaskTemplate"]["ContainerSpec"] == {"Image": "b", "CapabilityAdd": ["B", "C"]}
 
 
-def test_options_of_another_log_driver_are_dropped(folder: Folder) -> None:
+def test_options_of_another_log_driver_are_dropped(directory: Directory) -> None:
     first = "logging: {driver: json-file, options: {max-size: 10m}}"
-    folder.write(
+    directory.write(
         {
             "a.yaml": f"services: {{web: {{image: a, {first}}}}}",
             "b.yaml": "services: {web: {logging: {driver: syslog, options: {tag: x}}}}",
         }
     )
-    (spec,) = folder.stack("a.yaml", "b.yaml")["Services"]
+    (spec,) = directory.stack("a.yaml", "b.yaml")["Services"]
     assert spec["TaskTemplate"]["LogDriver"] == {"Name": "syslog", "Options": {"tag": "x"}}
 
 
-def test_services_with_a_profile_need_that_profile(folder: Folder) -> None:
-    folder.write(
+def test_services_with_a_profile_need_that_profile(directory: Directory) -> None:
+    directory.write(
         {
             "c.yaml": """
                 services:
@@ -293,13 +293,13 @@ def test_services_with_a_profile_need_that_profile(folder: Folder) -> None:
             """
         }
     )
-    assert [each["Name"] for each in folder.stack()["Services"]] == ["s_web"]
-    assert "Labels" not in folder.stack()["Services"][0]
-    both = folder.stack(profiles=("debug",))["Services"]
+    assert [each["Name"] for each in directory.stack()["Services"]] == ["s_web"]
+    assert "Labels" not in directory.stack()["Services"][0]
+    both = directory.stack(profiles=("debug",))["Services"]
     assert [each["Name"] for each in both] == ["s_web", "s_tool"]
-    printed = compose.text(folder.project("c.yaml"), ("debug",))
-    (folder.path / "printed.yaml").write_text(printed)
-    assert folder.stack("printed.yaml")["Services"] == both
+    printed = compose.text(directory.project("c.yaml"), ("debug",))
+    (directory.path / "printed.yaml").write_text(printed)
+    assert directory.stack("printed.yaml")["Services"] == both
 
 
 @pytest.mark.parametrize(
@@ -348,27 +348,27 @@ def test_services_with_a_profile_need_that_profile(folder: Folder) -> None:
         ("include: [d/c.yaml]\nservices: {a: {image: a}}", "services.a: an included file defines"),
     ],
 )
-def test_an_invalid_compose_file_is_refused(folder: Folder, text: str, says: str) -> None:
-    folder.write({"c.yaml": text, "d/c.yaml": "services: {a: {image: b}}"})
+def test_an_invalid_compose_file_is_refused(directory: Directory, text: str, says: str) -> None:
+    directory.write({"c.yaml": text, "d/c.yaml": "services: {a: {image: b}}"})
     with pytest.raises(Invalid) as caught:
-        folder.stack()
+        directory.stack()
     assert says in str(caught.value)
 
 
-def test_all_errors_of_a_compose_file_are_reported_together(folder: Folder) -> None:
-    folder.write(
+def test_all_errors_of_a_compose_file_are_reported_together(directory: Directory) -> None:
+    directory.write(
         {"c.yaml": "services:\n  a: {image: a, uts: host}\n  b: {image: b, runtime: runc}\n"}
     )
     with pytest.raises(Invalid) as caught:
-        folder.stack()
+        directory.stack()
     first, second = str(caught.value).splitlines()
     assert first.startswith("c.yaml:2: services.a.uts: is not supported")
     assert second.startswith("Error: c.yaml:3: services.b.runtime: is not supported")
 
 
-def test_unset_variables_and_ignored_keys_give_notes(folder: Folder) -> None:
-    folder.write({"c.yaml": "services: {a: {image: 'a:${V}', build: .}}"})
-    project = folder.project("c.yaml")
+def test_unset_variables_and_ignored_keys_give_notes(directory: Directory) -> None:
+    directory.write({"c.yaml": "services: {a: {image: 'a:${V}', build: .}}"})
+    project = directory.project("c.yaml")
     compose.stack(project, "s")
     assert [note.partition(":")[0] for note in project.notes] == [
         "variable V is not set",
@@ -376,18 +376,18 @@ def test_unset_variables_and_ignored_keys_give_notes(folder: Folder) -> None:
     ]
 
 
-def test_the_merged_compose_file_gives_the_same_stack(folder: Folder) -> None:
-    folder.write({"c.yaml": SHOP, "key.txt": "sesame", ".env": "PORT=80"})
-    text = compose.text(folder.project("c.yaml"))
+def test_the_merged_compose_file_gives_the_same_stack(directory: Directory) -> None:
+    directory.write({"c.yaml": SHOP, "key.txt": "sesame", ".env": "PORT=80"})
+    text = compose.text(directory.project("c.yaml"))
     assert yaml.safe_load(text)["services"]["web"]["deploy"] == {"replicas": 2}
-    before = folder.stack()
-    (folder.path / "again.yaml").write_text(text)
-    assert folder.stack("again.yaml") == before
+    before = directory.stack()
+    (directory.path / "again.yaml").write_text(text)
+    assert directory.stack("again.yaml") == before
 
 
-def test_list_items_from_variables_can_be_printed(folder: Folder) -> None:
+def test_list_items_from_variables_can_be_printed(directory: Directory) -> None:
     """A variable can contain a whole item of a list, with its name and value."""
-    folder.write(
+    directory.write(
         {
             "c.yaml": """
                 services:
@@ -396,14 +396,14 @@ def test_list_items_from_variables_can_be_printed(folder: Folder) -> None:
             """
         }
     )
-    text = compose.text(folder.project("c.yaml", V="A=1", N="n"))
+    text = compose.text(directory.project("c.yaml", V="A=1", N="n"))
     service = yaml.safe_load(text)["services"]["a"]
     assert service["environment"] == service["labels"] == {"A": "1"}
     assert service["networks"] == {"n": None}
 
 
-def test_the_merged_compose_file_keeps_texts_and_numbers(folder: Folder) -> None:
-    folder.write(
+def test_the_merged_compose_file_keeps_texts_and_numbers(directory: Directory) -> None:
+    directory.write(
         {
             "c.yaml": """
                 services:
@@ -418,7 +418,7 @@ def test_the_merged_compose_file_keeps_texts_and_numbers(folder: Folder) -> None
             """
         }
     )
-    text = compose.text(folder.project("c.yaml", PIN="007", N="3"))
+    text = compose.text(directory.project("c.yaml", PIN="007", N="3"))
     tree = yaml.safe_load(text)
     service = tree["services"]["a"]
     assert service["environment"] == {"PIN": "007", "HASH": "7e10", "V": "1.10", "ON": "yes"} | {

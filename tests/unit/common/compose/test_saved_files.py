@@ -31,7 +31,7 @@ def made(data: bytes, **others: bytes) -> Any:
             raise FileNotFoundError(2, "No such file or directory")
         return files[path.name]
 
-    found = project.load(project.Request(folder=Path("/p")), {}, read_file)
+    found = project.load(project.Request(directory=Path("/p")), {}, read_file)
     return stack.stack(found, "s")
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from common.compose import stack
 from common.errors import Invalid
-from tests.unit.common.compose.conftest import Folder
+from tests.unit.common.compose.conftest import Directory
 
 Made = Callable[[str], Any]
 SECOND = 1_000_000_000
@@ -232,19 +232,19 @@ def test_an_invalid_service_option_is_refused_with_advice(
     ],
 )  # fmt: skip
 def test_ignored_or_unclear_service_options_give_a_note(
-    folder: Folder, text: str, note: str
+    directory: Directory, text: str, note: str
 ) -> None:
     """The stack is deployed anyway."""
     body = textwrap.indent(text, "    ")
-    folder.write({"c.yaml": f"services:\n  web:\n    image: web:1\n{body}"})
-    project = folder.project("c.yaml", HOME="/home/me")
+    directory.write({"c.yaml": f"services:\n  web:\n    image: web:1\n{body}"})
+    project = directory.project("c.yaml", HOME="/home/me")
     (spec,) = stack.stack(project, "s")["Services"]
     assert [each.startswith(f"services.web.{note}") for each in project.notes] == [True]
     assert spec["TaskTemplate"]["Networks"] == [{"Target": "s_default", "Aliases": ["web"]}]
 
 
-def test_options_with_the_same_meaning_in_docker_give_no_note(folder: Folder) -> None:
-    folder.write(
+def test_options_with_the_same_meaning_in_docker_give_no_note(directory: Directory) -> None:
+    directory.write(
         {
             "c.yaml": """
                 services:
@@ -259,14 +259,14 @@ def test_options_with_the_same_meaning_in_docker_give_no_note(folder: Folder) ->
             """
         }
     )
-    project = folder.project("c.yaml")
+    project = directory.project("c.yaml")
     stack.stack(project, "s")
     assert project.notes == []
 
 
-def test_a_dependency_that_closes_a_circle_is_ignored(folder: Folder) -> None:
+def test_a_dependency_that_closes_a_circle_is_ignored(directory: Directory) -> None:
     """Swarm starts such services, too."""
-    folder.write(
+    directory.write(
         {
             "c.yaml": """
                 services:
@@ -278,7 +278,7 @@ def test_a_dependency_that_closes_a_circle_is_ignored(folder: Folder) -> None:
             """
         }
     )
-    project = folder.project("c.yaml")
+    project = directory.project("c.yaml")
     services = stack.stack(project, "s")["Services"]
     assert [each.get("Labels", {}).get("shoal.depends_on") for each in services] == [
         "b:started",
@@ -294,9 +294,9 @@ def test_a_dependency_that_closes_a_circle_is_ignored(folder: Folder) -> None:
 
 
 @pytest.mark.parametrize("mode", ["host", "bridge"])
-def test_network_mode_host_or_bridge_gives_a_note(folder: Folder, mode: str) -> None:
-    folder.write({"c.yaml": f"services: {{web: {{image: a, network_mode: {mode}}}}}"})
-    project = folder.project("c.yaml")
+def test_network_mode_host_or_bridge_gives_a_note(directory: Directory, mode: str) -> None:
+    directory.write({"c.yaml": f"services: {{web: {{image: a, network_mode: {mode}}}}}"})
+    project = directory.project("c.yaml")
     stack.stack(project, "s")
     assert project.notes == [
         f"services.web.network_mode: is {mode}, as with compose; "

@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from common.compose import stack
-from tests.unit.common.compose.conftest import Folder
+from tests.unit.common.compose.conftest import Directory
 
 
 @pytest.mark.parametrize(
@@ -21,8 +21,8 @@ from tests.unit.common.compose.conftest import Folder
         "labels: {number: '1000', flag: 'true'}",
     ],
 )
-def test_values_keep_the_type_that_the_schema_demands(folder: Folder, field: str) -> None:
-    folder.write({"c.yaml": f"services: {{web: {{image: web, {field}}}}}"})
-    text = stack.text(folder.project("c.yaml"))
+def test_values_keep_the_type_that_the_schema_demands(directory: Directory, field: str) -> None:
+    directory.write({"c.yaml": f"services: {{web: {{image: web, {field}}}}}"})
+    text = stack.text(directory.project("c.yaml"))
     wanted = yaml.safe_load(f"{{image: web, {field}}}")
     assert yaml.safe_load(text)["services"]["web"] == wanted

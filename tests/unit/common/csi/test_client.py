@@ -38,8 +38,8 @@ VOLUME = ClusterVolume(
 Work = Callable[[CSIPlugins, FakePlugin], Awaitable[None]]
 
 
-async def while_served(folder: Path, work: Work) -> None:
-    plugin, sockets = FakePlugin(folder / "data"), folder / "csi"
+async def while_served(directory: Path, work: Work) -> None:
+    plugin, sockets = FakePlugin(directory / "data"), directory / "csi"
     await serve(plugin, sockets / "fake.sock", lambda: work(CSIPlugins(sockets), plugin))
 
 

@@ -41,33 +41,33 @@ class Clock:
 class World:
     """A manager whose cluster wants a backup each day."""
 
-    def __init__(self, folder: Path, store: Store) -> None:
-        self.folder = folder / "backups"
+    def __init__(self, directory: Path, store: Store) -> None:
+        self.directory = directory / "backups"
         self.store = store
         self.clock = Clock()
         self.copies = self.started()
 
     @classmethod
-    async def make(cls, folder: Path) -> "World":
+    async def make(cls, directory: Path) -> "World":
         store = memory_store()
         cluster = build.cluster()
         spec = replace(cluster.spec, labels={"shoal.backup": "24h"})
         await store.update(lambda tx: tx.put(replace(cluster, spec=spec)))
-        return cls(folder, store)
+        return cls(directory, store)
 
     def started(self) -> AutomaticBackups:
         async def catch_up() -> None: ...
 
         raft = SimpleNamespace(status=SimpleNamespace(term=1))
         manager: Any = SimpleNamespace(store=self.store, node_id="n1", raft=raft, catch_up=catch_up)
-        return AutomaticBackups(manager, self.folder, self.clock)
+        return AutomaticBackups(manager, self.directory, self.clock)
 
     async def new_key(self) -> str:
         return await make_key(self.store, lambda: new_backup_key(RNG), rotate=True)
 
     @property
     def names(self) -> list[str]:
-        return sorted(path.name for path in self.folder.iterdir())
+        return sorted(path.name for path in self.directory.iterdir())
 
 
 def _unreadable(_: BackupReader) -> Iterator[bytes]:
@@ -83,7 +83,7 @@ async def test_the_newest_backups_are_kept_and_can_be_read(tmp_path: Path) -> No
         assert await world.copies.create_if_due() == LOOK_S  # the next backup is due tomorrow
         world.clock.time += DAY
     assert world.names == [name_of(START + day * DAY) for day in range(2, KEPT + 2)]
-    for path in world.folder.iterdir():
+    for path in world.directory.iterdir():
         assert BackupReader(io.BytesIO(path.read_bytes()), path.name, key).check()
         assert path.stat().st_mode & 0o777 == 0o600
 
@@ -97,7 +97,7 @@ async def test_the_newest_backup_is_checked_after_a_restart(tmp_path: Path) -> N
     assert await copies.create_if_due() == LOOK_S
     assert copies.checked_at == START
 
-    path = world.folder / name_of(START)
+    path = world.directory / name_of(START)
     path.write_bytes(path.read_bytes()[:-100])
     copies = world.started()
     assert await copies.create_if_due() == 0.0
@@ -132,15 +132,15 @@ async def test_a_new_backup_is_kept_after_a_change_of_the_clock(
     assert copies.checked_at == world.clock.time
 
 
-async def test_the_manager_continues_if_the_folder_of_its_backups_cannot_be_used(
+async def test_the_manager_continues_if_the_directory_of_its_backups_cannot_be_used(
     tmp_path: Path,
 ) -> None:
     world = await World.make(tmp_path)
     await world.new_key()
-    world.folder.write_text("")
+    world.directory.write_text("")
     assert await world.copies.create_if_due() == 0.0
     assert await world.copies.create_if_due() == RETRY.total_seconds()
-    world.folder.unlink()
+    world.directory.unlink()
     world.clock.time += RETRY
     await world.copies.create_if_due()
     assert world.names == [name_of(world.clock.time)]
@@ -208,7 +208,7 @@ async def test_without_an_interval_there_are_no_backups(tmp_path: Path) -> None:
     await store.update(lambda tx: tx.put(build.cluster()))
     world = World(tmp_path, store)
     assert await world.copies.create_if_due() == LOOK_S
-    assert not world.folder.exists()
+    assert not world.directory.exists()
 
 
 @pytest.mark.parametrize(("text", "is_known"), [("0", True), ("24h", True), ("1s", False)])

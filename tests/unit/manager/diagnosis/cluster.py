@@ -18,7 +18,7 @@ from common.model.node import Node, NodeState
 from common.model.task import Task, TaskState, TaskStatus
 from manager.allocator.allocator import Allocator
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
-from manager.orchestrator.home_keeper import HomeKeeper
+from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
@@ -44,7 +44,7 @@ class Cluster:
         self.timeline = self._daemon.manager.history.timeline
         self.outcome: Callable[[Task], TaskStatus | None] = lambda task: None
         self.stops = True
-        loops = Orchestrator(ids), ConstraintEnforcer(), HomeKeeper(), Allocator(), Scheduler()
+        loops = Orchestrator(ids), ConstraintEnforcer(), HomeReconciler(), Allocator(), Scheduler()
         self._loops = Loops(self.store, *loops)
         nodes = (build.node(f"m{number}", index=number) for number in (1, 2, 3))
         await self.put(build.cluster(waits_for_homes=True), *nodes)

@@ -26,7 +26,7 @@ from manager.diagnosis.problems import all_problems
 from manager.dry_run.planner import Planner
 from manager.local_volumes.inventories import store_inventory
 from manager.local_volumes.volume_moves import VolumeMoves
-from manager.orchestrator.home_keeper import HomeKeeper
+from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.store.store import Tx
 from manager.volume_backups.backup_jobs import BackupJobs
 from manager.volume_backups.restores import Restores
@@ -64,7 +64,7 @@ class Disks:
         )
         self.restores = Restores(store=store, moves=self.moves, clock=LoopClock(), ids=ids)
         self.homes = VolumeHomes(store)
-        self._loops = [HomeKeeper(), BackupJobs(ids)]
+        self._loops = [HomeReconciler(), BackupJobs(ids)]
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:

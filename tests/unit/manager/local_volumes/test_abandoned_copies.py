@@ -13,16 +13,16 @@ from manager.dispatcher.volume_requests import VolumeRequests
 from manager.local_volumes.abandoned_copies import AbandonedCopies
 from tests.support import build
 from tests.support.memory_proposer import memory_store
-from worker.volumes.folders import incoming_folder
+from worker.volumes.directories import incoming_directory
 from worker.volumes.volume_requests import VolumeRequestHandler
 
 OPEN, GIVEN_UP = "a" * 25, "z" * 25
 
 
 async def test_only_copies_without_a_stored_move_are_deleted(tmp_path: Path) -> None:
-    folders = [incoming_folder(tmp_path, id) for id in (OPEN, f"{OPEN}2", GIVEN_UP)]
-    for folder in folders:
-        folder.mkdir()
+    directories = [incoming_directory(tmp_path, id) for id in (OPEN, f"{OPEN}2", GIVEN_UP)]
+    for directory in directories:
+        directory.mkdir()
     move = VolumeMove(
         id=OPEN, volume="data", source="n1", destination="n2", old_name="old", state="placing"
     )
@@ -47,4 +47,4 @@ async def test_only_copies_without_a_stored_move_are_deleted(tmp_path: Path) -> 
         await node.serve(await asked.get(), answer)
         for task in running:
             task.cancel()
-    assert [folder.exists() for folder in folders] == [True, True, False]
+    assert [directory.exists() for directory in directories] == [True, True, False]

@@ -87,7 +87,7 @@ async def test_an_update_replaces_five_tasks_at_a_time(world: World) -> None:
 async def test_an_old_task_continues_if_nodes_reject_the_new_task(
     world: World, action: str, end: str
 ) -> None:
-    """For example, a node rejects a task if a folder is missing."""
+    """For example, a node rejects a task if a directory is missing."""
     world.agents.fails["bad"] = TaskState.REJECTED
     world.agents.fails_in_preparation = True
     config = UpdateConfig(parallelism=1, failure_action=action, monitor=0)

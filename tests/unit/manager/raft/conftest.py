@@ -11,6 +11,6 @@ import pytest
 @pytest.fixture
 def tmp_path(tmp_path: Path) -> Iterator[Path]:
     memory = Path("/dev/shm")
-    folder = tempfile.mkdtemp(dir=memory if memory.is_dir() else tmp_path)
-    yield Path(folder)
-    shutil.rmtree(folder)
+    directory = tempfile.mkdtemp(dir=memory if memory.is_dir() else tmp_path)
+    yield Path(directory)
+    shutil.rmtree(directory)

@@ -294,13 +294,13 @@ async def test_a_crash_between_new_key_and_new_segment_loses_no_entry(
 
 def test_each_segment_contains_the_id_of_its_key(tmp_path: Path) -> None:
     keyring = Keyring(tmp_path / "keyring")
-    log = Segments(folder=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
+    log = Segments(directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
     log.append([entry_record(entry) for entry in entries(1, 2)])
     log.close()
     header = read_header(scan(segments(tmp_path)[0].read_bytes()).records[0])
     assert (header.version, header.key_id) == (VERSION, keyring.current_id)
     again = Segments(
-        folder=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=Keyring(tmp_path / "other")
+        directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=Keyring(tmp_path / "other")
     )
     with pytest.raises(KeyMissing):
         again.load(Replay())
@@ -314,11 +314,11 @@ STATE = random.Random(4).randbytes(700)
 FRAME = 256
 
 
-def write_snapshot(folder: Path, keyring: Keyring, index: int = 5) -> Path:
+def write_snapshot(directory: Path, keyring: Keyring, index: int = 5) -> Path:
     """Write a snapshot with three parts."""
     meta = snapshot(index).meta
-    path = folder / f"snapshot-{index:016x}-{1:016x}"
-    writer = SnapshotWriter(folder / "snapshot.tmp", meta, keyring, frame_bytes=FRAME)
+    path = directory / f"snapshot-{index:016x}-{1:016x}"
+    writer = SnapshotWriter(directory / "snapshot.tmp", meta, keyring, frame_bytes=FRAME)
     writer.add(STATE)
     writer.finish(path)
     return path

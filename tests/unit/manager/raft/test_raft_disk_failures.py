@@ -99,21 +99,21 @@ async def test_a_disk_that_becomes_full_leaves_no_incomplete_entry(
 ) -> None:
     """A full disk can cut a write at any byte, unlike a power failure."""
     for room in (*range(1, 2600, 61), *range(2600, 14_000, 701)):
-        folder = tmp_path / f"{room}"
+        directory = tmp_path / f"{room}"
         acknowledged: list[Entry] = []
         failing_files.room = None
-        async with opened(folder) as (disk, _):
+        async with opened(directory) as (disk, _):
             await disk.write(HardState(1, "m1", 0), entries(1, 1))
             acknowledged += entries(1, 1)
             failing_files.room = room
             with pytest.raises(StorageFailed, match=r"No space left.* Free some space"):
                 await write_until_failure(disk, acknowledged)
         failing_files.room = None
-        async with opened(folder) as (disk, stored):
+        async with opened(directory) as (disk, stored):
             assert stored.entries == tuple(acknowledged), room
             more = entries(len(acknowledged) + 1, len(acknowledged) + 1, term=2)
             await disk.write(None, more)
-        assert (await reopened(folder)).entries == (*acknowledged, *more)
+        assert (await reopened(directory)).entries == (*acknowledged, *more)
 
 
 async def test_a_log_is_closed_on_a_disk_that_has_become_read_only(
@@ -253,8 +253,8 @@ def test_an_old_segment_is_erased_only_after_its_removal_is_synced(
 ) -> None:
     """Otherwise, a power failure could bring the erased file back."""
     steps: list[str] = []
-    real_sync, real_write = files.sync_folder, durable_files.write_at
-    monkeypatch.setattr(files, "sync_folder", lambda at: (steps.append("names"), real_sync(at)))
+    real_sync, real_write = files.sync_directory, durable_files.write_at
+    monkeypatch.setattr(files, "sync_directory", lambda at: (steps.append("names"), real_sync(at)))
     monkeypatch.setattr(
         durable_files, "write_at", lambda *args: (steps.append("zeros"), real_write(*args))
     )
@@ -287,7 +287,7 @@ def test_a_full_disk_prevents_only_the_spare_file(
 
 def test_the_files_of_old_segments_are_used_for_new_segments(tmp_path: Path) -> None:
     keyring = Keyring(tmp_path / "keyring")
-    log = Segments(folder=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
+    log = Segments(directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
     used: set[int] = set()
     index = 0
     for _ in range(30):
@@ -301,7 +301,7 @@ def test_the_files_of_old_segments_are_used_for_new_segments(tmp_path: Path) -> 
         assert len(list(tmp_path.iterdir())) <= 3 + SPARES_MAX
     log.close()
     found = Replay()
-    again = Segments(folder=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
+    again = Segments(directory=tmp_path, member_id="m1", segment_bytes=SMALL, keyring=keyring)
     again.load(found)
     again.close()
     assert [entry.index for entry in found.entries][-5:] == list(range(index - 4, index + 1))

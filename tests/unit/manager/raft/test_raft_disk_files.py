@@ -175,8 +175,8 @@ async def test_log_files_are_private_and_temporary_files_are_removed(tmp_path: P
     assert not [name for name in modes if name.endswith((".new", ".tmp"))]
 
 
-def modes_in(folder: Path) -> dict[str, int]:
-    return {path.name: stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()}
+def modes_in(directory: Path) -> dict[str, int]:
+    return {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
 
 
 async def test_a_log_that_another_daemon_uses_is_refused(tmp_path: Path) -> None:
@@ -204,7 +204,7 @@ async def test_error_says_that_the_disk_is_full(
 # Damage
 
 
-async def small_log(folder: Path, *, plain: bool = False) -> PersistedState:
+async def small_log(directory: Path, *, plain: bool = False) -> PersistedState:
     """Write a small log with unusual records, and return its files.
 
     Some records cross sectors, contain many zeros, or end with them. The log is encrypted, or is
@@ -217,12 +217,12 @@ async def small_log(folder: Path, *, plain: bool = False) -> PersistedState:
         Entry(7, 2, EntryKind.DATA, b"end" + bytes(150)),
     ]
     if plain:
-        write_plain_log(folder, HardState(2, "m1", 4), written[:-2], TINY)
+        write_plain_log(directory, HardState(2, "m1", 4), written[:-2], TINY)
         written = written[-2:]
-    async with opened(folder, segment_bytes=TINY) as (disk, _):
+    async with opened(directory, segment_bytes=TINY) as (disk, _):
         for entry in written:
             await disk.write(HardState(entry.term, "", entry.index - 1), [entry])
-    return await reopened(folder)
+    return await reopened(directory)
 
 
 @pytest.fixture(params=["sealed", "plain"])
@@ -230,12 +230,12 @@ async def small_log_state(request: pytest.FixtureRequest, tmp_path: Path) -> Per
     return await small_log(tmp_path, plain=request.param == "plain")
 
 
-async def is_refused(folder: Path, whole: PersistedState, where: str) -> bool:
-    """Whether the log in `folder` is refused as damaged. If not, check that it equals `whole`."""
+async def is_refused(directory: Path, whole: PersistedState, where: str) -> bool:
+    """Whether the log in `directory` is refused as corrupt. If not, it must equal `whole`."""
     try:
-        found = await reopened(folder)
+        found = await reopened(directory)
     except LogCorrupted as error:
-        return str(folder) in str(error) and "at byte" in str(error)
+        return str(directory) in str(error) and "at byte" in str(error)
     assert found == whole, where
     return False
 
@@ -289,13 +289,13 @@ async def test_an_incomplete_last_write_is_removed_after_a_power_failure(tmp_pat
     """All synced entries stay."""
     rng = random.Random(3)
     for round_number in range(300):
-        folder = tmp_path / f"{round_number}"
+        directory = tmp_path / f"{round_number}"
         acknowledged = entries(1, rng.randint(1, 4), size=rng.randrange(900))
         count, size = rng.randint(1, 4), rng.randrange(900)
         unsynced = entries(len(acknowledged) + 1, len(acknowledged) + count, size=size)
-        async with opened(folder) as (disk, _):
+        async with opened(directory) as (disk, _):
             await disk.write(HardState(1, "m1", 0), acknowledged)
-            [path] = segments(folder)
+            [path] = segments(directory)
             before = path.read_bytes()
             await disk.write(None, unsynced)
         after = bytearray(path.read_bytes())
@@ -303,14 +303,14 @@ async def test_an_incomplete_last_write_is_removed_after_a_power_failure(tmp_pat
             if rng.random() < 0.4:
                 after[sector : sector + SECTOR] = before[sector : sector + SECTOR]
         path.write_bytes(after)
-        found = (await reopened(folder)).entries
+        found = (await reopened(directory)).entries
         possible = (*acknowledged, *unsynced)
         assert len(found) >= len(acknowledged)
         assert found == possible[: len(found)]
         # The member can then write new entries.
-        async with opened(folder) as (disk, _):
+        async with opened(directory) as (disk, _):
             await disk.write(None, entries(len(found) + 1, len(found) + 1, term=2))
-        assert len((await reopened(folder)).entries) == len(found) + 1
+        assert len((await reopened(directory)).entries) == len(found) + 1
 
 
 async def test_missing_sectors_of_the_last_write_cost_no_earlier_entry(tmp_path: Path) -> None:
@@ -382,25 +382,25 @@ async def test_a_damaged_or_missing_snapshot_is_detected(tmp_path: Path) -> None
 async def test_a_damaged_snapshot_is_not_needed_if_the_log_is_complete(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    folder = tmp_path / "raft"
-    async with opened(folder) as (disk, _):
+    directory = tmp_path / "raft"
+    async with opened(directory) as (disk, _):
         await disk.write(HardState(1, "m1", 0), entries(1, 9))
         await save(disk, snapshot(4, data=b"older"))
         await save(disk, snapshot(7, data=b"newer"))
-    path = snapshots(folder)[1]
-    [content] = read_all(folder, path.name)
+    path = snapshots(directory)[1]
+    [content] = read_all(directory, path.name)
     damaged = b""
     for position in (0, 20, len(content) // 2, len(content) - 1):
         damaged = content[:position] + bytes([content[position] ^ 0x80]) + content[position + 1 :]
         path.write_bytes(damaged)
-        async with opened(folder) as (_, stored):
+        async with opened(directory) as (_, stored):
             assert stored.snapshot == snapshot(4, data=b"older").meta
             assert stored.entries == tuple(entries(5, 9))
-        assert len(snapshots(folder)) == 1
+        assert len(snapshots(directory)) == 1
     assert read_all(tmp_path, "raft-snapshot-*.damaged*")[-1] == damaged
     assert "Nothing is lost" in caplog.text
-    snapshots(folder)[0].write_bytes(b"")
-    assert (await reopened(folder)).entries == tuple(entries(1, 9))
+    snapshots(directory)[0].write_bytes(b"")
+    assert (await reopened(directory)).entries == tuple(entries(1, 9))
 
 
 async def test_a_damaged_snapshot_is_not_read_as_an_empty_log(tmp_path: Path) -> None:
@@ -413,12 +413,12 @@ async def test_a_damaged_snapshot_is_not_read_as_an_empty_log(tmp_path: Path) ->
     assert len(snapshots(tmp_path)) == 1
 
 
-def read_all(folder: Path, pattern: str) -> list[bytes]:
-    return [path.read_bytes() for path in sorted(folder.glob(pattern))]
+def read_all(directory: Path, pattern: str) -> list[bytes]:
+    return [path.read_bytes() for path in sorted(directory.glob(pattern))]
 
 
-async def readable_part_of(folder: Path) -> PersistedState:
-    disk = FileDisk(folder, "m1", segment_bytes=TINY)
+async def readable_part_of(directory: Path) -> PersistedState:
+    disk = FileDisk(directory, "m1", segment_bytes=TINY)
     try:
         return await disk.load_rest()
     finally:

@@ -10,8 +10,8 @@ import pytest
 
 from tests.support.raft_script import rewrite
 
-FOLDER = Path(__file__).resolve().parents[3] / "data" / "raft"
-SCRIPTS = sorted(FOLDER.glob("*.txt"))
+DIRECTORY = Path(__file__).resolve().parents[3] / "data" / "raft"
+SCRIPTS = sorted(DIRECTORY.glob("*.txt"))
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)

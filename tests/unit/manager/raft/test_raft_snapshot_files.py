@@ -132,19 +132,19 @@ async def test_a_snapshot_of_an_earlier_release_is_read_and_checked(tmp_path: Pa
             read_state(path)
 
 
-# The folder of snapshots
+# The directory of snapshots
 
 
 def pieces(state: bytes = STATE) -> Iterator[bytes]:
     yield state
 
 
-def indexes(folder: Path) -> list[int]:
-    return sorted(int(path.name.split("-")[1], 16) for path in folder.glob("snapshot-*"))
+def indexes(directory: Path) -> list[int]:
+    return sorted(int(path.name.split("-")[1], 16) for path in directory.glob("snapshot-*"))
 
 
-def store_in(folder: Path) -> SnapshotStore:
-    return SnapshotStore(folder, keyring(folder / "snapshot"))
+def store_in(directory: Path) -> SnapshotStore:
+    return SnapshotStore(directory, keyring(directory / "snapshot"))
 
 
 def save_at(store: SnapshotStore, index: int, *pinned: SnapshotMeta) -> SnapshotMeta:
@@ -206,8 +206,8 @@ def test_an_interrupted_transfer_leaves_no_file(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("snapshot-*"))
 
 
-def received_files(folder: Path) -> list[Path]:
-    return list(folder.glob("*received*"))
+def received_files(directory: Path) -> list[Path]:
+    return list(directory.glob("*received*"))
 
 
 async def test_an_incomplete_received_snapshot_is_removed_at_the_start(

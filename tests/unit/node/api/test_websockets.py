@@ -18,8 +18,8 @@ pytestmark = pytest.mark.real_time
 class Site:
     """A server on a Unix socket and on a port. It counts clients that detached with keys."""
 
-    def __init__(self, folder: Path, process: UppercaseProcess) -> None:
-        self.path, self.detach_count = folder / "api.sock", 0
+    def __init__(self, directory: Path, process: UppercaseProcess) -> None:
+        self.path, self.detach_count = directory / "api.sock", 0
         self._process = process
         app = web.Application()
         app.router.add_get("/ws", self._attach)

@@ -12,7 +12,7 @@ from common.errors import Invalid
 from node.buildkit import filesync
 from node.buildkit.filesync import ASK, DATA, END, ERROR
 
-FOLDER, LINK, SOCKET = 1 << 31, 1 << 27, 1 << 24
+DIRECTORY, LINK, SOCKET = 1 << 31, 1 << 27, 1 << 24
 
 
 class Client:
@@ -53,10 +53,10 @@ async def packed(client: Client, *ignored: str) -> tarfile.TarFile:
     return tarfile.open(fileobj=io.BytesIO(b"".join(pieces)))
 
 
-async def test_files_folders_and_links_are_read_from_the_client() -> None:
+async def test_files_directories_and_links_are_read_from_the_client() -> None:
     large = bytes(range(256)) * 8192
     listed = [
-        {"path": "dir", "mode": FOLDER | 0o750},
+        {"path": "dir", "mode": DIRECTORY | 0o750},
         {"path": "dir/link", "mode": LINK | 0o777, "link": "../file"},
         {"path": "dir/socket", "mode": SOCKET | 0o600},
         {"path": "file", "size": 5, "mode": 1 << 23 | 0o755, "changed": 7 * 10**9},

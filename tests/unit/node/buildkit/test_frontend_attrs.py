@@ -48,7 +48,7 @@ def test_buildkit_options_are_converted_to_a_build_request() -> None:
     address = "https://example.org/x.git"
     elsewhere = {"context": address, "context:More": address}
     wanted = frontend_attrs.asked(elsewhere)
-    assert (wanted.remote, wanted.folders) == (address, {"more": address})
+    assert (wanted.remote, wanted.directories) == (address, {"more": address})
     assert not frontend_attrs.place(elsewhere, "own").uploaded
     syntax = {"source": "docker/dockerfile:1", "cmdline": "docker/dockerfile:1"}
     syntax["dockerfilekey"] = "dockerfile"

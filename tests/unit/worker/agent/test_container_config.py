@@ -214,7 +214,7 @@ def test_a_task_can_use_a_network_created_by_its_node() -> None:
     assert [item.network_name for item in bridged] == ["bridge"]
 
 
-def test_cluster_volumes_are_mounted_from_the_plugins_folder() -> None:
+def test_cluster_volumes_are_mounted_from_the_plugins_directory() -> None:
     """A file system is mounted, and a block device is added as a device."""
     mounts = tuple(
         Mount(type="cluster", source=f"v{n}", target=target, read_only=n == 2)

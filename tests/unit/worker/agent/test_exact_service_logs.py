@@ -37,19 +37,21 @@ def now_ns(offset_s: int = 0) -> int:
 class Node:
     """A node with two tasks. Its clock differs from the manager's."""
 
-    def __init__(self, rng: random.Random, folder: Path) -> None:
+    def __init__(self, rng: random.Random, directory: Path) -> None:
         self.rng = rng
         self.offset_s = rng.choice((-100, 0, 100))
         self.relay = LogRelay(Ids(rng), self.receive, now_ns)
         self.session: asyncio.Task[None] | None = None
         self.inbox: asyncio.Queue[Any] = asyncio.Queue()
-        self.logs = logs.Logs(folder=lambda task: folder / task, clock=self, follow=self.follow)
+        self.logs = logs.Logs(
+            directory=lambda task: directory / task, clock=self, follow=self.follow
+        )
         self.containers, self.writers = {}, {}
         for task in TASKS:
-            (folder / task).mkdir()
+            (directory / task).mkdir()
             record = msgspec.structs.replace(RECORD, id=task)
             self.containers[task] = Container(record, State(status="running"))
-            self.writers[task] = logfile.Writer(str(folder / task / logfile.NAME), 2000, 500)
+            self.writers[task] = logfile.Writer(str(directory / task / logfile.NAME), 2000, 500)
         self.unwritten = {(task, stream): b"" for task in TASKS for stream in (1, 2)}
         self.lines: dict[str, list[tuple[int, bytes]]] = {task: [] for task in TASKS}
         self.begun = dict(self.unwritten)
@@ -124,9 +126,9 @@ class Node:
         self.relay.disconnected("n")
 
 
-async def play(seed: int, folder: Path, troubles: str) -> None:
+async def play(seed: int, directory: Path, troubles: str) -> None:
     rng = random.Random(seed)
-    node, tail = Node(rng, folder), rng.choice((-1, -1, 0, 2, 40))
+    node, tail = Node(rng, directory), rng.choice((-1, -1, 0, 2, 40))
     seen: dict[str, list[tuple[int, bytes]]] = {task: [] for task in TASKS}
 
     async def client() -> None:
@@ -176,9 +178,9 @@ def test_a_client_gets_each_line_once(troubles: str, monkeypatch: pytest.MonkeyP
     def check(seed: int) -> None:
         monkeypatch.setattr(log_publisher, "CHUNK_BYTES", (1, 500, 1 << 16)[seed % 3])
         with (
-            tempfile.TemporaryDirectory(dir="/dev/shm") as folder,
+            tempfile.TemporaryDirectory(dir="/dev/shm") as directory,
             asyncio.Runner(loop_factory=VirtualTimeLoop) as runner,
         ):
-            runner.run(play(seed, Path(folder), troubles))
+            runner.run(play(seed, Path(directory), troubles))
 
     for_seeds(check, 20)

@@ -50,8 +50,8 @@ async def test_no_task_is_lost_if_the_agent_is_killed_after_a_flush(tmp_path: Pa
     await database.close()
 
 
-def read_folder(folder: Path) -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in folder.iterdir()}
+def read_directory(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
 async def write_database(path: Path, count: int = 40) -> bytes:
@@ -62,7 +62,7 @@ async def write_database(path: Path, count: int = 40) -> bytes:
         database.put(build.task(id=f"t{number}"), RUNNING)
     database.put_fact("boot", "b1")
     await database.close()
-    return read_folder(path.parent)[path.name]
+    return read_directory(path.parent)[path.name]
 
 
 async def test_a_damaged_task_database_is_renamed(
@@ -78,7 +78,7 @@ async def test_a_damaged_task_database_is_renamed(
         assert await reopen(path) == ([], {})
         assert str(path) in caplog.text
         assert "its managers send them again" in caplog.text
-    found = read_folder(tmp_path)
+    found = read_directory(tmp_path)
     assert found["journal.db.damaged-3"] == changed
     assert len([name for name in found if not name.endswith("-wal")]) == 4
     assert not [name for name in found if name.startswith("journal.db-")]
@@ -90,7 +90,7 @@ async def test_an_empty_or_missing_task_database_is_created(tmp_path: Path, empt
     if empty:
         path.touch()
     assert await reopen(path) == ([], {})
-    assert [*read_folder(tmp_path)] == ["journal.db"]
+    assert [*read_directory(tmp_path)] == ["journal.db"]
 
 
 async def test_a_damaged_byte_in_the_task_database_does_not_stop_the_agent(tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ async def test_temporary_errors_do_not_count_as_database_damage(
     entries, facts = await reopen(path)
     assert [entry.task.id for entry in entries] == ["new", "t0"]
     assert facts == {"boot": "b1"}
-    assert [*read_folder(tmp_path)] == ["journal.db"]
+    assert [*read_directory(tmp_path)] == ["journal.db"]
 
 
 async def test_a_failed_write_to_the_task_database_is_repeated(

@@ -1,4 +1,4 @@
-"""Tests the folders of RUN --mount=type=cache."""
+"""Tests the directories of RUN --mount=type=cache."""
 
 import asyncio
 import contextlib
@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 
 from common.errors import Invalid
-from worker.builder.run_mounts import Caches, folder_name
+from worker.builder.run_mounts import Caches, directory_name
 from worker.dockerfile.run_mount import Mount
 
 pytestmark = pytest.mark.real_time
 
 
-async def test_stages_that_need_a_new_cache_folder_at_once_share_it(
+async def test_stages_that_need_a_new_cache_directory_at_once_share_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """None of them gets the folder before it is complete."""
+    """None of them gets the directory before it is complete."""
     monkeypatch.setattr(os, "chown", lambda *_: time.sleep(0.02))
     caches = Caches(tmp_path)
     mount = Mount("cache", {"target": "/root", "mode": "0700"})
@@ -33,7 +33,7 @@ async def test_stages_that_need_a_new_cache_folder_at_once_share_it(
 
 
 async def test_a_locked_cache_mount_is_not_used_by_two_stages_at_once(tmp_path: Path) -> None:
-    """A RUN with a locked mount waits for all other users of the folder, and they wait for it."""
+    """A RUN with a locked mount waits for all other users of the cache, and they wait for it."""
     caches = Caches(tmp_path)
     users: list[str] = []
     most = {"locked": 0, "shared": 0}
@@ -41,7 +41,7 @@ async def test_a_locked_cache_mount_is_not_used_by_two_stages_at_once(tmp_path: 
 
     async def run(sharing: str) -> None:
         async with contextlib.AsyncExitStack() as stack:
-            for target in "/a", "/b":  # one RUN may have several mounts of the same folder
+            for target in "/a", "/b":  # one RUN may have several mounts of the same directory
                 mount = Mount("cache", {"id": "apt", "target": target, "sharing": sharing})
                 await caches.enter(mount, stack)
             users.append(sharing)
@@ -65,8 +65,8 @@ async def test_a_cache_mount_with_an_invalid_owner_is_refused(tmp_path: Path) ->
             await Caches(tmp_path).enter(mount, stack)
 
 
-async def test_a_new_cache_folder_can_start_with_files(tmp_path: Path) -> None:
-    """With `from=`, a new cache folder starts with files. An existing one does not change."""
+async def test_a_new_cache_directory_can_start_with_files(tmp_path: Path) -> None:
+    """With `from=`, a new cache directory starts with files. An existing one does not change."""
     mount, made = Mount("cache", {"target": "/root", "mode": "0700"}), tmp_path / "made"
     (made / "sub").mkdir(parents=True)
     async with contextlib.AsyncExitStack() as stack:
@@ -76,21 +76,26 @@ async def test_a_new_cache_folder_can_start_with_files(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o700
 
 
-def test_folder_names_of_long_cache_ids_stay_different() -> None:
-    one, other = (folder_name(Mount("cache", {"id": "/a" * 200 + end})) for end in "12")
+def test_directory_names_of_long_cache_ids_stay_different() -> None:
+    one, other = (directory_name(Mount("cache", {"id": "/a" * 200 + end})) for end in "12")
     assert one != other
     assert len(one) == len(other) <= 255
 
 
-async def test_cache_mounts_with_another_owner_or_mode_have_their_own_folder(
+async def test_cache_mounts_with_another_owner_or_mode_have_their_own_directory(
     tmp_path: Path,
 ) -> None:
-    async def folder(**options: str) -> Path:
+    async def directory(**options: str) -> Path:
         async with contextlib.AsyncExitStack() as stack:
             return await Caches(tmp_path).enter(Mount("cache", {"target": "/c", **options}), stack)
 
-    made = [await folder(uid="7"), await folder(gid="8"), await folder(mode="0700"), await folder()]
+    made = [
+        await directory(uid="7"),
+        await directory(gid="8"),
+        await directory(mode="0700"),
+        await directory(),
+    ]
     found = [(info.st_uid, info.st_gid, info.st_mode & 0o777) for info in map(os.stat, made)]
     assert found == [(7, 0, 0o755), (0, 8, 0o755), (0, 0, 0o700), (0, 0, 0o755)]
-    assert await folder(mode="700", uid="0") == made[2]
+    assert await directory(mode="700", uid="0") == made[2]
     assert made[3].name == "mount-%2Fc"  # as in earlier releases, whose caches stay in use

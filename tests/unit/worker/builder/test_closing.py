@@ -22,11 +22,11 @@ from worker.images.image_service import Images
 class World:
     """A daemon with one long build, which also takes a while to clean up."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.started, self.events = asyncio.Event(), list[str]()
         engine = SimpleNamespace(references=SimpleNamespace(used_images=set))
         images = SimpleNamespace(build_cache=SimpleNamespace(save=self._save))
-        self.builds = Builds(cast(Any, engine), cast(Any, images), LoopClock(), folder)
+        self.builds = Builds(cast(Any, engine), cast(Any, images), LoopClock(), directory)
         self.builds._builder = cast(Any, SimpleNamespace(build=self._build))
         work = self.builds.build(Request(), None, cast(Any, None))
         self.client = asyncio.get_running_loop().create_task(work, name="client")
@@ -64,7 +64,7 @@ async def test_a_build_cleans_up_even_if_it_is_cancelled_twice(tmp_path: Path) -
 
 
 @pytest.mark.real_time
-async def test_a_build_that_is_cancelled_at_its_start_leaves_no_folder(
+async def test_a_build_that_is_cancelled_at_its_start_leaves_no_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Slow(Workspace):

@@ -68,7 +68,7 @@ async def test_the_client_is_asked_for_all_used_paths_only_if_a_file_is_missing(
     try:
         await context.root(["a", "optional*"], say, lambda: ["."])
         root = await context.root(["!n"], say, lambda: ["."])
-        assert (context.folders[root] / "!n").exists()
+        assert (context.directories[root] / "!n").exists()
     finally:
         context.close()
     assert asked == [["a", "optional*"], ["!n"], ["."]]

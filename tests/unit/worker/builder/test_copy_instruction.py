@@ -1,6 +1,6 @@
 """Tests COPY and ADD by the rules of the Dockerfile reference.
 
-A folder takes the place of the image.
+A directory takes the place of the image.
 """
 
 import io
@@ -24,11 +24,11 @@ NOW = 1_700_000_000
 class World:
     """A build context and an image."""
 
-    def __init__(self, folder: Path) -> None:
-        self.context, self.image = folder / "context", folder / "image"
+    def __init__(self, directory: Path) -> None:
+        self.context, self.image = directory / "context", directory / "image"
         self.context.mkdir()
         self.image.mkdir()
-        self._out = folder / "layer"
+        self._out = directory / "layer"
         self._roots = [os.open(path, os.O_PATH) for path in (self.context, self.image)]
 
     def close(self) -> None:
@@ -46,7 +46,7 @@ class World:
             return {member.name: member for member in tar}
 
     def workdir(self, path: str) -> dict[str, tarfile.TarInfo]:
-        copy_instruction.folders(self._out, self._roots[1], [path], "", NOW)
+        copy_instruction.directories(self._out, self._roots[1], [path], "", NOW)
         with tarfile.open(self._out) as tar:
             return {member.name: member for member in tar}
 
@@ -124,8 +124,8 @@ def modes(members: dict[str, tarfile.TarInfo]) -> dict[str, tuple[int, str]]:
     return {name: (member.uid, oct(member.mode)) for name, member in members.items()}
 
 
-def test_copied_folders_set_mode_and_owner_of_existing_folders(world: World) -> None:
-    """Only the target folder keeps its own mode and owner."""
+def test_copied_directories_set_mode_and_owner_of_existing_directories(world: World) -> None:
+    """Only the target directory keeps its own mode and owner."""
     (world.image / "app/sub/old").mkdir(parents=True)
     (world.image / "app").chmod(0o711)
     (world.context / "dir/sub").chmod(0o750)
@@ -137,7 +137,7 @@ def test_copied_folders_set_mode_and_owner_of_existing_folders(world: World) -> 
     }
 
 
-def test_the_target_folder_gets_the_time_of_the_last_copied_folder(world: World) -> None:
+def test_the_target_directory_gets_the_time_of_the_last_copied_directory(world: World) -> None:
     os.utime(world.context / "dir", (5, 5))
     (world.image / "app").mkdir()
     for target in ("/app", "/new"):
@@ -156,14 +156,14 @@ def test_the_target_folder_gets_the_time_of_the_last_copied_folder(world: World)
         ("go-w", 0o755),
     ],
 )
-def test_new_parent_folders_get_a_mode_that_lets_readers_enter(
+def test_new_parent_directories_get_a_mode_that_lets_readers_enter(
     world: World, mode: str, above: int
 ) -> None:
     members = world.copy(f"COPY --chmod={mode} a.txt /new/sub/")
     assert [members[name].mode for name in ("new", "new/sub")] == [above, above]
 
 
-def test_copy_parents_keeps_the_modes_of_source_folders(world: World) -> None:
+def test_copy_parents_keeps_the_modes_of_source_directories(world: World) -> None:
     (world.context / "dir").chmod(0o700)
     found = modes(world.copy("COPY --parents dir/sub/d.md /tmp/"))
     assert (found["tmp"], found["tmp/dir"]) == ((0, "0o1777"), (0, "0o700"))
@@ -171,7 +171,9 @@ def test_copy_parents_keeps_the_modes_of_source_folders(world: World) -> None:
     assert modes(world.copy("COPY --parents . /tmp/"))["tmp"] == (0, "0o1777")
 
 
-def test_folders_on_the_way_to_selected_files_change_no_existing_folder(world: World) -> None:
+def test_directories_on_the_way_to_selected_files_change_no_existing_directory(
+    world: World,
+) -> None:
     (world.context / "dir/sub").chmod(0o700)
     (world.image / "tmp/dir").mkdir(mode=0o711)
     for words in ("--parents dir/sub/d.md", "--exclude=* --exclude=!dir/sub/d.md ."):
@@ -185,8 +187,8 @@ def test_copy_parents_copies_links_and_follows_those_that_a_path_names(world: Wo
     assert list(world.copy("COPY --parents alias/*.txt /")) == ["alias", "alias/c.txt"]
 
 
-def test_new_folders_inherit_from_a_setgid_folder(world: World) -> None:
-    """Copied files and folders do not: they get the attributes of their source."""
+def test_new_directories_inherit_from_a_setgid_directory(world: World) -> None:
+    """Copied files and directories do not: they get the attributes of their source."""
     os.chown(world.image / "usr", 0, 50)
     (world.image / "usr").chmod(0o2775)
 
@@ -208,7 +210,7 @@ def test_add_writes_downloads_and_files_in_the_order_of_the_instruction(world: W
     assert sizes == [len("a.txt"), len("downloaded")]
 
 
-def test_chmod_does_not_apply_to_the_folders_for_an_archive(world: World) -> None:
+def test_chmod_does_not_apply_to_the_directories_for_an_archive(world: World) -> None:
     (world.context / "x.tar").write_bytes(make_archive(a_b="1"))
     found = world.copy("ADD --chmod=700 x.tar /x/")
     assert (found["x"].mode, found["x/a"].mode) == (0o755, 0o755)
@@ -226,10 +228,10 @@ def test_chmod_does_not_apply_to_the_folders_for_an_archive(world: World) -> Non
         ("u+x-w", 0o544, 0o555),
     ],
 )
-def test_chmod_accepts_octal_and_symbolic_modes(text: str, file: int, folder: int) -> None:
+def test_chmod_accepts_octal_and_symbolic_modes(text: str, file: int, directory: int) -> None:
     change = read_mode(text)
     assert change is not None
-    assert (oct(change(0o644, False)), oct(change(0o755, True))) == (oct(file), oct(folder))
+    assert (oct(change(0o644, False)), oct(change(0o755, True))) == (oct(file), oct(directory))
 
 
 @pytest.mark.parametrize(
@@ -266,7 +268,7 @@ def test_only_paths_that_copy_needs_are_requested_from_the_client(
     assert context_paths.needed_paths(do) == paths
 
 
-def test_copy_chmod_does_not_change_existing_folders(world: World) -> None:
+def test_copy_chmod_does_not_change_existing_directories(world: World) -> None:
     members = world.copy("COPY --chmod=600 a.txt /tmp/deep/")
     assert [(name, oct(member.mode)) for name, member in members.items()] == [
         ("tmp", "0o1777"),
@@ -299,7 +301,7 @@ def test_invalid_copy_instructions_are_refused(world: World, text: str, why: str
 
 
 @pytest.mark.parametrize("target", ["/new/", "/tmp/"])
-def test_a_file_and_a_folder_with_the_same_name_are_refused(world: World, target: str) -> None:
+def test_a_file_and_a_directory_with_the_same_name_are_refused(world: World, target: str) -> None:
     """As in BuildKit. In the image, only one of the two would be left."""
     for name in ("1/x", "2/x/y"):
         path = world.context / name
@@ -393,7 +395,7 @@ def test_add_copies_a_pipe_without_reading_from_it(world: World) -> None:
 
 
 def archive_with_links(*members: str) -> bytes:
-    """Return an archive. "a/" is a folder, "a->b" and "a=b" are symbolic and hard links."""
+    """Return an archive. "a/" is a directory, "a->b" and "a=b" are symbolic and hard links."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
         for text in members:
@@ -424,10 +426,10 @@ def archive_with_links(*members: str) -> bytes:
         ("/tmp", ["here/a"], ["tmp/v1/a"]),
     ],
 )
-def test_add_follows_links_in_archives_inside_the_target_folder(
+def test_add_follows_links_in_archives_inside_the_target_directory(
     world: World, tmp_path: Path, target: str, members: list[str], files: list[str]
 ) -> None:
-    """As in Docker, links are followed as if the target were the root folder."""
+    """As in Docker, links are followed as if the target were the root directory."""
     (world.image / "tmp/out").symlink_to("/usr")
     (world.image / "tmp/here").symlink_to("/tmp/v1")
     (world.context / "x.tar").write_bytes(archive_with_links(*members))
@@ -463,7 +465,7 @@ def test_archives_with_conflicting_paths_are_refused(
 
 
 @pytest.mark.parametrize("name", ["new", "lib", "usr/lib/new"])
-def test_a_folder_replaces_an_earlier_file_of_the_same_archive(
+def test_a_directory_replaces_an_earlier_file_of_the_same_archive(
     world: World, tmp_path: Path, name: str
 ) -> None:
     """As in Docker. `tar --append` writes such archives."""
@@ -474,7 +476,7 @@ def test_a_folder_replaces_an_earlier_file_of_the_same_archive(
     assert (tmp_path / "unpacked" / name / "a").is_file()
 
 
-def test_folders_in_an_archive_change_existing_folders_of_the_image(world: World) -> None:
+def test_directories_in_an_archive_change_existing_directories_of_the_image(world: World) -> None:
     """As in Docker. Only the target keeps its attributes."""
     (world.context / "x.tar").write_bytes(
         archive_with_links("./", "sub/a", "sub/", "tmp/b", "tmp/")

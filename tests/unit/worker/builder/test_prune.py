@@ -99,7 +99,7 @@ async def test_a_container_that_cannot_be_removed_does_not_stop_the_start_of_the
     assert (tmp_path / "running").is_dir()
 
 
-async def test_a_cache_mount_with_many_nested_folders_is_removed(
+async def test_a_cache_mount_with_many_nested_directories_is_removed(
     builds: Builds, tmp_path: Path
 ) -> None:
     mount = tmp_path / "builds/mounts/mount-%2Froot"
@@ -116,7 +116,9 @@ async def test_a_cache_mount_with_many_nested_folders_is_removed(
         assert not mount.exists()
         assert not list((tmp_path / "builds/running").iterdir())
     finally:
-        remove_tree(tmp_path / "builds")  # if the test fails, pytest could not delete the folders
+        remove_tree(
+            tmp_path / "builds"
+        )  # if the test fails, pytest could not delete the directories
 
 
 async def test_steps_that_a_container_uses_stay_above_the_step_limit(

@@ -12,7 +12,7 @@ from worker.engine.apparmor import AppArmor
 
 @pytest.fixture
 def kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Create the /sys folder of a machine with AppArmor.
+    """Create the /sys directory of a machine with AppArmor.
 
     A script takes the place of apparmor_parser, and writes its input to the file `loaded`.
     """

@@ -46,7 +46,7 @@ def store(tmp_path):
     store = Disk(tmp_path / "containers")
     store.create(CONTAINER)
     store.save_state(ID, ENDED)
-    (store.folder(ID) / "upper/answer").write_text("42")
+    (store.directory(ID) / "upper/answer").write_text("42")
     return store
 
 
@@ -68,7 +68,7 @@ def damage(path, how):
 def load_container(store):
     """Load the only container, and check that its root file system still has its files."""
     [(record, state)] = store.load()
-    assert (store.folder(ID) / "upper/answer").read_text() == "42"
+    assert (store.directory(ID) / "upper/answer").read_text() == "42"
     assert record.id == ID
     return record, state
 
@@ -78,24 +78,24 @@ DAMAGES = ("cut", "empty", "flipped", "missing", "another's")
 
 @pytest.mark.parametrize("how", DAMAGES)
 def test_a_damaged_record_is_restored_from_its_copy(store, how):
-    damage(store.folder(ID) / RECORD, how)
+    damage(store.directory(ID) / RECORD, how)
     assert load_container(store) == (CONTAINER, ENDED)
     assert load_container(store) == (CONTAINER, ENDED)
 
 
 @pytest.mark.parametrize("how", DAMAGES)
 def test_a_container_without_a_readable_record_is_kept(store, how, caplog):
-    folder = store.folder(ID)
+    directory = store.directory(ID)
     for name in (RECORD, COPY):
-        damage(folder / name, how)
+        damage(directory / name, how)
     record, state = load_container(store)
     assert state == ENDED
     assert record.damage
     assert "then remove it" in record.damage.error
     assert (record.host_config.auto_remove, record.host_config.restart_policy.name) == (False, "")
-    assert str(folder / RECORD) in caplog.text
+    assert str(directory / RECORD) in caplog.text
     assert uses_volume(record, "data")
-    kept = {path.name for path in folder.glob("*.damaged")}
+    kept = {path.name for path in directory.glob("*.damaged")}
     assert kept == (
         set() if how in ("empty", "missing") else {f"{RECORD}.damaged", f"{COPY}.damaged"}
     )
@@ -105,25 +105,25 @@ def test_a_container_without_a_readable_record_is_kept(store, how, caplog):
 
 
 def test_a_record_repaired_by_hand_is_used_again(store):
-    folder = store.folder(ID)
+    directory = store.directory(ID)
     for name in (RECORD, COPY):
-        damage(folder / name, "flipped")
+        damage(directory / name, "flipped")
     load_container(store)
-    data = (folder / f"{RECORD}.damaged").read_bytes()
-    (folder / RECORD).write_bytes(data.replace(b'"pat\x18"', b'"path"'))
+    data = (directory / f"{RECORD}.damaged").read_bytes()
+    (directory / RECORD).write_bytes(data.replace(b'"pat\x18"', b'"path"'))
     assert load_container(store) == (CONTAINER, ENDED)
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EACCES])
 def test_a_record_is_not_overwritten_after_a_read_error(store, number, monkeypatch):
-    folder, read = store.folder(ID), Path.read_bytes
+    directory, read = store.directory(ID), Path.read_bytes
 
     def fail(path):
         if path.name in names:
             raise OSError(number, os.strerror(number), str(path))
         return read(path)
 
-    before = {path: read(path) for path in folder.iterdir() if path.is_file()}
+    before = {path: read(path) for path in directory.iterdir() if path.is_file()}
     with monkeypatch.context() as patch:
         patch.setattr(Path, "read_bytes", fail)
         names = {RECORD}
@@ -132,15 +132,15 @@ def test_a_record_is_not_overwritten_after_a_read_error(store, number, monkeypat
         record, _ = load_container(store)
         assert os.strerror(number) in record.damage.error
         store.save_record(record)
-    assert before == {path: read(path) for path in folder.iterdir() if path.is_file()}
+    assert before == {path: read(path) for path in directory.iterdir() if path.is_file()}
     assert load_container(store) == (CONTAINER, ENDED)
 
 
 def test_a_damaged_record_that_cannot_be_renamed_is_not_overwritten(store, monkeypatch):
-    folder = store.folder(ID)
+    directory = store.directory(ID)
     for name in (RECORD, COPY):
-        damage(folder / name, "flipped")
-    before = {path: path.read_bytes() for path in folder.iterdir() if path.is_file()}
+        damage(directory / name, "flipped")
+    before = {path: path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
     def fail(path, target):
         raise OSError(errno.EROFS, "Read-only file system")
@@ -150,7 +150,7 @@ def test_a_damaged_record_that_cannot_be_renamed_is_not_overwritten(store, monke
         record, _ = load_container(store)
     store.save_record(record)
     assert (record.name, bool(record.damage)) == ("web", True)
-    assert before == {path: path.read_bytes() for path in folder.iterdir() if path.is_file()}
+    assert before == {path: path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
 
 def test_loading_fails_if_no_file_descriptor_is_free(store, monkeypatch):
@@ -165,12 +165,12 @@ def test_loading_fails_if_no_file_descriptor_is_free(store, monkeypatch):
 
 
 def test_a_lost_record_is_rebuilt_from_the_oci_config_and_the_sandbox(store):
-    folder = store.folder(ID)
+    directory = store.directory(ID)
     for name in (RECORD, COPY):
-        damage(folder / name, "empty")
+        damage(directory / name, "empty")
     mounts = [{"source": "/s/volumes/more/_data", "destination": "/more"}]
     config = {"mounts": mounts, "linux": {"cgroupsPath": f"own/{ID}"}, "hostname": "db"}
-    (folder / container_store.CONFIG).write_bytes(msgspec.json.encode(config))
+    (directory / container_store.CONFIG).write_bytes(msgspec.json.encode(config))
     sandboxes = store.root.parent / "network/sandboxes"
     sandboxes.mkdir(parents=True)
     spec = SandboxSpec(id=ID, hostname="db", name=f"db.1.{TASK}")
@@ -185,14 +185,14 @@ def test_a_lost_record_is_rebuilt_from_the_oci_config_and_the_sandbox(store):
 
 @pytest.mark.parametrize("how", ["cut", "empty", "flipped"])
 def test_a_container_with_a_damaged_state_file_is_kept(store, how):
-    path = store.folder(ID) / STATE
+    path = store.directory(ID) / STATE
     if how == "flipped":
         path.write_bytes(path.read_bytes().replace(b'"pid"', b'"pie"'))
     else:
         damage(path, how)
     record, state = load_container(store)
     assert record == CONTAINER
-    # A container that counts as running is compared with the keeper's list.
+    # A container that counts as running is compared with the shim's list.
     assert state.status == ("running" if how == "empty" else "exited")
     if how == "flipped":
         assert (state.exit_code, state.manually_stopped) == (3, True)
@@ -202,23 +202,23 @@ def test_only_unfinished_and_half_removed_containers_are_deleted(tmp_path):
     store = Disk(tmp_path / "containers")
     store.create(CONTAINER)
     for name in (RECORD, COPY):
-        (store.folder(ID) / name).write_bytes(b"")  # a power failure can leave empty files
+        (store.directory(ID) / name).write_bytes(b"")  # a power failure can leave empty files
     (store.root / ("c" * 64)).mkdir()
     (store.root / f".{'d' * 64}.removing" / "upper").mkdir(parents=True)
     kept = [store.root / "lost+found", store.root / f"{ID}.backup"]
-    for folder in kept:
-        folder.mkdir()
+    for directory in kept:
+        directory.mkdir()
     assert store.load() == []
     assert sorted(store.root.iterdir()) == sorted(kept)
 
 
 def test_records_of_releases_without_checksums_are_read(store):
-    folder = store.folder(ID)
-    read = json.loads((folder / RECORD).read_bytes())
+    directory = store.directory(ID)
+    read = json.loads((directory / RECORD).read_bytes())
     assert read.pop("crc32")
-    (folder / RECORD).write_text(json.dumps(read))
-    (folder / COPY).unlink()
-    (folder / STATE).write_bytes(msgspec.json.encode(ENDED))
+    (directory / RECORD).write_text(json.dumps(read))
+    (directory / COPY).unlink()
+    (directory / STATE).write_bytes(msgspec.json.encode(ENDED))
     assert load_container(store) == (CONTAINER, ENDED)
 
 
@@ -238,13 +238,13 @@ def test_a_damaged_record_still_protects_its_volumes(place, bits, is_cut):
 @pytest.mark.parametrize("left", ["all", "none", "an empty file"])
 def test_monitoring_finds_container_files_where_docker_has_them(store, left):
     """Containers of earlier releases do not have all of the files `diff` and `mount-id`."""
-    folder = store.folder(ID)
+    directory = store.directory(ID)
     if left != "all":
-        (folder / "mount-id").unlink()
+        (directory / "mount-id").unlink()
     if left == "none":
-        (folder / "diff").unlink()
+        (directory / "diff").unlink()
     if left == "an empty file":  # a power failure can leave empty files
-        (folder / "mount-id").touch()
+        (directory / "mount-id").touch()
     for _ in range(2):
         load_container(store)
     root = store.root.parent

@@ -31,11 +31,11 @@ class Killed(BaseException):
 
 
 class World:
-    """The keeper and the administrator. `troubles`: what happens besides writing and rotation."""
+    """The shim and the administrator. `troubles`: what happens besides writing and rotation."""
 
-    def __init__(self, seed: int, folder: Path, troubles: tuple[str, ...]) -> None:
+    def __init__(self, seed: int, directory: Path, troubles: tuple[str, ...]) -> None:
         self.rng = rng = random.Random(seed)
-        self.path = folder / "c" / logfile.NAME
+        self.path = directory / "c" / logfile.NAME
         self.path.parent.mkdir()
         self.log = Log(rng.choice((0, 100, 400)), rng.choice((1, 2, 3, 200)), False, 0)
         self.lines = 0  # how many the container has written
@@ -70,13 +70,13 @@ class World:
         self._acting = True
         try:
             if self._writer is None:
-                self._start_keeper()
+                self._start_shim()
             elif self.acts:
                 getattr(self, self.rng.choice((*["write"] * 5, *self._troubles)))()
         finally:
             self._acting = False
 
-    def _start_keeper(self) -> None:
+    def _start_shim(self) -> None:
         unlogged: Any = SimpleNamespace(left=self._left, logged=lambda: None)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(restore, "_known_plan", lambda _: SimpleNamespace(log=self.log))
@@ -86,7 +86,7 @@ class World:
 
     def write(self) -> None:
         assert self._writer
-        # With only one file, a new keeper cannot know which pieces of split output were written.
+        # With only one file, a new shim cannot know which pieces of split output were written.
         count = self.rng.choice((1, 1, 2, 3, 20 if self.log.max_files > 1 else 1))
         numbers = range(self.lines, self.lines + count)
         data = b"".join(b"%d\n" % n if count < 20 else b"%500d\n" % n for n in numbers)
@@ -141,8 +141,8 @@ def follow(world: World) -> Iterator[tuple[int, int]]:
 
 
 def check(seed: int, troubles: tuple[str, ...]) -> None:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        world = World(seed, Path(folder), troubles)
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        world = World(seed, Path(directory), troubles)
         with pytest.MonkeyPatch.context() as patch:
             for name in CALLS:
                 patch.setattr(os, name, world.around(name, getattr(os, name)))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from common.model.container import ContainerCreate
-from tests.support.fake_keeper import Kept, fake_engine
+from tests.support.fake_shim import Kept, fake_engine
 from worker.engine.exec import ExecConfig
 from worker.runtime.seccomp.default import FilterCache
 

@@ -27,7 +27,7 @@ def read_times(reader: Reader) -> list[int]:
 
 
 def compress(path: Path, number: int) -> None:
-    """Compress a log file like the keeper, unless it is compressed already."""
+    """Compress a log file like the shim, unless it is compressed already."""
     source = Path(f"{path}.{number}")
     fd = os.open(source, os.O_RDONLY)
     if not logfile.is_packed(fd):
@@ -43,7 +43,7 @@ def write(path: Path, numbers: range, max_size: int = 200, files: int = 50) -> N
     writer.close()
 
 
-async def tell_keeper(_: Container, on: bool) -> None:
+async def tell_shim(_: Container, on: bool) -> None:
     """Do nothing, because each test itself says when the log has grown."""
 
 
@@ -196,7 +196,7 @@ async def test_a_slow_log_reader_misses_only_complete_lines(tmp_path: Path) -> N
     writer = logfile.Writer(str(path), 100, 2)
 
     writer.write(1, b"0-0\n1", 1)  # each record ends in the middle of a line
-    logs = Logs(folder=lambda _: tmp_path, clock=SystemClock(), follow=tell_keeper)
+    logs = Logs(directory=lambda _: tmp_path, clock=SystemClock(), follow=tell_shim)
     async with contextlib.aclosing(logs.batches(container, LogQuery(follow=True))) as batches:
         seen = [line.data.decode() for line in await anext(batches)]
         for number in range(1, 20):
@@ -222,7 +222,7 @@ async def test_following_a_log_ends_with_the_container_unless_restarts_is_set(
     writer = logfile.Writer(str(tmp_path / logfile.NAME), 0, 1)
 
     writer.write(1, b"first\n", 1)
-    logs = Logs(folder=lambda _: tmp_path, clock=SystemClock(), follow=tell_keeper)
+    logs = Logs(directory=lambda _: tmp_path, clock=SystemClock(), follow=tell_shim)
     query = LogQuery(follow=True, restarts=restarts)
     async with contextlib.aclosing(each(logs.batches(container, query))) as lines:
         seen = [(await anext(lines)).data]
@@ -257,7 +257,7 @@ async def test_tail_returns_the_requested_number_of_last_lines(
     writer = logfile.Writer(str(tmp_path / logfile.NAME), 0, 1)
     writer.write(1, b"one\ntwo\nend", 1)
 
-    logs, seen = Logs(folder=lambda _: tmp_path, clock=SystemClock(), follow=tell_keeper), []
+    logs, seen = Logs(directory=lambda _: tmp_path, clock=SystemClock(), follow=tell_shim), []
     async for line in each(logs.batches(container, LogQuery(follow=follow, tail=tail))):
         if not seen and container.live:
             writer.write(1, b" of the line\n", 2)

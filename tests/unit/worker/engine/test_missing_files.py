@@ -7,27 +7,27 @@ import pytest
 
 from common.errors import NotFound
 from common.model.container import ContainerCreate
-from tests.support.fake_keeper import Kept, fake_engine
+from tests.support.fake_shim import Kept, fake_engine
 from worker.engine.model import docker_layout
 
 
 @pytest.mark.real_time
-async def test_the_error_names_the_missing_folder_of_a_container(
+async def test_the_error_names_the_missing_directory_of_a_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = fake_engine(tmp_path, Kept(), monkeypatch)
     await engine.open()
-    folder = (
+    directory = (
         tmp_path / "state/containers" / await engine.create(ContainerCreate(image="img"), "web")
     )
-    shutil.rmtree(folder / "upper")
-    with pytest.raises(NotFound, match=f"files of container web are missing: .*{folder}/upper"):
+    shutil.rmtree(directory / "upper")
+    with pytest.raises(NotFound, match=f"files of container web are missing: .*{directory}/upper"):
         await engine.files.changes("web")
     await engine.close()
 
 
 @pytest.mark.real_time
-async def test_a_container_can_be_removed_after_somebody_deleted_all_folders(
+async def test_a_container_can_be_removed_after_somebody_deleted_all_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = fake_engine(tmp_path, Kept(), monkeypatch)

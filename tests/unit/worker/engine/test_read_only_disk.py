@@ -10,7 +10,7 @@ import pytest
 
 from common.errors import ShoalError
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
-from tests.support.fake_keeper import Kept, fake_engine
+from tests.support.fake_shim import Kept, fake_engine
 from worker.engine.config.update import ContainerUpdate
 from worker.engine.engine import Engine
 from worker.engine.model.container import Container
@@ -20,11 +20,11 @@ ALWAYS = ContainerUpdate(restart_policy=RestartPolicy(name="always"))
 
 
 class StateDisk:
-    """The disk with the daemon's state folder."""
+    """The disk with the daemon's state directory."""
 
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.is_read_only = False
-        self._folder = str(folder)
+        self._directory = str(directory)
         for name in ("mkdir", "rename", "replace", "rmdir", "symlink", "unlink", "utime"):
             monkeypatch.setattr(os, name, self._guarded(getattr(os, name), lambda *_: True))
         monkeypatch.setattr(
@@ -33,7 +33,7 @@ class StateDisk:
 
     def _guarded(self, call: Callable[..., Any], writes: Callable[..., Any]) -> Callable[..., Any]:
         def guarded(path: Any, *given: Any, **named: Any) -> Any:
-            here = isinstance(path, str | Path) and str(path).startswith(self._folder)
+            here = isinstance(path, str | Path) and str(path).startswith(self._directory)
             if self.is_read_only and here and writes(*given):
                 named_file = None if call.__name__ == "utime" else str(path)
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS), named_file)
@@ -48,15 +48,15 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StateDisk:
 
 
 @pytest.fixture
-def keeper() -> Kept:
+def shim() -> Kept:
     return Kept()
 
 
 @pytest.fixture
 async def engine(
-    disk: StateDisk, tmp_path: Path, keeper: Kept, monkeypatch: pytest.MonkeyPatch
+    disk: StateDisk, tmp_path: Path, shim: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Engine]:
-    engine = fake_engine(tmp_path, keeper, monkeypatch)
+    engine = fake_engine(tmp_path, shim, monkeypatch)
     await engine.open()
     yield engine
     await engine.close()
@@ -99,9 +99,9 @@ async def test_a_container_that_cannot_be_removed_shows_its_true_state(
 
 
 async def test_a_restarting_container_that_cannot_be_removed_is_stopped(
-    engine: Engine, disk: StateDisk, keeper: Kept
+    engine: Engine, disk: StateDisk, shim: Kept
 ) -> None:
-    keeper.lifetime = (0.0, 1)
+    shim.lifetime = (0.0, 1)
     container = await create(engine, "web", restart_policy=RestartPolicy(name="always"))
     await engine.start("web")
     await container.until(lambda c: c.state == "restarting")
@@ -190,20 +190,20 @@ async def test_an_update_that_the_kernel_refuses_is_not_saved(
 
 
 async def test_the_daemon_starts_even_if_it_cannot_remove_old_containers(
-    engine: Engine, disk: StateDisk, tmp_path: Path, keeper: Kept, monkeypatch: pytest.MonkeyPatch
+    engine: Engine, disk: StateDisk, tmp_path: Path, shim: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     container = await create(engine, "once", auto_remove=True)
     await engine.start("once")
     await engine.volumes.create("unfinished", pending=True)
     await engine.close()
-    keeper.end(container.id, 0)
+    shim.end(container.id, 0)
     disk.is_read_only = True
-    following = fake_engine(tmp_path, keeper, monkeypatch)
+    following = fake_engine(tmp_path, shim, monkeypatch)
     await following.open()
     assert following.find("once").state == "exited"
     await following.close()
     disk.is_read_only = False
-    following = fake_engine(tmp_path, keeper, monkeypatch)
+    following = fake_engine(tmp_path, shim, monkeypatch)
     await following.open()
     assert (following.list(all=True), following.volumes.records()) == ([], ())
     await following.close()
@@ -223,7 +223,7 @@ async def test_a_volume_keeps_its_name_if_its_record_cannot_be_written(
     assert (engine.volumes.path("data") / "file").exists()
 
 
-async def test_an_error_of_a_full_disk_names_the_folder(
+async def test_an_error_of_a_full_disk_names_the_directory(
     engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create(engine, "web")

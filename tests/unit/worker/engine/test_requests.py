@@ -376,7 +376,7 @@ def configuration(host: HostConfig, *mounts: MountPoint) -> dict[str, Any]:
         mounts=mounts,
     )
     around = oci_spec.Surroundings(
-        folder=Path("/c"), lower=(), images={}, netns="", cgroup="shoal/c1", seccomp="",
+        directory=Path("/c"), lower=(), images={}, netns="", cgroup="shoal/c1", seccomp="",
         device_filter=True, files=Path("/c"), memory=Path("/m"),
         devices=devices.Devices((), {}), userns="", donors={},
     )  # fmt: skip

@@ -12,16 +12,16 @@ import pytest
 from common.errors import Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
 from common.model.task import SECOND, HealthConfig
-from tests.support.fake_keeper import Kept, NoNetworks, fake_engine
+from tests.support.fake_shim import Kept, NoNetworks, fake_engine
 from worker.engine.engine import Engine
 from worker.engine.logs.logs import LogQuery
 from worker.engine.model.container import Container
 from worker.engine.slots import Slots
-from worker.runtime.shim_client import KeeperError
+from worker.runtime.shim_client import ShimError
 
 
 @pytest.fixture
-def keeper() -> Kept:
+def shim() -> Kept:
     return Kept()
 
 
@@ -35,9 +35,9 @@ def load(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 @pytest.fixture
 async def engine(
-    tmp_path: Path, keeper: Kept, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, shim: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Engine]:
-    engine = fake_engine(tmp_path, keeper, monkeypatch)
+    engine = fake_engine(tmp_path, shim, monkeypatch)
     await engine.open()
     yield engine
     await engine.close()
@@ -57,88 +57,88 @@ async def run_container(
     return engine.find(ref)
 
 
-def pauses(keeper: Kept, ran_s: float) -> list[float]:
+def pauses(shim: Kept, ran_s: float) -> list[float]:
     """Return the times between each end and the next start."""
-    times = [at for at, _ in keeper.starts]
+    times = [at for at, _ in shim.starts]
     return [round(b - a - ran_s, 3) for a, b in itertools.pairwise(times)]
 
 
-async def test_the_restart_delay_doubles_up_to_a_minute(engine: Engine, keeper: Kept) -> None:
-    keeper.lifetime = (1.0, 1)
+async def test_the_restart_delay_doubles_up_to_a_minute(engine: Engine, shim: Kept) -> None:
+    shim.lifetime = (1.0, 1)
     container = await run_container(engine, "always")
     await container.until(lambda c: c.current.restart_count >= 12)
-    assert pauses(keeper, 1.0) == [
+    assert pauses(shim, 1.0) == [
         0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2, 60.0, 60.0,
     ]  # fmt: skip
 
 
 async def test_the_restart_delay_is_reset_after_ten_seconds_of_running(
-    engine: Engine, keeper: Kept
+    engine: Engine, shim: Kept
 ) -> None:
-    keeper.lifetime = (1.0, 0)
+    shim.lifetime = (1.0, 0)
     container = await run_container(engine, "unless-stopped")
     await container.until(lambda c: c.current.restart_count >= 4)
-    keeper.lifetime = (9.9, 0)  # this applies from the next start
+    shim.lifetime = (9.9, 0)  # this applies from the next start
     await container.until(lambda c: c.current.restart_count >= 5)
-    keeper.lifetime = (10.0, 0)
+    shim.lifetime = (10.0, 0)
     await container.until(lambda c: c.current.restart_count >= 7)
-    times = [at for at, _ in keeper.starts]
+    times = [at for at, _ in shim.starts]
     assert round(times[6] - times[5] - 9.9, 3) == 3.2
     assert round(times[7] - times[6] - 10.0, 3) == 0.1
 
 
 async def test_on_failure_stops_after_the_set_retries_and_after_a_success(
-    engine: Engine, keeper: Kept
+    engine: Engine, shim: Kept
 ) -> None:
-    keeper.lifetime = (1.0, 3)
+    shim.lifetime = (1.0, 3)
     failing = await run_container(engine, "on-failure", 3)
     await failing.until(lambda c: c.state == "exited")
     assert (failing.current.restart_count, failing.exit_code) == (3, 3)
-    assert pauses(keeper, 1.0) == [0.1, 0.2, 0.4]
-    keeper.lifetime = (1.0, 0)
+    assert pauses(shim, 1.0) == [0.1, 0.2, 0.4]
+    shim.lifetime = (1.0, 0)
     succeeding = await run_container(engine, "on-failure")
     await succeeding.until(lambda c: c.state == "exited")
     assert succeeding.current.restart_count == 0
 
 
 async def test_a_container_that_the_user_stopped_does_not_restart(
-    engine: Engine, keeper: Kept
+    engine: Engine, shim: Kept
 ) -> None:
-    keeper.lifetime = (1.0, 1)
+    shim.lifetime = (1.0, 1)
     container = await run_container(engine, "always")
     await container.until(lambda c: c.current.restart_count >= 8)
     await container.until(lambda c: c.state == "restarting")
     await engine.stop(container.id)
     assert container.state == "exited"
-    count = len(keeper.starts)
+    count = len(shim.starts)
     await asyncio.sleep(3600)
-    assert len(keeper.starts) == count
-    keeper.lifetime = None
+    assert len(shim.starts) == count
+    shim.lifetime = None
     await engine.start(container.id)
     await engine.stop(container.id)  # the fake process ends at once at any signal
     await asyncio.sleep(3600)
     assert container.state == "exited"
 
 
-async def test_a_start_by_the_user_allows_all_retries_again(engine: Engine, keeper: Kept) -> None:
-    keeper.lifetime = (1.0, 3)
+async def test_a_start_by_the_user_allows_all_retries_again(engine: Engine, shim: Kept) -> None:
+    shim.lifetime = (1.0, 3)
     container = await run_container(engine, "on-failure", 2)
     await container.until(lambda c: c.state == "exited")
     await engine.start(container.id)
     await container.until(lambda c: c.state == "exited")
-    assert (container.current.restart_count, len(keeper.starts)) == (2, 6)
+    assert (container.current.restart_count, len(shim.starts)) == (2, 6)
 
 
 @pytest.mark.parametrize("code", [0, 137])
 async def test_containers_that_ended_without_the_daemon_restart_by_policy(
-    tmp_path: Path, keeper: Kept, monkeypatch: pytest.MonkeyPatch, code: int
+    tmp_path: Path, shim: Kept, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """After a restart, the daemon starts containers again that ended while it was away.
 
     Containers that the user stopped are started only with the policy `always`. A job that has
     finished does not run twice.
     """
-    before = fake_engine(tmp_path, keeper, monkeypatch)
+    before = fake_engine(tmp_path, shim, monkeypatch)
     await before.open()
     names = {}
     for policy in ("no", "on-failure", "unless-stopped", "always"):
@@ -149,45 +149,45 @@ async def test_containers_that_ended_without_the_daemon_restart_by_policy(
                 await before.stop(container.id)
     alive = await run_container(before, "no")
     await before.close()
-    for name in list(keeper.running):
+    for name in list(shim.running):
         if name != alive.id:
-            keeper.end(name, code)
-    keeper.starts.clear()
-    after = fake_engine(tmp_path, keeper, monkeypatch)
+            shim.end(name, code)
+    shim.starts.clear()
+    after = fake_engine(tmp_path, shim, monkeypatch)
     await after.open()
     await asyncio.sleep(60)
-    started = {names[name] for _, name in keeper.starts}
+    started = {names[name] for _, name in shim.starts}
     expected = {("unless-stopped", False), ("always", False), ("always", True)}
     assert started == expected | ({("on-failure", False)} if code else set())
     assert {names.get(c.id) for c in after.list()} == started | {None}
     assert after.find(alive.id).state == "running"
-    assert len(keeper.starts) == len(started)
+    assert len(shim.starts) == len(started)
     await after.close()
 
 
 async def test_a_new_daemon_starts_a_container_that_waited_for_its_restart(
-    tmp_path: Path, keeper: Kept, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, shim: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keeper.lifetime = (1.0, 1)
-    before = fake_engine(tmp_path, keeper, monkeypatch)
+    shim.lifetime = (1.0, 1)
+    before = fake_engine(tmp_path, shim, monkeypatch)
     await before.open()
     container = await run_container(before, "always")
     await container.until(lambda c: c.current.restart_count >= 9)
     await container.until(lambda c: c.state == "restarting")
     await before.close()
-    count = len(keeper.starts)
-    after = fake_engine(tmp_path, keeper, monkeypatch)
+    count = len(shim.starts)
+    after = fake_engine(tmp_path, shim, monkeypatch)
     await after.open()
     await after.wait_for(container.id, lambda c: c.state == "running")
-    assert len(keeper.starts) == count + 1
+    assert len(shim.starts) == count + 1
     await after.close()
 
 
 async def test_a_restart_waits_until_the_managers_can_be_reached(
-    tmp_path: Path, keeper: Kept, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, shim: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A manager must assign the container's address on an overlay network first."""
-    engine = fake_engine(tmp_path, keeper, monkeypatch)
+    engine = fake_engine(tmp_path, shim, monkeypatch)
     await engine.open()
     container = await run_container(engine, "always")
     open_sandbox, missing = NoNetworks.open_sandbox, True
@@ -198,31 +198,31 @@ async def test_a_restart_waits_until_the_managers_can_be_reached(
         return await open_sandbox(self, *asked)
 
     monkeypatch.setattr(NoNetworks, "open_sandbox", refused)
-    keeper.end(container.id, 1)
+    shim.end(container.id, 1)
     await container.until(lambda c: c.state == "restarting")
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(30):
             await engine.wait(container.id)
-    assert (container.state, len(keeper.starts)) == ("restarting", 1)
+    assert (container.state, len(shim.starts)) == ("restarting", 1)
     await engine.close()
-    engine = fake_engine(tmp_path, keeper, monkeypatch)
+    engine = fake_engine(tmp_path, shim, monkeypatch)
     await engine.open()
     await asyncio.sleep(30)
-    assert (engine.find(container.id).state, len(keeper.starts)) == ("restarting", 1)
+    assert (engine.find(container.id).state, len(shim.starts)) == ("restarting", 1)
     missing = False
     await engine.wait_for(container.id, lambda c: c.state == "running")
     missing = True
-    keeper.end(container.id, 1)
+    shim.end(container.id, 1)
     await asyncio.sleep(30)
     await engine.stop(container.id)
     missing = False
     await asyncio.sleep(100)
-    assert (engine.find(container.id).state, len(keeper.starts)) == ("exited", 2)
+    assert (engine.find(container.id).state, len(shim.starts)) == ("exited", 2)
     await engine.close()
 
 
 async def test_a_container_restarts_if_its_old_sandbox_cannot_be_removed(
-    engine: Engine, keeper: Kept, monkeypatch: pytest.MonkeyPatch
+    engine: Engine, shim: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     container = await run_container(engine, "always")
     open_sandbox, failures = NoNetworks.open_sandbox, 3
@@ -239,13 +239,13 @@ async def test_a_container_restarts_if_its_old_sandbox_cannot_be_removed(
 
     monkeypatch.setattr(NoNetworks, "close_sandbox", refused)
     monkeypatch.setattr(NoNetworks, "open_sandbox", sometimes)
-    keeper.end(container.id, 1)
+    shim.end(container.id, 1)
     await asyncio.sleep(30)
-    assert (container.state, len(keeper.starts)) == ("running", 2)
+    assert (container.state, len(shim.starts)) == ("running", 2)
 
 
 async def test_a_container_restarts_when_the_disk_is_not_full_any_more(
-    engine: Engine, keeper: Kept, monkeypatch: pytest.MonkeyPatch
+    engine: Engine, shim: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     container = await run_container(engine, "always")
 
@@ -254,15 +254,15 @@ async def test_a_container_restarts_when_the_disk_is_not_full_any_more(
 
     with monkeypatch.context() as full:
         full.setattr(engine._bundles, "write_files", refuse)
-        keeper.end(container.id, 1)
+        shim.end(container.id, 1)
         await asyncio.sleep(30)
         assert (container.state, container.error[-23:]) == ("restarting", "No space left on device")
     await asyncio.sleep(30)
-    assert (container.state, len(keeper.starts)) == ("running", 2)
+    assert (container.state, len(shim.starts)) == ("running", 2)
 
 
 async def test_a_container_restarts_after_the_one_whose_processes_it_shares(
-    engine: Engine, keeper: Kept
+    engine: Engine, shim: Kept
 ) -> None:
     """When the first process of a PID namespace ends, all others in the namespace end, too."""
     first = await run_container(engine, "always")
@@ -271,15 +271,15 @@ async def test_a_container_restarts_after_the_one_whose_processes_it_shares(
     second = engine.find(await engine.create(ContainerCreate(image="img", host_config=host)))
     await engine.start(second.id)
     for container in (second, first):
-        keeper.end(container.id, 137)
+        shim.end(container.id, 137)
     await asyncio.sleep(30)
     assert (first.state, second.state) == ("running", "running")
 
 
 async def test_waiting_for_a_container_ends_if_its_restart_is_cancelled(
-    engine: Engine, keeper: Kept
+    engine: Engine, shim: Kept
 ) -> None:
-    keeper.lifetime = (0.0, 3)
+    shim.lifetime = (0.0, 3)
     container = await run_container(engine, "always")
     await container.until(lambda c: c.state == "restarting" and c.current.restart_count > 4)
     async with asyncio.timeout(1), asyncio.TaskGroup() as group:
@@ -291,13 +291,13 @@ async def test_waiting_for_a_container_ends_if_its_restart_is_cancelled(
 
 @pytest.mark.parametrize("fails", [False, True])
 async def test_following_the_log_ends_if_a_container_does_not_restart(
-    engine: Engine, keeper: Kept, monkeypatch: pytest.MonkeyPatch, fails: bool
+    engine: Engine, shim: Kept, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     container = await run_container(engine, "always")
-    keeper.end(container.id, 1)
+    shim.end(container.id, 1)
     await container.until(lambda c: c.state == "restarting")
     if fails:
-        monkeypatch.setattr(keeper, "start", failing_start)
+        monkeypatch.setattr(shim, "start", failing_start)
     async with asyncio.timeout(5), asyncio.TaskGroup() as group:
         group.create_task(followed(engine, container))
         await asyncio.sleep(0.01)
@@ -307,7 +307,7 @@ async def test_following_the_log_ends_if_a_container_does_not_restart(
 
 
 def failing_start(container: str) -> None:
-    raise KeeperError("no such program", 127)
+    raise ShimError("no such program", 127)
 
 
 async def followed(engine: Engine, container: Container) -> None:
@@ -424,16 +424,16 @@ async def test_the_number_of_simultaneous_health_checks_is_limited(
 
 
 async def test_after_a_power_cut_containers_start_a_few_at_a_time(
-    tmp_path: Path, keeper: Kept, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, shim: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before = fake_engine(tmp_path, keeper, monkeypatch)
+    before = fake_engine(tmp_path, shim, monkeypatch)
     await before.open()
     for _ in range(9):
         await run_container(before, "always")
     await before.close()
-    for name in list(keeper.running):
-        keeper.end(name, 137)
-    keeper.starts.clear()
+    for name in list(shim.running):
+        shim.end(name, 137)
+    shim.starts.clear()
     open_sandbox = NoNetworks.open_sandbox
 
     async def slow(self: NoNetworks, *asked: Any) -> Any:
@@ -441,12 +441,12 @@ async def test_after_a_power_cut_containers_start_a_few_at_a_time(
         return await open_sandbox(self, *asked)
 
     monkeypatch.setattr(NoNetworks, "open_sandbox", slow)
-    after = fake_engine(tmp_path, keeper, monkeypatch)
+    after = fake_engine(tmp_path, shim, monkeypatch)
     monkeypatch.setattr(after._recovery, "_starts", Slots(5, 3))
     begun = asyncio.get_running_loop().time()
     await after.open()
     await asyncio.sleep(60)
-    assert [at - begun for at, _ in keeper.starts] == [0.5] * 3 + [1.0] * 3 + [1.5] * 3
+    assert [at - begun for at, _ in shim.starts] == [0.5] * 3 + [1.0] * 3 + [1.5] * 3
     await after.close()
 
 
@@ -468,7 +468,7 @@ async def test_health_checks_have_more_time_on_an_overloaded_node(
 
 @pytest.mark.parametrize("auto_remove", [False, True])
 async def test_inspect_waits_until_a_restarted_container_runs_again(
-    engine: Engine, keeper: Kept, auto_remove: bool
+    engine: Engine, shim: Kept, auto_remove: bool
 ) -> None:
     """Compose inspects a container as soon as it has ended, and gives up if it does not run."""
     host = HostConfig(auto_remove=auto_remove, security_opt=("seccomp=unconfined",))
@@ -480,7 +480,7 @@ async def test_inspect_waits_until_a_restarted_container_runs_again(
         await container.until(lambda one: not one.live)
         restart.cancel()  # as if the client had disconnected
     assert (await engine.wait_until_restarted(ref)).state == "running"
-    assert len(keeper.starts) == 2
+    assert len(shim.starts) == 2
 
 
 @pytest.mark.parametrize("mode", ["host", "none"])

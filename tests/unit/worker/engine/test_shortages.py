@@ -1,4 +1,4 @@
-"""Tests that work continues after a moment without free descriptors or container keeper."""
+"""Tests that work continues after a moment without free descriptors or container shim."""
 
 import errno
 import os
@@ -10,7 +10,7 @@ import pytest
 from common.errors import Unavailable
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from common.model.task import HealthConfig
-from tests.support.fake_keeper import Kept, fake_engine
+from tests.support.fake_shim import Kept, fake_engine
 from worker.engine.logs import forwarding
 from worker.engine.logs.reader import Reader
 from worker.logdrivers.connection import Connection
@@ -18,7 +18,7 @@ from worker.runtime import logfile
 
 pytestmark = pytest.mark.real_time
 NO_DESCRIPTORS = OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-NO_KEEPER = Unavailable("the container shim is gone")
+NO_SHIM = Unavailable("the container shim is gone")
 
 
 class Shortage:
@@ -34,7 +34,7 @@ class Shortage:
         return self._real(*given)
 
 
-@pytest.mark.parametrize("error", [NO_DESCRIPTORS, NO_KEEPER])
+@pytest.mark.parametrize("error", [NO_DESCRIPTORS, NO_SHIM])
 async def test_a_check_that_the_node_cannot_run_does_not_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:

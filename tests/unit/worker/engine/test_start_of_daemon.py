@@ -8,7 +8,7 @@ import pytest
 
 from common.errors import Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
-from tests.support.fake_keeper import Kept, NoNetworks, fake_engine
+from tests.support.fake_shim import Kept, NoNetworks, fake_engine
 from worker.network.model import SandboxSpec
 
 pytestmark = pytest.mark.real_time
@@ -40,7 +40,7 @@ async def test_the_daemon_starts_although_a_container_cannot_be_resumed(
 async def test_containers_that_share_namespaces_start_together_with_the_daemon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The folders of the containers are read in any order."""
+    """The directories of the containers are read in any order."""
     kept = Kept()
     engine = fake_engine(tmp_path, kept, monkeypatch)
     await engine.open()

@@ -8,7 +8,7 @@ import pytest
 
 from common.errors import Conflict
 from common.model.container import ContainerCreate
-from tests.support.fake_keeper import Kept, fake_engine
+from tests.support.fake_shim import Kept, fake_engine
 from worker.engine import stats
 
 NOW = dt.datetime(2026, 12, 24, 16, 30, tzinfo=dt.UTC)

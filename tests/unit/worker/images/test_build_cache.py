@@ -19,8 +19,8 @@ def step(key: str, used: float = 0.0) -> Step:
     return Step(key=key, record=record, config=f'"{key}"', told=key, created=used, used=used)
 
 
-def open_cache(folder: Path, gone: str = "") -> BuildCache:
-    steps = BuildCache(folder / "steps", lambda: (folder / "settled").touch())
+def open_cache(directory: Path, gone: str = "") -> BuildCache:
+    steps = BuildCache(directory / "steps", lambda: (directory / "settled").touch())
     steps.open(lambda record: gone not in record.id[7:] if gone else True)
     return steps
 
@@ -97,8 +97,8 @@ async def test_a_step_that_is_removed_while_it_is_saved_does_not_return_after_a_
     assert file_names(tmp_path) == []
 
 
-def file_names(folder: Path) -> list[str]:
-    return sorted(path.name for path in (folder / "steps").iterdir())
+def file_names(directory: Path) -> list[str]:
+    return sorted(path.name for path in (directory / "steps").iterdir())
 
 
 def damage(path: Path, how: str) -> None:

@@ -28,9 +28,9 @@ def test_new_blobs_are_synced_once_before_the_index_is_saved(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[bool] = []
-    before = store.folder / "index.json"
+    before = store.directory / "index.json"
     before.unlink()
-    monkeypatch.setattr(stores, "_sync_all", lambda folder: seen.append(before.exists()))
+    monkeypatch.setattr(stores, "_sync_all", lambda directory: seen.append(before.exists()))
     store.put_blob(b"one")
     store.put_blob(b"two")
     assert seen == []
@@ -43,7 +43,7 @@ def test_new_blobs_are_synced_once_before_the_index_is_saved(
 
 
 def test_a_sync_that_failed_is_tried_again(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(folder: Path) -> None:
+    def fail(directory: Path) -> None:
         raise OSError(5, "broken")
 
     store.put_blob(b"one")
@@ -70,7 +70,7 @@ def test_threads_never_get_the_same_temporary_file(
 ) -> None:
     found = []
 
-    class Slow(type(store.folder)):  # type: ignore[misc]
+    class Slow(type(store.directory)):  # type: ignore[misc]
         """Another thread asks for a path while this one joins its own."""
 
         def __truediv__(self, part: str) -> Path:
@@ -79,7 +79,7 @@ def test_threads_never_get_the_same_temporary_file(
                 found[0] = store.temporary()
             return Path(super().__truediv__(part))
 
-    monkeypatch.setattr(store, "folder", Slow(store.folder))
+    monkeypatch.setattr(store, "folder", Slow(store.directory))
     assert store.temporary() != found[0]
 
 
@@ -106,7 +106,7 @@ def test_images_can_be_used_on_a_read_only_disk_with_files_of_a_crash(
         path.touch()
     for name in ("rename", "unlink"):
         monkeypatch.setattr(Path, name, fail)
-    again = Store(store.folder)
+    again = Store(store.directory)
     again.open()
     again.collect()
     again.empty_trash()
@@ -128,7 +128,7 @@ async def test_a_lost_configuration_is_replaced_from_the_build_cache_on_a_read_o
     await images.build_cache.keep(step)
     await images.build_cache.save()
     await images.keep(record.id, [parse("a:1")])
-    Store(images.folder).blob(record.id).unlink()
+    Store(images.directory).blob(record.id).unlink()
     monkeypatch.setattr(Path, "write_bytes", fail)
     again = Images(DaemonConfig(state_dir=tmp_path))
     await again.open()
@@ -150,7 +150,7 @@ def test_the_image_index_is_saved_even_without_space_for_its_copy(
     store.save(index)
     assert store.index == index
     assert "cannot write the copy" in caplog.text
-    again = Store(store.folder)
+    again = Store(store.directory)
     again.open()
     assert again.index == index
 

@@ -40,7 +40,7 @@ async def test_a_small_archive_with_much_content_is_unpacked_by_a_child_process(
     store = Store(tmp_path / "store")
     store.open()
     done = await Watched(store).unpack(tmp_path / "layer")
-    assert programs == [[]]  # the program starts with an empty folder
+    assert programs == [[]]  # the program starts with an empty directory
     assert done.size == info.size
     assert store.has_layer(done.diff_id)
 

@@ -120,20 +120,24 @@ class Server:
         Path(self.endpoint.path).unlink()
 
 
-async def play(seed: int, folder: Path, name: str) -> None:
+async def play(seed: int, directory: Path, name: str) -> None:
     rng, (options, decode) = random.Random(seed), DRIVERS[name]
     troubles = rng.sample(("restart", "crash", "server"), rng.randint(1, 3))
     driver = load(name.split()[0], options)
-    endpoint = Endpoint("unixgram" if driver.endpoint.datagrams else "unix", path=f"{folder}/s")
+    endpoint = Endpoint("unixgram" if driver.endpoint.datagrams else "unix", path=f"{directory}/s")
     driver, server = msgspec.structs.replace(driver, endpoint=endpoint), Server(endpoint, decode)
-    container, saved = Container(RECORD, State(status="running")), folder / forwarder.NAME
-    logs = Logs(folder=lambda _: folder, clock=SystemClock(), follow=lambda *_: asyncio.sleep(0))
-    writer = logfile.Writer(str(folder / logfile.NAME), rng.choice((0, 300)), 1000)
+    container, saved = Container(RECORD, State(status="running")), directory / forwarder.NAME
+    logs = Logs(
+        directory=lambda _: directory, clock=SystemClock(), follow=lambda *_: asyncio.sleep(0)
+    )
+    writer = logfile.Writer(str(directory / logfile.NAME), rng.choice((0, 300)), 1000)
     loop, count, unwritten = asyncio.get_running_loop(), 0, b""
 
     def daemon() -> asyncio.Task[None]:
         return loop.create_task(
-            forwarder.Forwarder(container=container, folder=folder, logs=logs, driver=driver).run()
+            forwarder.Forwarder(
+                container=container, directory=directory, logs=logs, driver=driver
+            ).run()
         )
 
     server.start()
@@ -177,10 +181,10 @@ def test_a_log_server_gets_each_line_once(name: str, monkeypatch: pytest.MonkeyP
     def check(seed: int) -> None:
         monkeypatch.setattr(forwarder, "_BATCH", (1, 200, 1 << 16)[seed % 3])
         with (
-            tempfile.TemporaryDirectory(dir="/dev/shm") as folder,
+            tempfile.TemporaryDirectory(dir="/dev/shm") as directory,
             asyncio.Runner(loop_factory=VirtualTimeLoop) as runner,
         ):
-            runner.run(play(seed, Path(folder), name))
+            runner.run(play(seed, Path(directory), name))
 
     check(21903224700929)  # two restarts in quick succession
     for_seeds(check, 3)

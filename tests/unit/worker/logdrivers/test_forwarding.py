@@ -59,20 +59,22 @@ def server(monkeypatch: pytest.MonkeyPatch) -> LogServer:
     return server
 
 
-async def forward(folder: Path) -> None:
+async def forward(directory: Path) -> None:
     """Send the log of a container that has ended, like a new daemon."""
 
     async def follow(_: Container, on: bool) -> None:
         """Do nothing, because no more lines are written."""
 
     container = Container(RECORD, State(status="exited"))
-    logs = Logs(folder=lambda _: folder, clock=SystemClock(), follow=follow)
-    await Forwarder(container=container, folder=folder, logs=logs, driver=load("syslog", {})).run()
+    logs = Logs(directory=lambda _: directory, clock=SystemClock(), follow=follow)
+    await Forwarder(
+        container=container, directory=directory, logs=logs, driver=load("syslog", {})
+    ).run()
 
 
-def write(folder: Path, numbers: range) -> None:
+def write(directory: Path, numbers: range) -> None:
     """Write a log with four files, four records in each file, and two lines in each record."""
-    writer = logfile.Writer(str(folder / logfile.NAME), 100, 4)
+    writer = logfile.Writer(str(directory / logfile.NAME), 100, 4)
     for number in numbers[::2]:
         writer.write(1, b"%4d\n%4d\n" % (number, number + 1), number + 1)
     writer.close()

@@ -26,11 +26,11 @@ PORT = HostPort(protocol="tcp", published=8080, target=80)
 class Node:
     """A machine whose daemon was killed while two containers ran."""
 
-    def __init__(self, folder: Path, kernel: FakeKernel) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, kernel: FakeKernel) -> None:
+        self.directory = directory
         self.machine = kernel.machine(ADDRESS)
         self.home = kernel.namespace(self.machine)
-        self.daemon = networks(folder, self.machine)
+        self.daemon = networks(directory, self.machine)
 
     async def start_containers(self) -> None:
         await self.daemon.open()
@@ -45,18 +45,18 @@ class Node:
         """Kill the daemon, and start another one."""
         await self.daemon._state.resolvers.close()
         self.daemon._operations.opened = False
-        self.daemon = networks(self.folder, self.machine)
+        self.daemon = networks(self.directory, self.machine)
         # each simulated daemon chooses other random names
         self.daemon._state.rng.seed(len(self.records("*/*")))
         await self.daemon.open()
         return self.daemon
 
     def records(self, pattern: str) -> list[Path]:
-        return sorted((self.folder / "state/network").glob(pattern))
+        return sorted((self.directory / "state/network").glob(pattern))
 
     def kept(self) -> set[str]:
         """Return the namespaces, except the one that is prepared for the next container."""
-        return {path.name for path in (self.folder / "run/netns").iterdir()}
+        return {path.name for path in (self.directory / "run/netns").iterdir()}
 
 
 @pytest.fixture
@@ -148,7 +148,7 @@ async def test_a_node_starts_with_a_read_only_disk(
     node: Node, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a power failure, the records of all sandboxes are outdated, but cannot be removed."""
-    kernel.power_off(node.folder / "run")
+    kernel.power_off(node.directory / "run")
     refused = Mock(side_effect=OSError(errno.EROFS, "Read-only file system"))
     for name in ("put", "remove"):
         monkeypatch.setattr(Journal, name, refused)

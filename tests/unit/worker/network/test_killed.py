@@ -70,8 +70,8 @@ def searches_only_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FlowSweeper, "wake", lambda self: None)
 
 
-def networks(folder: Path, machine: int) -> NetworkController:
-    config = DaemonConfig(state_dir=folder / "state", run_dir=folder / "run")
+def networks(directory: Path, machine: int) -> NetworkController:
+    config = DaemonConfig(state_dir=directory / "state", run_dir=directory / "run")
     return NetworkController(
         config, SystemClock(), random.Random(0), resolv_conf=Path("/dev/null"), machine=machine
     )
@@ -150,14 +150,14 @@ async def test_a_daemon_killed_at_any_step_leaves_nothing_behind(
 ) -> None:
     number, killed = 0, True
     while killed:
-        folder, machine = tmp_path / str(number), kernel.machine(ADDRESS)
+        directory, machine = tmp_path / str(number), kernel.machine(ADDRESS)
         home = kernel.namespace(machine)
         if scenario is restart_in_cluster:
-            before = networks(folder, machine)
+            before = networks(directory, machine)
             await before.open()
             await join(before)
             await before.close()
-        first = networks(folder, machine)
+        first = networks(directory, machine)
         with pytest.MonkeyPatch.context() as patch:
             Killer(kernel, patch, number)
             try:
@@ -166,7 +166,7 @@ async def test_a_daemon_killed_at_any_step_leaves_nothing_behind(
             except Killed:
                 first._operations.opened = False
                 await first._state.resolvers.close()
-        second = networks(folder, machine)
+        second = networks(directory, machine)
         await second.open()
         if scenario is not use_local_networks:
             await join(second)
@@ -182,7 +182,7 @@ async def test_a_daemon_killed_at_any_step_leaves_nothing_behind(
         await second.close()
         links = [link.name for link in home.links.values()]
         assert (links, list(home.tables)) == (["eth0"], []), f"killed before step {number}"
-        assert not list((folder / "run/netns").glob("*")), f"killed before step {number}"
+        assert not list((directory / "run/netns").glob("*")), f"killed before step {number}"
         number += 1
     assert number > 15
 
@@ -198,9 +198,9 @@ async def test_after_a_crash_a_container_is_on_the_network_in_its_record(
     two = Attachment(network_id=OTHER, network_name="two")
     options = {"parent": "eth0"} if driver == "macvlan" else {}
     while killed:
-        folder, machine = tmp_path / str(number), kernel.machine(ADDRESS)
+        directory, machine = tmp_path / str(number), kernel.machine(ADDRESS)
         home = kernel.namespace(machine)
-        first = networks(folder, machine)
+        first = networks(directory, machine)
         await first.open()
         for name, id in (("one", NETWORK), ("two", OTHER)):
             await first.create(NetworkSpec(name=name, driver=driver, options=options), id)
@@ -212,7 +212,7 @@ async def test_after_a_crash_a_container_is_on_the_network_in_its_record(
                 killed = False
         first._operations.opened = False
         await first._state.resolvers.close()
-        second = networks(folder, machine)
+        second = networks(directory, machine)
         await second.open()
         (endpoint,) = second._state.records["c"].legs
         inside = kernel.kept(Path(second.sandboxes()["c"].netns))
@@ -236,9 +236,9 @@ async def test_macvlan_networks_can_be_created_after_any_crash(
     number, killed = 0, True
     spec = NetworkSpec(name="lan", driver="macvlan", options={"parent": "eth0"})
     while killed:
-        folder, machine = tmp_path / str(number), kernel.machine(ADDRESS)
+        directory, machine = tmp_path / str(number), kernel.machine(ADDRESS)
         home = kernel.namespace(machine)
-        first = networks(folder, machine)
+        first = networks(directory, machine)
         await first.open()
         before = [link.name for link in home.links.values()]
         with pytest.MonkeyPatch.context() as patch:
@@ -247,7 +247,7 @@ async def test_macvlan_networks_can_be_created_after_any_crash(
                 await first.create(spec, NETWORK)
                 killed = False
         first._operations.opened = False
-        second = networks(folder, machine)
+        second = networks(directory, machine)
         await second.open()
         assert [link.name for link in home.links.values()] == before, f"killed at step {number}"
         await second.create(replace(spec, name="other", options={"parent": "eth0.5"}), OTHER)
@@ -263,8 +263,8 @@ async def test_a_vlan_stays_as_long_as_a_network_uses_it(
     """Containers would lose their macvlan links together with the VLAN."""
     number, killed = 0, True
     while killed:
-        folder, machine = tmp_path / str(number), kernel.machine(ADDRESS)
-        first = networks(folder, machine)
+        directory, machine = tmp_path / str(number), kernel.machine(ADDRESS)
+        first = networks(directory, machine)
         await first.open()
         for name, id in (("one", NETWORK), ("two", OTHER)):
             spec = NetworkSpec(name=name, driver="macvlan", options={"parent": "eth0.5"})
@@ -276,7 +276,7 @@ async def test_a_vlan_stays_as_long_as_a_network_uses_it(
                 await first.remove("one")
                 killed = False
         first._operations.opened = False
-        second = networks(folder, machine)
+        second = networks(directory, machine)
         await second.open()
         assert kernel.namespace(machine).named("eth0.5") is before, f"killed before step {number}"
         await second.close()

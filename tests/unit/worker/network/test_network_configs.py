@@ -33,8 +33,8 @@ WANTED = NetworkSpec(name="lan", driver="macvlan", config_from={"Network": "rang
 
 
 class Node:
-    def __init__(self, folder: Path) -> None:
-        journal = Journal(folder)
+    def __init__(self, directory: Path) -> None:
+        journal = Journal(directory)
         self.here, self.configs, self.table = LocalNetworks(journal), Configs(journal), Table()
         self.here.load(())
         self.configs.load()

@@ -42,8 +42,8 @@ async def change(node: NetworkController, rng: random.Random) -> None:
             await node.remove(rng.choice(here).name)
 
 
-def namespaces(folder: Path) -> list[Path]:
-    return [*folder.glob("run/netns/*")]
+def namespaces(directory: Path) -> list[Path]:
+    return [*directory.glob("run/netns/*")]
 
 
 def check(node: NetworkController, kernel: FakeKernel) -> None:

@@ -50,11 +50,11 @@ WITHOUT_PORTS = NetworkChange(complete=True, puts=(OTHER,))
 
 @asynccontextmanager
 async def running_node(
-    kernel: FakeKernel, folder: Path, *, joins: bool = True
+    kernel: FakeKernel, directory: Path, *, joins: bool = True
 ) -> AsyncIterator[NetworkController]:
     """Start a node in a cluster with a published port; without `joins`, outside a cluster."""
     networks = NetworkController(
-        DaemonConfig(state_dir=folder / "state", run_dir=folder / "run"),
+        DaemonConfig(state_dir=directory / "state", run_dir=directory / "run"),
         SystemClock(),
         random.Random(0),
         resolv_conf=Path("/dev/null"),
@@ -94,7 +94,7 @@ async def is_refused(
 
 async def each_refusal(
     kernel: FakeKernel,
-    folder: Path,
+    directory: Path,
     work: Callable[[NetworkController], Coroutine[Any, Any, None]],
     *,
     later: bool,
@@ -107,7 +107,7 @@ async def each_refusal(
     while refused:
         number += 1
         log.warning("request %d is refused", number)  # shown if the test fails
-        async with running_node(kernel, folder / str(number)) as networks:
+        async with running_node(kernel, directory / str(number)) as networks:
             refused = await is_refused(kernel, work(networks), number, later=later)
             yield networks
     assert number > 5

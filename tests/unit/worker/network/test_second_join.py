@@ -130,12 +130,12 @@ async def test_a_restarted_daemon_removes_all_rules_after_leaving_was_interrupte
     number, refused = 0, True
     while refused:
         number += 1
-        folder = tmp_path / str(number)
-        async with running_node(kernel, folder) as node:
+        directory = tmp_path / str(number)
+        async with running_node(kernel, directory) as node:
             await node.open_sandbox(SandboxSpec(id="c", host_ports=(PORT,)))
             refused = await is_refused(kernel, node.leave(), number, later=True)
             machine = cast(int, node._namespace)
-        later = networks(folder, machine)
+        later = networks(directory, machine)
         await later.open()
         await later.close_sandbox("c")
         await later.leave()

@@ -25,8 +25,8 @@ def put(path: Path, content: bytes | None) -> None:
         path.write_bytes(content)
 
 
-def file_names(folder: Path) -> list[str]:
-    return sorted(path.name for path in folder.iterdir())
+def file_names(directory: Path) -> list[str]:
+    return sorted(path.name for path in directory.iterdir())
 
 
 @pytest.fixture
@@ -53,27 +53,27 @@ def test_a_record_with_one_damaged_file_is_read_from_the_other(
 def test_a_record_with_two_damaged_files_is_moved_aside_and_reported(
     journal: Journal, tmp_path: Path, kind: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    folder = tmp_path / "sandboxes"
-    damaged = damages((folder / "a.json").read_bytes())[kind]
+    directory = tmp_path / "sandboxes"
+    damaged = damages((directory / "a.json").read_bytes())[kind]
     for end in (".json", ".json.copy"):
-        put(folder / f"a{end}", damaged)
+        put(directory / f"a{end}", damaged)
     for _ in range(2):  # the result is the same at the next start
         found = journal.load("sandboxes", Peer)
         assert found == {"b.c": PEER}
         assert journal.lost("sandboxes", found) == {"a"}
-    assert (folder / "a.json.damaged").read_bytes() == damaged
-    assert str(folder / "a.json") in caplog.text
+    assert (directory / "a.json.damaged").read_bytes() == damaged
+    assert str(directory / "a.json") in caplog.text
     assert "Restart the container" in caplog.text
     journal.remove("sandboxes", "a")  # the container has ended
     assert journal.lost("sandboxes", found) == set()
-    assert (folder / "a.json.damaged").exists()
+    assert (directory / "a.json.damaged").exists()
 
 
 def test_a_record_without_a_checksum_is_read_and_copied(journal: Journal, tmp_path: Path) -> None:
-    folder = tmp_path / "sandboxes"
-    (folder / "c.json").write_bytes(msgspec.json.encode(PEER))
+    directory = tmp_path / "sandboxes"
+    (directory / "c.json").write_bytes(msgspec.json.encode(PEER))
     assert journal.load("sandboxes", Peer)["c"] == PEER
-    assert (folder / "c.json.copy").exists()
+    assert (directory / "c.json.copy").exists()
 
 
 def test_damaged_files_do_not_replace_earlier_damaged_files(

@@ -121,7 +121,7 @@ def test_a_prepared_process_that_has_died_is_not_used_for_a_start(
     os.close(machine)
 
 
-def test_a_discarded_child_that_is_already_reaped_does_not_end_the_keeper() -> None:
+def test_a_discarded_child_that_is_already_reaped_does_not_end_the_shim() -> None:
     pid = os.fork()
     if pid == 0:
         os._exit(0)

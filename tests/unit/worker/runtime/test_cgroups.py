@@ -1,6 +1,6 @@
 """Tests resource limits as files of cgroups in both versions.
 
-For version 2, the folder is a fake one.
+For version 2, the directory is a fake one.
 """
 
 import errno
@@ -81,7 +81,7 @@ def test_device_rules_use_the_cgroup_v1_format() -> None:
 
 
 def fake_v2(root: Path) -> V2:
-    """Create folders whose files behave like those of cgroup v2."""
+    """Create directories whose files behave like those of cgroup v2."""
     (root / "cgroup.controllers").write_text("cpuset cpu memory pids")
     (root / "cgroup.subtree_control").write_text("")
     box = root / "shoal"
@@ -122,9 +122,9 @@ def test_cgroup_v2_usage_and_oom_kills_are_read(tmp_path: Path) -> None:
 def test_processes_in_child_cgroups_belong_to_the_container(tmp_path: Path) -> None:
     hierarchy = fake_v2(tmp_path)
     for name, text in {"": "", "init.scope": "7\n", "system.slice/a": "0\n9\n"}.items():
-        folder = tmp_path / "shoal/c1" / name
-        folder.mkdir(parents=True)
-        (folder / "cgroup.procs").write_text(text)
+        directory = tmp_path / "shoal/c1" / name
+        directory.mkdir(parents=True)
+        (directory / "cgroup.procs").write_text(text)
     (tmp_path / "shoal/c1/system.slice/cgroup.procs").touch()
     assert sorted(hierarchy.pids("shoal/c1")) == [7, 9]
     with pytest.raises(FileNotFoundError):

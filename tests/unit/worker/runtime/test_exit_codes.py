@@ -1,4 +1,4 @@
-"""Tests how the keeper gets the exit code of a container."""
+"""Tests how the shim gets the exit code of a container."""
 
 import os
 import select
@@ -21,7 +21,7 @@ def subreaper() -> Iterator[None]:
 
 @pytest.mark.usefixtures("subreaper")
 def test_the_exit_code_is_known_after_the_runtime_has_ended(tmp_path: Path) -> None:
-    """Until the runtime ends, it is the parent of the container's process, not the keeper."""
+    """Until the runtime ends, it is the parent of the container's process, not the shim."""
     machine, (pid_reader, pid_writer), (end_reader, end_writer) = (
         FakeMachine(tmp_path),
         os.pipe(),
@@ -39,7 +39,7 @@ def test_the_exit_code_is_known_after_the_runtime_has_ended(tmp_path: Path) -> N
         pid = int(os.read(pid_reader, 20))
         process = machine.container.process = Process(pid, os.pidfd_open(pid))
         select.select([process.pidfd], [], [])
-        machine.keeper._ended(machine.container)
+        machine.shim._ended(machine.container)
         assert machine.sent == []
     finally:
         os.write(end_writer, b"1")

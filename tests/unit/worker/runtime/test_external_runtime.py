@@ -41,7 +41,7 @@ def test_the_first_process_of_a_short_container_is_not_reaped_during_the_start(
 ) -> None:
     machine, unused = FakeMachine(tmp_path), cast(Any, None)
     container = machine.container
-    machine.keeper.containers[container.id] = container
+    machine.shim.containers[container.id] = container
     assert container.process is not None
 
     def reap_during_start() -> int:
@@ -51,7 +51,7 @@ def test_the_first_process_of_a_short_container_is_not_reaped_during_the_start(
             os._exit(7)
         os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
         external_runtime.ExternalRuntime(
-            "", machine.timers, unused, machine.keeper, unused, unused
+            "", machine.timers, unused, machine.shim, unused, unused
         )._reap_strays()
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
@@ -76,5 +76,5 @@ def test_a_failed_fork_leaves_no_console_socket(
     monkeypatch.chdir(tmp_path)  # the path of a socket must be short
     others = ExternalRuntime(".", Mock(), launcher, Mock(), Mock(), Mock())
     with pytest.raises(BlockingIOError):
-        others.start(Mock(id="c", folder="."), Mock(runtime="crun"), Mock(), 1, -1)
+        others.start(Mock(id="c", directory="."), Mock(runtime="crun"), Mock(), 1, -1)
     assert not list(tmp_path.glob("*.sock"))

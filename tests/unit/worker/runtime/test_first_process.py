@@ -1,4 +1,4 @@
-"""Tests how a container's first process is found without the last keeper's record."""
+"""Tests how a container's first process is found without the last shim's record."""
 
 import contextlib
 import json
@@ -39,7 +39,7 @@ def test_other_processes_do_not_replace_an_ended_first_process():
     assert first([EXEC], RECORD) is None
 
 
-def test_a_start_interrupted_by_the_keepers_death_does_not_count():
+def test_a_start_interrupted_by_the_shims_death_does_not_count():
     begun = INIT._replace(name="shoal-keeper")
     assert first([begun], None, missing=True) is None
     assert first([INIT], None, missing=True) == INIT
@@ -78,17 +78,15 @@ def test_an_empty_record_is_ignored(tmp_path):
 
 @settings(max_examples=400, derandomize=True)
 @given(st.data(), st.integers(1, 255))
-def test_a_damaged_byte_in_a_containers_files_does_not_stop_the_keeper(
-    tmp_path_factory, data, bits
-):
-    folder = tmp_path_factory.mktemp("container")
+def test_a_damaged_byte_in_a_containers_files_does_not_stop_the_shim(tmp_path_factory, data, bits):
+    directory = tmp_path_factory.mktemp("container")
     config = bundle.template() | {"annotations": {"org.shoal.log.max-size": "10"}}
     config["linux"] |= {"cgroupsPath": "shoal/abc", "devices": [{"path": "/dev/x", "major": 1}]}
     for name, value in (("config.json", config), (state_file.NAME, RECORD._asdict())):
         text = bytearray(json.dumps(value).encode())
         text[data.draw(st.integers(0, len(text) - 1))] ^= bits
-        (folder / name).write_bytes(text)
+        (directory / name).write_bytes(text)
     with contextlib.suppress(ValueError):  # the file may not be valid JSON
-        restore.read_plan(str(folder))
-    kept = state_file.load(str(folder))
+        restore.read_plan(str(directory))
+    kept = state_file.load(str(directory))
     assert kept is None or not state_file.lives(kept)

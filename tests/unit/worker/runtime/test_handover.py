@@ -1,4 +1,4 @@
-"""Tests the data that a keeper passes to its new code, perhaps of a later release."""
+"""Tests the data that a shim passes to its new code, perhaps of a later release."""
 
 import json
 
@@ -8,9 +8,9 @@ from worker.runtime.plan import Log
 from worker.runtime.shim import handover
 from worker.runtime.shim.handover import (
     ContainerState,
-    KeeperState,
     Output,
     ProcessState,
+    ShimState,
     StdioState,
     ViewerState,
     WaitingLog,
@@ -37,14 +37,14 @@ CONTAINER = ContainerState(
     oom=(16, 17),
 )
 ENDED = ContainerState("c2", Record(1, 2, "boot", 3, 4, 137), "", False, StdioState())
-STATE = KeeperState("/run", "/containers", "/sys/fs/cgroup", 1024, 3, 4, True, (CONTAINER, ENDED))
+STATE = ShimState("/run", "/containers", "/sys/fs/cgroup", 1024, 3, 4, True, (CONTAINER, ENDED))
 
 
-def test_the_keepers_state_survives_encoding() -> None:
+def test_the_shims_state_survives_encoding() -> None:
     assert handover.decode(handover.encode(STATE)) == STATE
 
 
-def test_all_descriptors_of_the_keepers_state_are_listed() -> None:
+def test_all_descriptors_of_the_shims_state_are_listed() -> None:
     assert handover.descriptors(STATE) == [3, 4, *range(10, 18)]
 
 
@@ -56,7 +56,7 @@ def test_unknown_and_missing_optional_fields_are_accepted() -> None:
     assert found == STATE._replace(subreaper=False, containers=(CONTAINER._replace(oom=()), ENDED))
 
 
-def test_a_keeper_state_of_a_later_version_is_refused() -> None:
+def test_a_shim_state_of_a_later_version_is_refused() -> None:
     fields = json.loads(handover.encode(STATE)) | {"version": handover.VERSION + 1}
     with pytest.raises(handover.UnknownVersion, match="has version 2, and this release knows 1"):
         handover.decode(json.dumps(fields).encode())

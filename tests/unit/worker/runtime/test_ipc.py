@@ -1,4 +1,4 @@
-"""Tests the connection between the daemon and the keeper process."""
+"""Tests the connection between the daemon and the shim process."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from worker.runtime import ipc
 
 
 @pytest.mark.timeout(20)
-def test_connecting_to_a_keeper_that_hangs_has_a_deadline(
+def test_connecting_to_a_shim_that_hangs_has_a_deadline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ipc, "_CONNECT_S", 1)

@@ -46,7 +46,7 @@ def test_all_log_files_except_the_newest_are_compressed(tmp_path: Path) -> None:
     path = tmp_path / "log"
     write_lines(path, range(9))
     before = {name: (tmp_path / name).read_bytes() for name in os.listdir(tmp_path)}
-    Path(f"{path}.packing").write_text("left by a keeper that died")
+    Path(f"{path}.packing").write_text("left by a shim that died")
     compress(path)
     assert compressed_files(path) == ["log.1", "log.2"]
     assert sorted(os.listdir(tmp_path)) == ["log", "log.1", "log.2"]
@@ -88,16 +88,16 @@ def test_a_failed_compression_is_not_repeated_at_once(
 
 
 def test_a_container_can_be_removed_during_compression(tmp_path: Path) -> None:
-    folder = tmp_path / "container"
-    folder.mkdir()
-    write_lines(folder / "log", range(9))
+    directory = tmp_path / "container"
+    directory.mkdir()
+    write_lines(directory / "log", range(9))
 
     def remove() -> None:
-        for entry in folder.iterdir():
+        for entry in directory.iterdir():
             entry.unlink()
-        folder.rmdir()
+        directory.rmdir()
 
-    compress(folder / "log", remove)
+    compress(directory / "log", remove)
     assert os.listdir(tmp_path) == []
 
 
@@ -114,7 +114,7 @@ def test_a_damaged_log_file_is_not_compressed(tmp_path: Path) -> None:
 def test_interrupted_compression_leaves_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The keeper interrupts a compression to switch to new code, which then repeats it."""
+    """The shim interrupts a compression to switch to new code, which then repeats it."""
     path = tmp_path / "log"
     write_lines(path, range(9))
     reactor = Reactor()

@@ -163,7 +163,7 @@ def test_repair_reads_only_the_end_of_a_large_log(
 def test_a_damaged_byte_hides_at_most_two_log_records(
     tmp_path_factory: pytest.TempPathFactory, place: int, bits: int
 ) -> None:
-    """Readers and the next keeper continue after it. The repair removes less than the length of a
+    """Readers and the next shim continue after it. The repair removes less than the length of a
     header from the end of the file.
     """
     path = tmp_path_factory.mktemp("log") / "log"

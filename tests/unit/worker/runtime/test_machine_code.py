@@ -13,19 +13,19 @@ CHILD, BUSY = 0x11223344, 0x55667788
 _LINE = re.compile(r'^    (?:code\.\w+\(.*?\)|"[0-9a-f ]+")  # (.+)$', re.MULTILINE)
 
 
-def assemble_comments(module: object, folder: Path, **symbols: int) -> bytes:
+def assemble_comments(module: object, directory: Path, **symbols: int) -> bytes:
     """Return the machine code for the assembly code in the comments of `module`."""
     if shutil.which("as") is None or shutil.which("objcopy") is None:
         pytest.skip("the package binutils is not installed")
     source = Path(str(getattr(module, "__file__", ""))).read_text()
     lines = _LINE.findall(source)
     assert len(lines) > 10
-    (folder / "code.s").write_text("\n".join(lines) + "\n")
+    (directory / "code.s").write_text("\n".join(lines) + "\n")
     named = [f"--defsym={name}={value}" for name, value in symbols.items()]
-    subprocess.run(["as", "--64", *named, "-o", "code.o", "code.s"], cwd=folder, check=True)
+    subprocess.run(["as", "--64", *named, "-o", "code.o", "code.s"], cwd=directory, check=True)
     command = ["objcopy", "-O", "binary", "-j", ".text", "code.o", "code"]
-    subprocess.run(command, cwd=folder, check=True)
-    return (folder / "code").read_bytes()
+    subprocess.run(command, cwd=directory, check=True)
+    return (directory / "code").read_bytes()
 
 
 def test_clone_vm_matches_its_assembly_code(tmp_path: Path) -> None:

@@ -15,8 +15,8 @@ from worker.runtime.seccomp.profile import ProfileError
 NO_PID = 1 << 30  # above the highest pid that Linux can have
 
 
-def containers(folder: Path) -> Containers:
-    return Containers(str(folder / "root"), V2(str(folder / "cgroups")))
+def containers(directory: Path) -> Containers:
+    return Containers(str(directory / "root"), V2(str(directory / "cgroups")))
 
 
 @pytest.mark.parametrize(
@@ -38,16 +38,16 @@ def test_a_config_field_of_a_wrong_type_is_refused(tmp_path: Path, change: dict[
 def test_a_container_that_has_just_ended_can_be_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = tmp_path / "root/c"
-    folder.mkdir(parents=True)
+    directory = tmp_path / "root/c"
+    directory.mkdir(parents=True)
     state = RuntimeState("c", "/b", NO_PID, 1, "boot", 1)
-    (folder / "state.json").write_text(json.dumps(state._asdict()))
-    (folder / "config.json").write_text("{}")
-    (folder / "start.fifo").touch()
+    (directory / "state.json").write_text(json.dumps(state._asdict()))
+    (directory / "config.json").write_text("{}")
+    (directory / "start.fifo").touch()
     monkeypatch.setattr(RuntimeState, "lives", True)  # the process ends just after this was read
     assert containers(tmp_path).ended_within("c", 1.0)
     assert containers(tmp_path).delete("c", force=True) == []
-    assert not folder.exists()
+    assert not directory.exists()
 
 
 @pytest.mark.parametrize(("name", "config"), [("damaged", '{"root": '), (".cache", "{}")])
@@ -56,9 +56,9 @@ def test_one_unreadable_container_does_not_hide_the_others(
 ) -> None:
     good = bundle.convert(bundle.template(), "/b", "good", "")
     for identity, text in ((name, config), ("good", json.dumps(good))):
-        folder = tmp_path / "root" / identity
-        folder.mkdir(parents=True)
+        directory = tmp_path / "root" / identity
+        directory.mkdir(parents=True)
         state = RuntimeState(identity, "/b", NO_PID, 1, "boot", 1)
-        (folder / "state.json").write_text(json.dumps(state._asdict()))
-        (folder / "config.json").write_text(text)
+        (directory / "state.json").write_text(json.dumps(state._asdict()))
+        (directory / "config.json").write_text(text)
     assert [row["id"] for row in containers(tmp_path).all()] == ["good"]

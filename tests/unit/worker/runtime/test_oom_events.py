@@ -40,10 +40,10 @@ class Timers(Reactor):
 
 
 class FakeMachine:
-    """A container with a fake cgroup folder of version 2, and a fake kernel log."""
+    """A container with a fake cgroup directory of version 2, and a fake kernel log."""
 
-    def __init__(self, folder: Path) -> None:
-        self.group, self.kmsg = folder / "shoal/c1", folder / "kmsg"
+    def __init__(self, directory: Path) -> None:
+        self.group, self.kmsg = directory / "shoal/c1", directory / "kmsg"
         self.group.mkdir(parents=True)
         self.kmsg.touch()
         self.events(0, 0)
@@ -51,11 +51,11 @@ class FakeMachine:
         self._server = socket.socket()
         link = DaemonConnection(self.timers, self._server, lambda *_: None, lambda: None)
         link.send = self.sent.append  # type: ignore[assignment, method-assign]
-        self.keeper = Supervisor(self.timers, V2(str(folder)), link)
-        self.keeper._oom_log.close()
-        self.keeper._oom_log = OomLog(str(self.kmsg))
-        stdio = relay.Relay("c1", self.timers, UnwrittenOutput(f"{folder}/output"), lambda: None)
-        self.container = Container("c1", str(folder), stdio)
+        self.shim = Supervisor(self.timers, V2(str(directory)), link)
+        self.shim._oom_log.close()
+        self.shim._oom_log = OomLog(str(self.kmsg))
+        stdio = relay.Relay("c1", self.timers, UnwrittenOutput(f"{directory}/output"), lambda: None)
+        self.container = Container("c1", str(directory), stdio)
         self.container.cgroup = "shoal/c1"
         self.container.process = Process(os.getpid(), os.pidfd_open(os.getpid()))
         self.container.record = Record(os.getpid(), 0, "", 1)
@@ -67,11 +67,11 @@ class FakeMachine:
     def kill(self, name: str, pid: int) -> None:
         with self.kmsg.open("a") as file:
             file.write(OOM_LINE.format("shoal/c1", name, pid))
-        self.keeper._oom_log._read()  # the kernel returns one record for each read
+        self.shim._oom_log._read()  # the kernel returns one record for each read
 
     def report_kills(self) -> list[tuple[object, object]]:
         """Act as if the cgroup's file of events had changed, and return the reported processes."""
-        self.keeper._on_oom(self.container)
+        self.shim._on_oom(self.container)
         self.timers.pass_time()
         return self.reported_kills()
 
@@ -84,12 +84,12 @@ class FakeMachine:
         """End the container's first process."""
         process = self.container.process
         assert process is not None
-        oom = self.keeper.oom_kills(self.container) > 0
-        self.keeper._finish(self.container, process, code, oom)
+        oom = self.shim.oom_kills(self.container) > 0
+        self.shim._finish(self.container, process, code, oom)
         return next(event for event in self.sent if event["event"] == "exit")
 
     def close(self) -> None:
-        self.keeper._oom_log.close()
+        self.shim._oom_log.close()
         self.timers._epoll.close()
         self._server.close()
         for fd in self.container.oom:
@@ -143,5 +143,5 @@ def test_an_oom_event_ignores_kills_in_other_containers(machine: FakeMachine) ->
 def test_an_oom_event_of_a_removed_cgroup_is_ignored(machine: FakeMachine) -> None:
     """The runtime crun removes the cgroup itself. The kernel then refuses to read its files."""
     os.close(machine.container.oom[0])
-    machine.container.oom = (os.open(machine.group, os.O_RDONLY),)  # reading a folder fails, too
+    machine.container.oom = (os.open(machine.group, os.O_RDONLY),)  # reading a directory fails, too
     assert machine.report_kills() == []

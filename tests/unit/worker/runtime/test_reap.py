@@ -1,4 +1,4 @@
-"""Tests how the keeper waits for its child processes."""
+"""Tests how the shim waits for its child processes."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Tests when the keeper switches to new code, and when it keeps the old one."""
+"""Tests when the shim switches to new code, and when it keeps the old one."""
 
 import os
 import sys
@@ -8,11 +8,11 @@ import pytest
 
 from worker.runtime.reactor import Reactor
 from worker.runtime.shim import renewal
-from worker.runtime.shim.handover import KeeperState
+from worker.runtime.shim.handover import ShimState
 
 
-class Keeper:
-    """A keeper that is busy for some time. Its loop ends if it keeps its code."""
+class Shim:
+    """A shim that is busy for some time. Its loop ends if it keeps its code."""
 
     def __init__(self, busy: int) -> None:
         self.busy = busy
@@ -24,8 +24,8 @@ class Keeper:
         self.busy -= 1
         return self.busy < 0
 
-    def hand_over(self) -> KeeperState:
-        return KeeperState("/run", "/containers", "/cgroup", 0, *self.pipe)
+    def hand_over(self) -> ShimState:
+        return ShimState("/run", "/containers", "/cgroup", 0, *self.pipe)
 
     def stop_work(self) -> None:
         self.messages.append("work stopped")
@@ -49,14 +49,14 @@ def execve(path: str, arguments: list[str], environment: object) -> NoReturn:
     raise OSError(f"executed with {arguments[-2]}")
 
 
-def test_the_keeper_switches_to_new_code_only_when_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_shim_switches_to_new_code_only_when_idle(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "execve", execve)
-    keeper = Keeper(busy=3)
-    assert keeper.renew("") == ["work stopped", "executed with take-over"]
-    assert keeper.busy == -1
-    # after the failure, other programs must not inherit the keeper's descriptors any more
-    assert not any(os.get_inheritable(fd) for fd in keeper.pipe)
-    for fd in keeper.pipe:
+    shim = Shim(busy=3)
+    assert shim.renew("") == ["work stopped", "executed with take-over"]
+    assert shim.busy == -1
+    # after the failure, other programs must not inherit the shim's descriptors any more
+    assert not any(os.get_inheritable(fd) for fd in shim.pipe)
+    for fd in shim.pipe:
         os.close(fd)
 
 
@@ -69,13 +69,13 @@ def test_the_keeper_switches_to_new_code_only_when_idle(monkeypatch: pytest.Monk
         ("import time; time.sleep(1000)", "the new code ended with code -9"),
     ],
 )
-def test_the_keeper_reports_why_it_keeps_its_old_code(
+def test_the_shim_reports_why_it_keeps_its_old_code(
     code: str, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewal, "_QUIET_ATTEMPTS", 2)
     if "sleep" in code:
         monkeypatch.setattr(renewal, "_CHECK_S", 0.0)
-    keeper = Keeper(busy=1000)
-    assert keeper.renew(code) == [reason]
-    for fd in keeper.pipe:
+    shim = Shim(busy=1000)
+    assert shim.renew(code) == [reason]
+    for fd in shim.pipe:
         os.close(fd)

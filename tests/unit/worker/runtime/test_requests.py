@@ -1,4 +1,4 @@
-"""Tests how the keeper process answers requests of the daemon."""
+"""Tests how the shim process answers requests of the daemon."""
 
 import contextlib
 import socket

@@ -1,4 +1,4 @@
-"""Tests which keepers a daemon updates."""
+"""Tests which shims a daemon updates."""
 
 import pytest
 
@@ -17,13 +17,13 @@ from worker.runtime.shim_version import Plan
         (None, Plan.REPLACE),  # release 0.1.0 sends no version
     ],
 )
-def test_the_keepers_version_decides_whether_the_daemon_updates_it(
-    keeper: str | None, plan: Plan
+def test_the_shims_version_decides_whether_the_daemon_updates_it(
+    shim: str | None, plan: Plan
 ) -> None:
-    assert shim_version.plan(keeper, "0.10.0+a") is plan
+    assert shim_version.plan(shim, "0.10.0+a") is plan
 
 
-def test_no_keeper_is_updated_if_the_installed_version_is_unknown() -> None:
+def test_no_shim_is_updated_if_the_installed_version_is_unknown() -> None:
     assert shim_version.plan("0.10.0+a", "") is Plan.KEEP
 
 

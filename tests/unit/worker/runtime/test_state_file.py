@@ -1,4 +1,4 @@
-"""Tests the records that the keeper process stores about containers."""
+"""Tests the records that the shim process stores about containers."""
 
 import contextlib
 import os
@@ -12,7 +12,7 @@ import pytest
 from worker.runtime import state_file
 
 
-def test_a_damaged_record_is_renamed_even_if_the_keepers_log_is_full(
+def test_a_damaged_record_is_renamed_even_if_the_shims_log_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / state_file.NAME).write_text('{"pid": ')

@@ -1,4 +1,4 @@
-"""Tests output that a killed keeper had read, but not written to a log."""
+"""Tests output that a killed shim had read, but not written to a log."""
 
 import json
 import os
@@ -16,12 +16,12 @@ from worker.runtime.shim.unwritten_output import LARGEST, Output, UnwrittenOutpu
 
 @pytest.fixture
 def path() -> Iterator[str]:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        yield f"{folder}/output"
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        yield f"{directory}/output"
 
 
-def kill_keeper_after_reading(path: str, data: bytes, written: str = "") -> None:
-    """Simulate a keeper that was killed after it read `data`, and perhaps wrote it to a log."""
+def kill_shim_after_reading(path: str, data: bytes, written: str = "") -> None:
+    """Simulate a shim that was killed after it read `data`, and perhaps wrote it to a log."""
     ours, theirs = os.pipe()
     os.write(theirs, data)
     pid = os.fork()
@@ -40,8 +40,8 @@ def kill_keeper_after_reading(path: str, data: bytes, written: str = "") -> None
 
 
 @pytest.mark.parametrize("data", [b"x", b"a line\n", b"z" * LARGEST])
-def test_the_next_keeper_finds_output_that_was_not_logged(path: str, data: bytes) -> None:
-    kill_keeper_after_reading(path, data)
+def test_the_next_shim_finds_output_that_was_not_logged(path: str, data: bytes) -> None:
+    kill_shim_after_reading(path, data)
     unlogged = UnwrittenOutput(path)
     assert unlogged.left == Output("c1", 2, 77, data)
     unlogged.logged()
@@ -51,7 +51,7 @@ def test_the_next_keeper_finds_output_that_was_not_logged(path: str, data: bytes
 def test_output_that_was_not_read_yet_stays_in_the_pipe(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next keeper then reads the output."""
+    """The next shim then reads the output."""
     ours, theirs = os.pipe()
     os.write(theirs, b"old")
     unlogged = UnwrittenOutput(path)
@@ -75,19 +75,19 @@ def test_output_that_was_not_read_yet_stays_in_the_pipe(
 
 @pytest.mark.parametrize("written", [False, True])
 def test_unwritten_output_is_logged_exactly_once(path: str, tmp_path: Path, written: bool) -> None:
-    folder = tmp_path / "c1"
-    folder.mkdir()
+    directory = tmp_path / "c1"
+    directory.mkdir()
     config = {
         "root": {"path": "/r"},
         "linux": {"cgroupsPath": "/a/c1", "namespaces": [{"type": "mount"}]},
         "process": {"args": ["sh"]},
     }
-    (folder / "config.json").write_text(json.dumps(config))
-    log = folder / logfile.NAME
+    (directory / "config.json").write_text(json.dumps(config))
+    log = directory / logfile.NAME
     writer = logfile.Writer(str(log), 0, 1)
     writer.write(1, b"before\n", 5)
     writer.close()
-    kill_keeper_after_reading(path, b"last\n", str(log) if written else "")
+    kill_shim_after_reading(path, b"last\n", str(log) if written else "")
     for _ in range(2):
         restore.write_left(str(tmp_path), UnwrittenOutput(path))
         with log.open("rb") as file:

@@ -1,4 +1,4 @@
-"""Tests the folder where plugins mount volumes, and the deletion of the state folder."""
+"""Tests the directory where plugins mount volumes, and the deletion of the state directory."""
 
 import shutil
 from pathlib import Path
@@ -14,7 +14,7 @@ def csi(tmp_path: Path) -> Path:
     return tmp_path / "state/csi"
 
 
-def test_deleting_the_state_folder_keeps_the_files_of_mounted_volumes(
+def test_deleting_the_state_directory_keeps_the_files_of_mounted_volumes(
     csi: Path, tmp_path: Path
 ) -> None:
     for _ in range(2):
@@ -25,10 +25,10 @@ def test_deleting_the_state_folder_keeps_the_files_of_mounted_volumes(
     assert (tmp_path / "run-cluster-volumes/v1/published/data").read_text() == "x"
 
 
-def test_the_old_plugin_folder_becomes_a_link_only_after_a_reboot(
+def test_the_old_plugin_directory_becomes_a_link_only_after_a_reboot(
     csi: Path, tmp_path: Path
 ) -> None:
-    """Until then, running plugins still use the folder."""
+    """Until then, running plugins still use the directory."""
     (csi / "v1/published").mkdir(parents=True)
     (csi / "v1/volume.json").write_text("{}")
     cluster_mounts.link(csi, tmp_path / "run", after_boot=False)
@@ -38,7 +38,7 @@ def test_the_old_plugin_folder_becomes_a_link_only_after_a_reboot(
     assert list(csi.iterdir()) == []
 
 
-def test_an_old_plugin_folder_with_files_is_not_replaced_by_a_link(
+def test_an_old_plugin_directory_with_files_is_not_replaced_by_a_link(
     csi: Path, tmp_path: Path
 ) -> None:
     (csi / "v1/published").mkdir(parents=True)

@@ -42,15 +42,15 @@ def task(*ids: str) -> Task:
 class Node:
     """A node whose daemon can restart, with the same disk."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder / "csi"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory / "csi"
         self.storage = FakeStorage()
         self.used: set[str] = set()
         self.unmounted: list[str] = []
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[ClusterVolumes]:
-        found = ClusterVolumes(self.folder, self.storage, self.used.__contains__)  # type: ignore[arg-type]
+        found = ClusterVolumes(self.directory, self.storage, self.used.__contains__)  # type: ignore[arg-type]
         loop = asyncio.get_running_loop()
         tasks = [loop.create_task(found.run()), loop.create_task(found.report(self._tell))]
         await asyncio.sleep(0.01)
@@ -93,17 +93,17 @@ async def test_a_cluster_volume_is_mounted_and_unmounted_by_its_plugin(node: Nod
         )
         volumes.take(NodeVolumes(mounted=(volume(),)))
         await volumes.ready(task("v1"))
-        path = str(node.folder / "v1" / "published")
+        path = str(node.directory / "v1" / "published")
         assert volumes.places(task("v1")) == {"/v1": Mounted(path, is_block=False)}
         request = node.storage.requests["NodePublishVolume"]
         assert request["target_path"] == path
         assert request["secrets"] == {"password": "x"}
-        assert not any(b"password" in f.read_bytes() for f in node.folder.rglob("*.json"))
+        assert not any(b"password" in f.read_bytes() for f in node.directory.rglob("*.json"))
         volumes.take(NodeVolumes(leaving=(volume(),)))
         await asyncio.sleep(1)
         assert node.storage.calls == MOUNTED + UNMOUNTED
         assert node.unmounted == ["v1"]
-        assert list(node.folder.iterdir()) == []
+        assert list(node.directory.iterdir()) == []
         with pytest.raises(Conflict, match="name-v1 is not mounted"):
             volumes.places(task("v1"))
 
@@ -149,9 +149,9 @@ async def test_a_new_daemon_unmounts_volumes_that_are_no_longer_wanted(node: Nod
         await volumes.ready(task("v1"))
         await asyncio.sleep(1)
         assert sorted(node.storage.calls) == sorted(MOUNTED + UNMOUNTED)
-        assert [each.name for each in node.folder.iterdir()] == ["v1"]
-    await forget(node.folder, node.storage)  # type: ignore[arg-type]
-    assert list(node.folder.iterdir()) == []
+        assert [each.name for each in node.directory.iterdir()] == ["v1"]
+    await forget(node.directory, node.storage)  # type: ignore[arg-type]
+    assert list(node.directory.iterdir()) == []
 
 
 @pytest.mark.parametrize("has_copy", [True, False])
@@ -163,15 +163,15 @@ async def test_a_cluster_volume_with_a_damaged_record_is_unmounted(
         volumes.take(NodeVolumes(mounted=(volume(),)))
         await volumes.ready(task("v1"))
     node.storage.calls.clear()
-    (node.folder / "v1/volume.json").write_bytes(b"{")
+    (node.directory / "v1/volume.json").write_bytes(b"{")
     if not has_copy:
-        (node.folder / "v1/volume.json.copy").write_bytes(b"{")
+        (node.directory / "v1/volume.json.copy").write_bytes(b"{")
     async with node.running() as volumes:
         volumes.take(NodeVolumes(leaving=() if has_copy else (volume(),)))
         await asyncio.sleep(1)
         assert node.storage.calls == UNMOUNTED
         assert node.unmounted == ["v1"]
-    assert (node.folder / "v1/volume.json.damaged").read_bytes() == b"{"
+    assert (node.directory / "v1/volume.json.damaged").read_bytes() == b"{"
 
 
 async def test_a_cluster_volume_is_mounted_soon_after_its_plugin_has_started(node: Node) -> None:
@@ -208,7 +208,7 @@ async def test_a_hanging_plugin_does_not_delay_other_plugins(node: Node) -> None
         volumes.take(NodeVolumes(mounted=tuple(dead)))
         await asyncio.sleep(1)
     began = asyncio.get_running_loop().time()
-    await forget(node.folder, node.storage)  # type: ignore[arg-type]
+    await forget(node.directory, node.storage)  # type: ignore[arg-type]
     assert asyncio.get_running_loop().time() < began + CALL_S + 1
 
 
@@ -219,7 +219,7 @@ async def test_the_daemon_does_not_access_the_files_of_mounted_volumes(
     async with node.running() as volumes:
         volumes.take(NodeVolumes(mounted=(volume(),)))
         await volumes.ready(task("v1"))
-    places = {os.fsencode(node.folder / "v1" / name) for name in ("staged", "published")}
+    places = {os.fsencode(node.directory / "v1" / name) for name in ("staged", "published")}
     looked_at = []
 
     def noting(call: Callable[..., object]) -> Callable[..., object]:
@@ -233,7 +233,7 @@ async def test_the_daemon_does_not_access_the_files_of_mounted_volumes(
     monkeypatch.setattr(mount, "mount_points", lambda: places)
     for name in ("stat", "lstat"):
         monkeypatch.setattr(os, name, noting(getattr(os, name)))
-    # in this call, the fake plugin would look at the folder itself
+    # in this call, the fake plugin would look at the directory itself
     node.storage.broken.add("NodePublishVolume")
     async with node.running() as volumes:
         volumes.take(NodeVolumes(mounted=(volume(),)))
@@ -247,9 +247,9 @@ async def test_a_lost_mount_is_restored_for_the_next_task(
 ) -> None:
     """A plugin may unmount its volumes when it ends.
 
-    Then, the task would write into the empty folder of the node where the volume was mounted.
+    Then, the task would write into the empty directory of the node where the volume was mounted.
     """
-    table = {os.fsencode(node.folder / "v1" / "published"): "ext4"}
+    table = {os.fsencode(node.directory / "v1" / "published"): "ext4"}
     async with node.running() as volumes:
         monkeypatch.setattr(mount, "mount_types", lambda: table)
         volumes.take(NodeVolumes(mounted=(volume(),)))
@@ -266,7 +266,7 @@ async def test_a_cluster_volume_in_use_is_not_unmounted(node: Node) -> None:
     async with node.running() as volumes:
         volumes.take(NodeVolumes(mounted=(volume(),)))
         await volumes.ready(task("v1"))
-        node.used.add(str(node.folder / "v1" / "published"))
+        node.used.add(str(node.directory / "v1" / "published"))
         volumes.take(NodeVolumes(leaving=(volume(),)))
         await asyncio.sleep(60)
         assert node.storage.calls == MOUNTED

@@ -26,26 +26,26 @@ ANONYMOUS = "ab" * 32
 class Node:
     """The volumes of a node, whose daemon can restart. `users` are containers that have volumes."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder / "volumes"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory / "volumes"
         self.users: list[str] = []
 
     async def start(self) -> Volumes:
         """Start the daemon, and return the volumes that it finds."""
         ids = Ids(random.Random(1))
-        found = Volumes(self.folder, SystemClock(), ids, lambda *_: None, lambda _: self.users)
+        found = Volumes(self.directory, SystemClock(), ids, lambda *_: None, lambda _: self.users)
         await found.open()
         return found
 
     def damage(self, name: str, *, whole: bool = True) -> None:
         """Change a byte of the record, and with `whole` also one of its copy."""
         for each in ("volume.json", "volume.json.copy")[: 1 + whole]:
-            path = self.folder / name / each
+            path = self.directory / name / each
             path.write_bytes(path.read_bytes().replace(b'{"name"', b'{"nome"'))
 
     def files(self, name: str) -> set[str]:
         """Return the files beside the volume's data."""
-        return set(os.listdir(self.folder / name)) - {"_data"}
+        return set(os.listdir(self.directory / name)) - {"_data"}
 
 
 @pytest.fixture
@@ -68,8 +68,8 @@ async def test_a_damaged_volume_record_is_restored_from_its_copy(node, caplog):
     for name in ("data", "srv"):
         node.damage(name, whole=False)
     assert (await node.start()).list() == before
-    assert (node.folder / "data/volume.json.damaged").exists()
-    assert str(node.folder / "data/volume.json") in caplog.text
+    assert (node.directory / "data/volume.json.damaged").exists()
+    assert str(node.directory / "data/volume.json") in caplog.text
 
 
 async def test_a_volume_with_a_lost_record_keeps_its_data_but_not_its_labels(node, caplog):
@@ -81,7 +81,7 @@ async def test_a_volume_with_a_lost_record_keeps_its_data_but_not_its_labels(nod
         async with volumes.held(("data",), "c1"):
             assert (await volumes.create("data"))["Labels"] is None
     assert "volume.json.damaged" in node.files("data")
-    assert str(node.folder / "data/volume.json") in caplog.text
+    assert str(node.directory / "data/volume.json") in caplog.text
     assert "shoal volume create --label" in caplog.text
     _, warnings = await volumes.list_all({})
     assert "volume data was damaged" in warnings[0]
@@ -120,13 +120,13 @@ async def test_a_damaged_volume_can_be_removed_by_its_name(node):
     volumes = await node.start()
     for name in ("data", "srv"):
         await volumes.remove(name)
-    assert os.listdir(node.folder) == []
+    assert os.listdir(node.directory) == []
 
 
 @pytest.mark.parametrize("mark", ["pending", "filling"])
 async def test_a_damaged_volume_with_data_is_not_deleted_as_unfinished(node, mark):
     node.damage("data")
-    (node.folder / "data" / mark).touch()
+    (node.directory / "data" / mark).touch()
     for _ in range(2):
         volumes = await node.start()
         assert (volumes.path("data") / "table").read_text() == "rows"
@@ -134,7 +134,7 @@ async def test_a_damaged_volume_with_data_is_not_deleted_as_unfinished(node, mar
 
 async def test_files_written_after_an_interrupted_image_copy_are_kept(node):
     """The daemon crashed while it copied an image's files into a volume that a container uses."""
-    (node.folder / "data/filling").touch()
+    (node.directory / "data/filling").touch()
     node.users = ["c1"]
     await node.start()
     node.users = []
@@ -142,50 +142,50 @@ async def test_files_written_after_an_interrupted_image_copy_are_kept(node):
     assert (volumes.path("data") / "table").read_text() == "rows"
 
 
-async def test_a_damaged_volume_of_a_plugin_is_not_used_as_a_plain_folder(node):
+async def test_a_damaged_volume_of_a_plugin_is_not_used_as_a_plain_directory(node):
     node.damage("data")
-    (node.folder / "data/mounted").write_text("id")
+    (node.directory / "data/mounted").write_text("id")
     assert "options and driver are lost" in warning(await node.start(), "data")
 
 
 @pytest.mark.parametrize("left", [(), ("volume.json.copy",)])
 async def test_a_volume_whose_creation_was_interrupted_is_deleted(node, left):
-    folder = node.folder / "new"
-    (folder / "_data").mkdir(parents=True)
+    directory = node.directory / "new"
+    (directory / "_data").mkdir(parents=True)
     for name in (*left, "pending", ".volume.json.new"):
-        (folder / name).touch()
+        (directory / name).touch()
     volumes = await node.start()
     assert not volumes.has("new")
-    assert not folder.exists()
+    assert not directory.exists()
 
 
 async def test_a_volume_does_not_come_back_after_a_crash_during_its_removal(node):
-    (node.folder / "data").rename(node.folder / ".17.removing")
+    (node.directory / "data").rename(node.directory / ".17.removing")
     assert not (await node.start()).has("data")
-    assert os.listdir(node.folder) == ["srv"]
+    assert os.listdir(node.directory) == ["srv"]
 
 
 @pytest.mark.parametrize(("name", "stays"), [("data", True), (ANONYMOUS, False)])
 async def test_a_volume_with_an_empty_record_is_kept_only_if_it_has_a_name(node, name, stays):
     """A power failure can leave an empty record."""
-    shutil.rmtree(node.folder / "data")
-    (node.folder / name / "_data").mkdir(parents=True)
-    (node.folder / name / "volume.json").touch()
+    shutil.rmtree(node.directory / "data")
+    (node.directory / name / "_data").mkdir(parents=True)
+    (node.directory / name / "volume.json").touch()
     assert (await node.start()).has(name) is stays
 
 
-async def test_folders_that_are_not_volumes_are_neither_listed_nor_deleted(node):
-    (node.folder / "lost+found").mkdir()
-    (node.folder / "backup").mkdir()
-    (node.folder / "backup/dump.sql").write_text("rows")
+async def test_directories_that_are_not_volumes_are_neither_listed_nor_deleted(node):
+    (node.directory / "lost+found").mkdir()
+    (node.directory / "backup").mkdir()
+    (node.directory / "backup/dump.sql").write_text("rows")
     volumes = await node.start()
     assert [row["Name"] for row in volumes.list()] == ["data", "srv"]
-    assert (node.folder / "backup/dump.sql").read_text() == "rows"
-    assert (node.folder / "lost+found").exists()
+    assert (node.directory / "backup/dump.sql").read_text() == "rows"
+    assert (node.directory / "lost+found").exists()
 
 
-async def test_a_volume_whose_folder_was_renamed_has_the_new_name(node):
-    (node.folder / "srv").rename(node.folder / "new")
+async def test_a_volume_whose_directory_was_renamed_has_the_new_name(node):
+    (node.directory / "srv").rename(node.directory / "new")
     for _ in range(2):
         volumes = await node.start()
         assert (await volumes.inspect("new"))["Options"] == BIND
@@ -193,7 +193,7 @@ async def test_a_volume_whose_folder_was_renamed_has_the_new_name(node):
 
 
 async def test_a_read_error_does_not_change_the_record_of_a_volume(node, monkeypatch, caplog):
-    content = (node.folder / "srv/volume.json").read_bytes()
+    content = (node.directory / "srv/volume.json").read_bytes()
     read = Path.read_bytes
 
     def failing(path):
@@ -209,14 +209,14 @@ async def test_a_read_error_does_not_change_the_record_of_a_volume(node, monkeyp
     with pytest.raises(Conflict, match="restart the daemon"):
         await volumes.create("srv", opts=BIND, renew=True)
     assert node.files("srv") == {"volume.json", "volume.json.copy"}
-    assert (node.folder / "srv/volume.json").read_bytes() == content
+    assert (node.directory / "srv/volume.json").read_bytes() == content
     assert warning(await node.start(), "srv") == ""
 
 
 async def test_the_copy_is_used_if_the_record_of_a_volume_is_unreadable(node):
-    """The test replaces the file by a folder, because reading that fails in the same way."""
-    (node.folder / "srv/volume.json").unlink()
-    (node.folder / "srv/volume.json").mkdir()
+    """The test replaces the file by a directory, because reading that fails in the same way."""
+    (node.directory / "srv/volume.json").unlink()
+    (node.directory / "srv/volume.json").mkdir()
     assert (await (await node.start()).inspect("srv"))["Options"] == BIND
 
 
@@ -228,7 +228,7 @@ async def test_release_0_1_0_and_this_release_read_each_others_records(node):
         options: dict[str, str]
         driver: str
 
-    path = node.folder / "data/volume.json"
+    path = node.directory / "data/volume.json"
     ours = msgspec.json.decode(path.read_bytes(), type=Released)
     assert (ours.name, ours.labels) == ("data", LABELS)
     path.write_bytes(msgspec.json.encode(ours))

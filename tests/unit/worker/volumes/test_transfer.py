@@ -19,9 +19,9 @@ from common.errors import Conflict, Invalid
 from worker.volumes.transfer.check import check_tree
 from worker.volumes.transfer.items import (
     Data,
+    DirectoryEnd,
     Entry,
     FileEnd,
-    FolderEnd,
     Item,
     Parser,
     encode,
@@ -34,7 +34,7 @@ MTIME = 1_234_567_890_123_456_000
 
 
 def create_unusual_files(top: Path) -> None:
-    """Create the folder `top` with files of all types that need no root, and unusual names."""
+    """Create the directory `top` with files of all types that need no root, and unusual names."""
     top.mkdir()
     (top / "text").write_text("hello")
     os.link(top / "text", top / "another name")
@@ -152,8 +152,8 @@ def test_the_check_finds_changed_content_with_the_same_time_and_size(tmp_path: P
         [TOP, Entry(b"x", "file", size=1), Data(1, b"more")],
         [TOP, Entry(b"x", "file"), Entry(b"y", "file")],
         [TOP, FileEnd(b"")],
-        [TOP, FolderEnd(), FolderEnd()],
-        [FolderEnd()],
+        [TOP, DirectoryEnd(), DirectoryEnd()],
+        [DirectoryEnd()],
     ],
 )
 def test_invalid_items_cannot_change_files_outside_the_volume(
@@ -214,7 +214,7 @@ _ENTRIES = st.fixed_dictionaries(
     },
 ).map(lambda fields: Entry(**fields))
 _FILES = st.tuples(_ENTRIES, st.builds(Data, _NUMBERS, _TEXTS), st.just(FileEnd(b"")))
-_OTHERS = st.tuples(_ENTRIES) | st.tuples(_ENTRIES, st.just(FolderEnd()))
+_OTHERS = st.tuples(_ENTRIES) | st.tuples(_ENTRIES, st.just(DirectoryEnd()))
 
 
 @settings(deadline=None)

@@ -55,8 +55,8 @@ def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
 class Node:
     """A node with volumes. `restart` acts like a new daemon after `kill -9`."""
 
-    def __init__(self, folder: Path, plugin: FakePlugin, kernel: Kernel) -> None:
-        self.folder, self.plugin, self.kernel = folder, plugin, kernel
+    def __init__(self, directory: Path, plugin: FakePlugin, kernel: Kernel) -> None:
+        self.directory, self.plugin, self.kernel = directory, plugin, kernel
         self.containers: dict[str, list[str]] = {}  # id of each existing container -> its volumes
         self.background = BackgroundTasks()
         self.on_killed: Callable[[], None] = lambda: None  # called after a kill
@@ -67,8 +67,8 @@ class Node:
 
     async def open(self, running: dict[str, list[str]] | None = None) -> None:
         self.seed += 1
-        ids, state = Ids(random.Random(self.seed)), self.folder / "state"
-        registry = DriverRegistry((self.folder / "run",), ids, (state,), self.background)
+        ids, state = Ids(random.Random(self.seed)), self.directory / "state"
+        registry = DriverRegistry((self.directory / "run",), ids, (state,), self.background)
         self.volumes = Volumes(
             state / "volumes", SystemClock(), ids, lambda *_: None, self._in_use, registry
         )
@@ -340,9 +340,9 @@ async def test_a_plugin_that_refuses_to_unmount_gets_few_requests(
 async def test_invalid_mountpoints_from_a_plugin_are_refused(
     node: Node, mountpoint: str, complaint: str
 ) -> None:
-    """A plugin cannot give a container the folder with the daemon's keys, not even by a link."""
-    (node.folder / "link").symlink_to(node.folder / "state")
-    mountpoint = mountpoint.format(state=node.folder / "state", link=node.folder / "link")
+    """A plugin cannot give a container the directory with the daemon's keys, not even by a link."""
+    (node.directory / "link").symlink_to(node.directory / "state")
+    mountpoint = mountpoint.format(state=node.directory / "state", link=node.directory / "link")
     node.plugin.mountpoint = mountpoint
     await node.volumes.create("db", driver="disks")
     with pytest.raises(Unavailable, match=complaint):
@@ -407,8 +407,8 @@ async def test_a_volume_that_cannot_be_created_leaves_nothing_behind(
     await node.volumes.create("db", driver="disks", opts={"size": "1"})
     with pytest.raises(kind, match=complaint):
         await node.volumes.create(name, **wanted)
-    for folder in (node.folder / "state/volumes", node.plugin.data):
-        assert [path.name for path in folder.iterdir()] == ["db"]
+    for directory in (node.directory / "state/volumes", node.plugin.data):
+        assert [path.name for path in directory.iterdir()] == ["db"]
 
 
 async def test_plugin_volumes_can_have_options_in_their_name(node: Node) -> None:

@@ -41,10 +41,10 @@ pytestmark = pytest.mark.real_time
 class Node:
     """A node with volumes. `others` are the nodes that it can reach, by id."""
 
-    def __init__(self, folder: Path, others: "dict[str, Node]") -> None:
-        self.id, self.others = folder.name, others
+    def __init__(self, directory: Path, others: "dict[str, Node]") -> None:
+        self.id, self.others = directory.name, others
         others[self.id] = self
-        self.folder = folder
+        self.directory = directory
         self.containers: dict[str, list[str]] = {}  # volume -> the containers that use it
         self.running: list[str] = []
         # number of bytes after which this node's stream breaks; None: never
@@ -54,7 +54,7 @@ class Node:
     async def start(self) -> "Node":
         """Start the daemon, also after a crash."""
         ids = Ids(random.Random(1))
-        self.volumes = Volumes(self.folder, SystemClock(), ids, lambda *_: None, lambda _: [])
+        self.volumes = Volumes(self.directory, SystemClock(), ids, lambda *_: None, lambda _: [])
         await self.volumes.open()
         self.offers = VolumeOffers(self.volumes, lambda _: self.running)
         self.handler = VolumeRequestHandler(
@@ -139,7 +139,7 @@ async def test_a_volume_moves_to_another_node_even_if_steps_are_repeated(nodes: 
     assert (old.volumes.path("data.moved-to-new") / "table").read_bytes() == b"1234567"
     for node in (await old.start(), await new.start()):
         assert len(node.volumes.records()) == 1
-        assert len(os.listdir(node.folder)) == 1
+        assert len(os.listdir(node.directory)) == 1
 
 
 async def test_an_offered_volume_can_be_read_once_by_the_named_node(nodes: list[Node]) -> None:
@@ -168,7 +168,7 @@ async def test_an_incomplete_copy_of_a_volume_is_never_used(
     await old.ask(OFFER, "data", peer="new")
     reply = await new.ask(FETCH, "data", peer="old")
     assert "stopped sending" in reply.error
-    assert os.listdir(new.folder) == []
+    assert os.listdir(new.directory) == []
     assert "the copy of volume data is gone" in (await new.ask(PLACE, "data")).error
 
 
@@ -184,7 +184,7 @@ async def test_an_unexpected_error_fails_only_the_request(nodes: list[Node]) -> 
     nodes[0].offers.read = read  # type: ignore[method-assign, assignment]
     reply = await new.ask(FETCH, "data", peer="old")
     assert reply.error == text[:10_000]
-    assert os.listdir(new.folder) == []
+    assert os.listdir(new.directory) == []
 
 
 async def test_late_requests_of_an_earlier_move_do_not_affect_a_new_move(nodes: list[Node]) -> None:
@@ -198,15 +198,15 @@ async def test_late_requests_of_an_earlier_move_do_not_affect_a_new_move(nodes: 
     )
     assert (await new.ask(PLACE, "data", move_id="second")).is_done
     assert "was created here" in (await new.ask(PLACE, "data", move_id="first")).error
-    assert os.listdir(new.folder) == ["data"]
+    assert os.listdir(new.directory) == ["data"]
 
 
 async def test_an_unfinished_copy_is_deleted_when_the_daemon_starts(nodes: list[Node]) -> None:
     new = nodes[1]
-    (new.folder / ".m.incoming/_data").mkdir(parents=True)
-    (new.folder / ".m.incoming/_data/half").touch()
+    (new.directory / ".m.incoming/_data").mkdir(parents=True)
+    (new.directory / ".m.incoming/_data/half").touch()
     await new.start()
-    assert os.listdir(new.folder) == []
+    assert os.listdir(new.directory) == []
 
 
 async def test_a_complete_copy_outlasts_the_loss_of_its_record(nodes: list[Node]) -> None:
@@ -214,10 +214,10 @@ async def test_a_complete_copy_outlasts_the_loss_of_its_record(nodes: list[Node]
     old, new = nodes
     await old.ask(OFFER, "data", peer="new")
     assert (await new.ask(FETCH, "data", peer="old")).is_done
-    (new.folder / ".m.incoming/volume.json").unlink()
+    (new.directory / ".m.incoming/volume.json").unlink()
     await new.start()
     assert (await new.ask(PLACE, "data")).is_done
-    assert os.listdir(new.folder) == ["data"]
+    assert os.listdir(new.directory) == ["data"]
 
 
 async def test_a_volume_in_use_is_not_copied(nodes: list[Node]) -> None:
@@ -229,7 +229,7 @@ async def test_a_volume_in_use_is_not_copied(nodes: list[Node]) -> None:
     await old.ask(OFFER, "data", peer="new")
     old.running = ["db.1"]  # the task was started during the copy
     assert (await new.ask(FETCH, "data", peer="old")).error == message
-    assert os.listdir(new.folder) == []
+    assert os.listdir(new.directory) == []
 
 
 async def test_a_volume_that_was_used_during_the_copy_does_not_move(nodes: list[Node]) -> None:
@@ -281,7 +281,7 @@ async def test_a_moved_volume_cannot_show_files_of_its_new_node(
     volume = msgspec.structs.replace(old.volumes.records()[0], options=opts)
     await old.offers.offer("m", volume, "new")
     assert message in (await new.ask(FETCH, "data", peer="old")).error
-    assert os.listdir(new.folder) == []
+    assert os.listdir(new.directory) == []
 
 
 async def test_a_move_does_not_replace_an_existing_volume(nodes: list[Node]) -> None:

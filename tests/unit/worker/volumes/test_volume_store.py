@@ -14,14 +14,14 @@ import pytest
 from common.clock import SystemClock
 from common.errors import NotFound
 from common.ids import Ids
-from worker.volumes import folders
+from worker.volumes import directories
 from worker.volumes.volume_service import Volumes
 
 pytestmark = pytest.mark.real_time
 
 
-def volumes(folder: Path) -> Volumes:
-    return Volumes(folder, SystemClock(), Ids(random.Random(1)), lambda *_: None, lambda _: [])
+def volumes(directory: Path) -> Volumes:
+    return Volumes(directory, SystemClock(), Ids(random.Random(1)), lambda *_: None, lambda _: [])
 
 
 async def test_the_record_of_a_new_volume_is_synced_to_the_disk(
@@ -75,7 +75,7 @@ async def test_a_volume_is_emptied_if_copying_the_files_of_an_image_fails(tmp_pa
     assert sorted(os.listdir(tmp_path / "data")) == ["_data", "volume.json", "volume.json.copy"]
 
 
-async def test_a_volume_with_many_nested_folders_is_removed(tmp_path: Path) -> None:
+async def test_a_volume_with_many_nested_directories_is_removed(tmp_path: Path) -> None:
     store = volumes(tmp_path)
     await store.open()
     await store.create("data")
@@ -98,7 +98,7 @@ async def test_a_volume_is_emptied_even_if_its_files_are_still_being_copied(
     The thread can add files faster than they are deleted. A partly filled volume would never get
     the other files.
     """
-    monkeypatch.setattr(folders, "remove_tree", lambda _: None)
+    monkeypatch.setattr(directories, "remove_tree", lambda _: None)
     store = volumes(tmp_path)
     await store.open()
     await store.create("data")

@@ -1,8 +1,8 @@
-"""The states of the daemon's connection to the keeper, and what changes them. Does no I/O.
+"""The states of the daemon's connection to the shim, and what changes them. Does no I/O.
 
-The daemon sends requests `{"op", "n", …}`. The keeper answers each with `{"n", "ok"}` or
+The daemon sends requests `{"op", "n", …}`. The shim answers each with `{"n", "ok"}` or
 `{"n", "error"}`, in any order, and sends events `{"event", …}` in between. It serves only the
-newest connection. Four requests concern the keeper itself, and keepers of all releases stay
+newest connection. Four requests concern the shim itself, and shims of all releases stay
 understood:
 
     hello   answered with `pid`, and since 0.2.0 with `code`, the version of its code
@@ -19,20 +19,20 @@ class State(Enum):
     DOWN = "there is no connection; requests fail"
     OPENING = "hello, and perhaps renew and hello again; requests fail"
     READY = "requests are sent"
-    OUTDATED = "requests are sent, to a keeper that cannot change to the installed code"
-    CHECKING = "list, to see whether the outdated keeper runs containers; requests wait"
+    OUTDATED = "requests are sent, to a shim that cannot change to the installed code"
+    CHECKING = "list, to see whether the outdated shim runs containers; requests wait"
     REPLACING = "bye, then as in OPENING; requests wait"
     CLOSED = "the daemon stops; requests fail"
 
 
 class Event(Enum):
     OPEN = "the engine wants a connection"
-    CURRENT = "the keeper has greeted, and can stay"
-    OLD = "the keeper has greeted, and has to be replaced"
-    FAILED = "no keeper has greeted"
+    CURRENT = "the shim has greeted, and can stay"
+    OLD = "the shim has greeted, and has to be replaced"
+    FAILED = "no shim has greeted"
     QUIET = "no request is open, and the last container may have ended"
-    BUSY = "the keeper runs containers, or has not said so"
-    EMPTY = "the keeper runs no container"
+    BUSY = "the shim runs containers, or has not said so"
+    EMPTY = "the shim runs no container"
     LOST = "the connection has ended"
     CLOSE = "the engine closes"
 

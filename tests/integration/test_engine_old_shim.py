@@ -1,4 +1,4 @@
-"""Upgrades the daemon while the keeper of an earlier release continues to run."""
+"""Upgrades the daemon while the shim of an earlier release continues to run."""
 
 import asyncio
 import shutil
@@ -28,11 +28,11 @@ class Upgraded(NamedTuple):
     """A node with the new daemon.
 
     The container `sleeper` has been running since before the upgrade, as a child of the process
-    `keeper`.
+    `shim`.
     """
 
     node: EngineNode
-    keeper: int
+    shim: int
     sleeper: str
 
 
@@ -43,44 +43,44 @@ def version(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 async def upgraded(version: str, tmp_path: Path) -> AsyncIterator[Upgraded]:
-    """Start a keeper of an earlier release, and replace the files of its code by today's.
+    """Start a shim of an earlier release, and replace the files of its code by today's.
 
-    The keeper still runs its old code, as it does until the new daemon renews or replaces it.
+    The shim still runs its old code, as it does until the new daemon renews or replaces it.
     """
     code = tmp_path / "code"
     old_release.install(version, code)
     with pytest.MonkeyPatch.context() as patch:
         program = "run_keeper.py" if version == FIRST else "shim/run.py"
-        patch.setattr(shim_client, "_KEEPER", code / "worker/runtime" / program)
+        patch.setattr(shim_client, "_SHIM", code / "worker/runtime" / program)
         patch.setattr(shim_version, "installed", lambda: version)
         patch.setattr(shim_version, "plan", lambda *_: shim_version.Plan.KEEP)
         context = engine_node(tmp_path)
         node = await context.__aenter__()
         sleeper = await begin(node, "echo before; sleep 100")
-    keeper = node.engine.keeper_pid
+    shim = node.engine.shim_pid
     old_release.upgrade(code)
     try:
         with pytest.MonkeyPatch.context() as patch:
-            if version != FIRST:  # a keeper of the first release cannot be renewed
+            if version != FIRST:  # a shim of the first release cannot be renewed
                 patch.setattr(shim_version, "plan", lambda *_: shim_version.Plan.KEEP)
             await node.restart(orderly=False)
-        yield Upgraded(node, keeper, sleeper)
+        yield Upgraded(node, shim, sleeper)
     finally:
         await context.__aexit__(None, None, None)
 
 
 @needs_crun
-async def test_an_old_keeper_starts_containers_with_crun(upgraded: Upgraded) -> None:
+async def test_an_old_shim_starts_containers_with_crun(upgraded: Upgraded) -> None:
     node, host = upgraded.node, HostConfig(runtime="crun")
     assert await inside(node, "echo out; echo err >&2", host) in ("out\nerr\n", "err\nout\n")
     assert (await inside(node, "tty", host, tty=True)).split() == ["/dev/pts/0"]
     ref = await begin(node, "exit 5", host)
     assert await node.engine.wait(ref) == 5
-    assert node.engine.keeper_pid == upgraded.keeper
+    assert node.engine.shim_pid == upgraded.shim
 
 
 @needs_crun
-async def test_an_old_keeper_ends_a_start_with_crun_that_it_cannot_record(
+async def test_an_old_shim_ends_a_start_with_crun_that_it_cannot_record(
     upgraded: Upgraded,
 ) -> None:
     engine = upgraded.node.engine
@@ -89,16 +89,16 @@ async def test_an_old_keeper_ends_a_start_with_crun_that_it_cannot_record(
         ContainerCreate(image="busybox", cmd=("sleep", "100"), host_config=host)
     )
     blocker = upgraded.node.config.state_dir / "containers" / ref / ".keeper.json"
-    blocker.mkdir()  # the keeper process cannot write the record to this path
+    blocker.mkdir()  # the shim process cannot write the record to this path
     with pytest.raises(ShoalError, match="cannot write its record"):
         await engine.start(ref)
     blocker.rmdir()
     await engine.start(ref)
     assert engine.find(ref).state == "running"
-    assert engine.keeper_pid == upgraded.keeper
+    assert engine.shim_pid == upgraded.shim
 
 
-async def test_a_new_daemon_works_with_an_old_keeper(upgraded: Upgraded) -> None:
+async def test_a_new_daemon_works_with_an_old_shim(upgraded: Upgraded) -> None:
     engine = upgraded.node.engine
     health = HealthConfig(test=("CMD-SHELL", "test -e /tmp/well"), interval=20 * MS)
     body = ContainerCreate(
@@ -120,17 +120,17 @@ async def test_a_new_daemon_works_with_an_old_keeper(upgraded: Upgraded) -> None
     await engine.stop(ref, timeout_s=0)
     assert engine.find(ref).exit_code == 137
     assert [line.data async for line in engine.streams.logs(ref)] == [b"got word\n"]
-    assert engine.keeper_pid == upgraded.keeper
+    assert engine.shim_pid == upgraded.shim
 
 
 @pytest.mark.parametrize("version", list(release.COMMITS)[1:])
-async def test_an_old_keeper_loads_the_new_code_and_keeps_its_containers(
+async def test_an_old_shim_loads_the_new_code_and_keeps_its_containers(
     upgraded: Upgraded,
 ) -> None:
     node = upgraded.node
     process = node.engine.find(upgraded.sleeper).pid
     await node.restart(orderly=False)
-    assert (node.engine.keeper_pid, code_of(node)) == (upgraded.keeper, str(shim_client._KEEPER))
+    assert (node.engine.shim_pid, code_of(node)) == (upgraded.shim, str(shim_client._SHIM))
     assert node.engine.find(upgraded.sleeper).pid == process
     assert await inside(node, "echo more") == "more\n"
     await node.engine.kill(upgraded.sleeper)
@@ -140,7 +140,7 @@ async def test_an_old_keeper_loads_the_new_code_and_keeps_its_containers(
 
 @pytest.mark.parametrize("version", [FIRST])
 @pytest.mark.parametrize("attached", [False, True])
-async def test_a_new_keeper_replaces_an_old_one_when_no_container_runs(
+async def test_a_new_shim_replaces_an_old_one_when_no_container_runs(
     upgraded: Upgraded, attached: bool
 ) -> None:
     engine = upgraded.node.engine
@@ -150,7 +150,7 @@ async def test_a_new_keeper_replaces_an_old_one_when_no_container_runs(
         await stream.close()
     assert engine.find(upgraded.sleeper).exit_code == 137
     async with asyncio.timeout(20):
-        while engine.keeper_pid == upgraded.keeper:  # noqa: ASYNC110 - it has no event for this
+        while engine.shim_pid == upgraded.shim:  # noqa: ASYNC110 - it has no event for this
             await asyncio.sleep(0.01)
     assert await inside(upgraded.node, "echo more") == "more\n"
     assert [line.data async for line in engine.streams.logs(upgraded.sleeper)] == [b"before\n"]

@@ -1,4 +1,4 @@
-"""Creates the folders of a daemon, and lets only one daemon use them at a time."""
+"""Creates the directories of a daemon, and lets only one daemon use them at a time."""
 
 import contextlib
 import errno
@@ -12,25 +12,25 @@ from pathlib import Path
 from common.config import DaemonConfig
 from common.errors import Conflict, Invalid
 from node.listeners.api_sockets import UNIX
-from worker.volumes.mount import folder_of_mounts
+from worker.volumes.mount import directory_of_mounts
 
 log = logging.getLogger(__name__)
 
 _PARTS = ("agent", "builds", "containers", "images", "network", "volumes")  # of `state_dir`
 
 
-def make_folders(config: DaemonConfig) -> None:
+def make_directories(config: DaemonConfig) -> None:
     """Create `state_dir` and `run_dir`, and close the state to other users. Raises Invalid.
 
     Volumes and the files of containers can have any owner and mode, also setuid root. Only the
     directories above them keep other users out. Containers in user namespaces need no access to
     these, because their mounts are opened from outside.
     """
-    for folder in (config.state_dir, config.run_dir):
+    for directory in (config.state_dir, config.run_dir):
         try:
-            folder.mkdir(mode=0o711, parents=True, exist_ok=True)
+            directory.mkdir(mode=0o711, parents=True, exist_ok=True)
         except OSError as error:
-            raise Invalid(f"cannot create the directory {folder}: {error.strerror}") from error
+            raise Invalid(f"cannot create the directory {directory}: {error.strerror}") from error
     state = config.state_dir.resolve()
     sockets = [host.removeprefix(UNIX) for host in config.api_hosts if host.startswith(UNIX)]
     has_socket = any(Path(path).resolve().is_relative_to(state) for path in sockets)
@@ -40,21 +40,21 @@ def make_folders(config: DaemonConfig) -> None:
         _close(state)
     for name in _PARTS:  # each can be a link to another disk
         _close(state / name, create=is_shared)
-    for folder in (state / "csi", folder_of_mounts(config.run_dir)):
-        _close(folder)
+    for directory in (state / "csi", directory_of_mounts(config.run_dir)):
+        _close(directory)
 
 
-def _close(folder: Path, *, create: bool = False) -> None:
-    """Take all rights to `folder` from other users, if it exists."""
+def _close(directory: Path, *, create: bool = False) -> None:
+    """Take all rights to `directory` from other users, if it exists."""
     try:
         if create:
-            folder.mkdir(mode=0o700, exist_ok=True)
-        if folder.stat().st_mode & 0o077:
-            folder.chmod(0o700)
+            directory.mkdir(mode=0o700, exist_ok=True)
+        if directory.stat().st_mode & 0o077:
+            directory.chmod(0o700)
     except FileNotFoundError:
         pass
     except OSError as error:  # for example on a read-only disk
-        log.warning("cannot close %s to other users: %s", folder, error.strerror)
+        log.warning("cannot close %s to other users: %s", directory, error.strerror)
 
 
 def _open_lock(path: Path) -> int:

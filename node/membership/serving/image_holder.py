@@ -58,7 +58,7 @@ class Hold(msgspec.Struct, frozen=True, kw_only=True):
     sender: str
 
 
-class ImageKeeper:
+class ImageHolder:
     """Does this node's part in keeping shared images."""
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Tests functions that must work with the many nested folders that containers can create."""
+"""Tests functions that must work with the many nested directories that containers can create."""
 
 import os
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ DEPTH = 1500
 
 @pytest.fixture
 def deep(tmp_path: Path) -> Iterator[Path]:
-    """Create a folder with `DEPTH` nested folders, and a file of 5 bytes in each of them."""
+    """Create a directory with `DEPTH` nested directories, and a file of 5 bytes in each of them."""
     top = tmp_path / "top"
     top.mkdir()
     here = os.open(top, os.O_RDONLY)
@@ -27,19 +27,19 @@ def deep(tmp_path: Path) -> Iterator[Path]:
         here = below
     os.close(here)
     yield top
-    remove_tree(top)  # pytest could not delete the folders
+    remove_tree(top)  # pytest could not delete the directories
 
 
-def test_the_files_in_many_nested_folders_are_measured(deep: Path) -> None:
+def test_the_files_in_many_nested_directories_are_measured(deep: Path) -> None:
     assert disk_usage(deep) == 5 * DEPTH
 
 
-def test_many_nested_folders_are_removed(deep: Path) -> None:
+def test_many_nested_directories_are_removed(deep: Path) -> None:
     remove_tree(deep)
     assert not deep.exists()
 
 
-def test_measuring_a_folder_closes_its_descriptors(tmp_path: Path) -> None:
+def test_measuring_a_directory_closes_its_descriptors(tmp_path: Path) -> None:
     for name in ("a/b/c", "a/d", "e"):
         (tmp_path / name).mkdir(parents=True)
         (tmp_path / name / "file").write_text("12")
@@ -55,7 +55,7 @@ def test_files_behind_a_link_to_a_larger_disk_are_measured(tmp_path: Path) -> No
     assert disk_usage(tmp_path / "link") == 5
 
 
-def test_a_missing_folder_has_no_size(tmp_path: Path) -> None:
+def test_a_missing_directory_has_no_size(tmp_path: Path) -> None:
     assert disk_usage(tmp_path / "missing") == 0
     (tmp_path / "file").write_text("12345")
     assert disk_usage(tmp_path / "file") == 0

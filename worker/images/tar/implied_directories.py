@@ -1,8 +1,8 @@
-"""Restores the owner and mode of folders for which a layer has files, but no entry.
+"""Restores the owner and mode of directories for which a layer has files, but no entry.
 
-Such a folder means "as in the layers below". But a layer is unpacked once for all images, and
-overlayfs shows the topmost folder's attributes. So each layer has a list of these folders, and a
-container gets the right attributes in its own layer. The functions block.
+Such a directory means "as in the layers below". But a layer is unpacked once for all images, and
+overlayfs shows the topmost directory's attributes. So each layer has a list of these directories,
+and a container gets the right attributes in its own layer. The functions block.
 """
 
 import contextlib
@@ -14,21 +14,21 @@ from pathlib import Path
 
 from worker.runtime import syscalls as sc
 
-MODE = 0o755  # of an implied folder; its owner is root
+MODE = 0o755  # of an implied directory; its owner is root
 _LIST = "implied"  # beside the layer's files; the paths are separated by null bytes
 _RESOLVE = sc.RESOLVE_IN_ROOT | sc.RESOLVE_NO_SYMLINKS
-_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 Layers = list[tuple[Path, frozenset[str]]]
 
 
 def save(layer: Path, paths: Collection[str]) -> None:
-    """Record the implied folders of the layer whose files are in `layer`."""
+    """Record the implied directories of the layer whose files are in `layer`."""
     if paths:
         (layer.parent / _LIST).write_bytes(b"\0".join(map(os.fsencode, sorted(paths))))
 
 
 def restore(upper: Path, lower: tuple[Path, ...]) -> None:
-    """Create those folders in `upper` that would look wrong in `lower`, whose first is the top."""
+    """Create the directories in `upper` that would look wrong in `lower` (topmost first)."""
     layers = [(layer, _load(layer)) for layer in lower]
     for path in sorted({path for _, implied in layers for path in implied}):
         info, is_covered = _meant(layers, path)
@@ -45,7 +45,7 @@ def _load(layer: Path) -> frozenset[str]:
 
 
 def _meant(layers: Layers, path: str) -> tuple[os.stat_result | None, bool]:
-    """Return the folder's topmost real entry, if any, and whether an implied folder covers it."""
+    """Return the directory's topmost real entry, if any, and whether an implied one covers it."""
     is_covered = False
     for layer, implied in layers:
         info, hides = _look(layer, path)
@@ -58,13 +58,13 @@ def _meant(layers: Layers, path: str) -> tuple[os.stat_result | None, bool]:
 
 
 def _look(layer: Path, path: str) -> tuple[os.stat_result | None, bool]:
-    """Return the layer's folder `path`, if it has one, and whether it hides the lower ones."""
-    here, hides = os.open(layer, _FOLDER), False
+    """Return the layer's directory `path`, if it has one, and whether it hides the lower ones."""
+    here, hides = os.open(layer, _DIRECTORY), False
     try:
         for depth, name in enumerate(path.split("/")):
             with contextlib.suppress(OSError):
                 hides |= depth > 0 and os.getxattr(here, "trusted.overlay.opaque") == b"y"
-            above, here = here, sc.openat2(here, name, _FOLDER, _RESOLVE)
+            above, here = here, sc.openat2(here, name, _DIRECTORY, _RESOLVE)
             os.close(above)
         return os.fstat(here), hides
     except OSError as error:
@@ -76,12 +76,12 @@ def _look(layer: Path, path: str) -> tuple[os.stat_result | None, bool]:
 
 
 def _make(upper: Path, layers: Layers, path: str) -> None:
-    here, names = os.open(upper, _FOLDER), path.split("/")
+    here, names = os.open(upper, _DIRECTORY), path.split("/")
     try:
         for count, name in enumerate(names, 1):
             with contextlib.suppress(FileExistsError):
                 os.mkdir(name, dir_fd=here)
-            above, here = here, sc.openat2(here, name, _FOLDER, _RESOLVE)
+            above, here = here, sc.openat2(here, name, _DIRECTORY, _RESOLVE)
             os.close(above)
             info, _ = _meant(layers, "/".join(names[:count]))
             uid, gid, mode = _attributes(info) if info else (0, 0, MODE)

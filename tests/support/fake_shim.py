@@ -1,6 +1,6 @@
 """Runs the real container engine without a kernel.
 
-A fake keeper simulates processes in virtual time.
+A fake shim simulates processes in virtual time.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from tests.support.fake_node import FakeImages
 from tests.support.memory_proposer import START, LoopClock
 from worker.engine.engine import Engine
 from worker.network.model import Attachment, Sandbox, SandboxSpec
-from worker.runtime.shim_client import KeeperError
+from worker.runtime.shim_client import ShimError
 
 
 class Kept:
@@ -33,15 +33,15 @@ class Kept:
         self.answer_s = 0.0  # seconds that a start takes
         self.signal_s = 0.0  # seconds that a signal takes
         self.list_s = 0.0  # age in seconds of the list of containers when it arrives
-        self._client: FakeKeeper | None = None
+        self._client: FakeShim | None = None
 
-    def connect(self, client: "FakeKeeper | None") -> None:
+    def connect(self, client: "FakeShim | None") -> None:
         self._client = client
 
     def start(self, container: str) -> dict[str, Any]:
         loop = asyncio.get_running_loop()
         if container in self.running:
-            raise KeeperError("it is running already")
+            raise ShimError("it is running already")
         self.starts.append((loop.time(), container))
         entry = {"container": container, "running": True, "pid": 1000 + len(self.starts),
                  "started_ns": _now_ns()}  # fmt: skip
@@ -65,11 +65,11 @@ class Kept:
             self._client.on_event(event)
 
 
-class FakeKeeper:
-    """Takes the place of KeeperClient."""
+class FakeShim:
+    """Takes the place of ShimClient."""
 
     connected = True
-    keeper_pid = 1
+    shim_pid = 1
 
     def __init__(self, kept: Kept, on_event: Callable[[dict[str, Any]], None]) -> None:
         self._kept, self.on_event = kept, on_event
@@ -96,7 +96,7 @@ class FakeKeeper:
         if op == "signal":
             await asyncio.sleep(self._kept.signal_s)
             if container not in self._kept.running:
-                raise KeeperError("it is not running")
+                raise ShimError("it is not running")
         if op == "signal":
             self._kept.end(container, 128 + fields["signal"])
         elif op == "list":
@@ -150,13 +150,13 @@ class NoNetworks:
 def fake_engine(base: Path, kept: Kept, monkeypatch: pytest.MonkeyPatch) -> Engine:
     """Return an engine that uses the processes in `kept`.
 
-    A second engine on the same folder acts as that of the next daemon.
+    A second engine on the same directory acts as that of the next daemon.
     """
 
-    def client(*given: Any) -> FakeKeeper:
-        return FakeKeeper(kept, given[3])
+    def client(*given: Any) -> FakeShim:
+        return FakeShim(kept, given[3])
 
-    monkeypatch.setattr("worker.engine.engine.KeeperClient", client)
+    monkeypatch.setattr("worker.engine.engine.ShimClient", client)
     groups = base / "cgroup"
     for name in ("memory", "pids", "cpu"):
         (groups / name).mkdir(parents=True, exist_ok=True)

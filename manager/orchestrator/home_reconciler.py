@@ -23,7 +23,7 @@ from manager.store.watch import Kinds
 PER_PASS = 50
 
 
-class HomeKeeper:
+class HomeReconciler:
     """Loop of the leader that adds, corrects and deletes the homes of volumes."""
 
     kinds: Kinds = frozenset({Cluster, Node, Service, Task})

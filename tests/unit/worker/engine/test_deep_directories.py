@@ -1,4 +1,4 @@
-"""Tests containers that have created very many folders in each other."""
+"""Tests containers that have created very many directories in each other."""
 
 import io
 import os
@@ -12,9 +12,9 @@ from worker.engine.filesystem.tar_writer import MAX_DEPTH
 from worker.engine.model.container_store import Disk
 
 
-def nest(folder: Path, depth: int, name: str = "d") -> None:
-    folder.mkdir(parents=True)
-    fd = os.open(folder, os.O_RDONLY)
+def nest(directory: Path, depth: int, name: str = "d") -> None:
+    directory.mkdir(parents=True)
+    fd = os.open(directory, os.O_RDONLY)
     for _ in range(depth):
         os.mkdir(name, dir_fd=fd)
         inner = os.open(name, os.O_RDONLY, dir_fd=fd)
@@ -23,20 +23,20 @@ def nest(folder: Path, depth: int, name: str = "d") -> None:
     os.close(fd)
 
 
-def test_a_container_with_very_deep_folders_can_be_removed(tmp_path: Path) -> None:
+def test_a_container_with_very_deep_directories_can_be_removed(tmp_path: Path) -> None:
     nest(tmp_path / "a1/upper", 1100)
     Disk(tmp_path).remove("a1")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_daemon_starts_after_an_interrupted_removal_of_deep_folders(tmp_path: Path) -> None:
+def test_the_daemon_starts_after_an_interrupted_removal_of_deep_directories(tmp_path: Path) -> None:
     nest(tmp_path / "containers/.a1.removing/upper", 1100)
     assert Disk(tmp_path / "containers").load() == []
     assert list((tmp_path / "containers").iterdir()) == []
 
 
 @pytest.mark.parametrize(("depth", "fits"), [(MAX_DEPTH, True), (MAX_DEPTH + 1, False)])
-def test_folders_can_be_exported_up_to_a_certain_depth(
+def test_directories_can_be_exported_up_to_a_certain_depth(
     tmp_path: Path, depth: int, fits: bool
 ) -> None:
     upper, image = tmp_path / "upper", tmp_path / "image"

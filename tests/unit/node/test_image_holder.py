@@ -11,8 +11,8 @@ import pytest
 from common.docker.image_reference import parse
 from common.errors import Conflict, NotFound, Unavailable
 from common.model.node import NodeState, Role
-from node.membership.serving import image_keeper
-from node.membership.serving.image_keeper import CHECK_S, Hold, ImageKeeper
+from node.membership.serving import image_holder
+from node.membership.serving.image_holder import CHECK_S, Hold, ImageHolder
 
 NAME = parse(f"shoal.invalid/web@sha256:{'a' * 64}")
 
@@ -35,7 +35,7 @@ class World:
         shared = Fake(hold=self.hold, has_copies=lambda: False)
         images: Any = Fake(shared=shared, shared_source=lambda *_: None)
         this: Any = self
-        self.keeper = ImageKeeper(
+        self.shim = ImageHolder(
             images=images, users=list, client=this, node_id="m1", clock=this, rng=random.Random(1)
         )
 
@@ -64,13 +64,13 @@ def one_image_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
         return function(*arguments, **more)
 
     monkeypatch.setattr(asyncio, "to_thread", at_once)  # virtual time does not wait for threads
-    monkeypatch.setattr(image_keeper.NeededImages, "of", lambda *_, **__: {NAME.digest: NAME})
+    monkeypatch.setattr(image_holder.NeededImages, "of", lambda *_, **__: {NAME.digest: NAME})
 
 
 async def test_a_demotion_waits_for_a_manager_that_was_just_promoted() -> None:
     world = World("m1", "m2")
     asyncio.get_running_loop().call_later(3, world.members.append, world.members.pop())
-    await world.keeper.hand_over(world.manager, "m1")
+    await world.shim.hand_over(world.manager, "m1")
     assert world.holders == {"m1", "m2"}
 
 
@@ -78,30 +78,30 @@ async def test_a_demotion_is_refused_with_the_reason() -> None:
     world = World("m1", "m2", "m3")
     world.full.add("m3")
     with pytest.raises(Conflict, match=r"demote m1 yet.*/web.*\(m3: no space left\)"):
-        await world.keeper.hand_over(world.manager, "m1")
+        await world.shim.hand_over(world.manager, "m1")
 
 
 async def test_dead_managers_and_lost_images_do_not_block_a_demotion() -> None:
     world = World("m1", "m2", "m3")
     world.followers["m3"].recently_active = False
-    await world.keeper.hand_over(world.manager, "m3")
+    await world.shim.hand_over(world.manager, "m3")
     assert world.holders == {"m1"}
-    await world.keeper.hand_over(world.manager, "m1")
+    await world.shim.hand_over(world.manager, "m1")
     assert world.holders == {"m1", "m2"}
     world.holders.clear()
-    await world.keeper.hand_over(world.manager, "m1")
+    await world.shim.hand_over(world.manager, "m1")
 
 
 async def test_a_lost_image_is_logged_once_and_then_rarely_asked_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world, checked, logged = World("m1"), dict[str, float](), list[str]()
-    monkeypatch.setattr(image_keeper, "log", Fake(warning=lambda text, **_: logged.append(text)))
+    monkeypatch.setattr(image_holder, "log", Fake(warning=lambda text, **_: logged.append(text)))
     world.holders.clear()
-    needed = image_keeper.NeededImages()
+    needed = image_holder.NeededImages()
     with pytest.raises(Unavailable):
-        await world.keeper._reconcile(world.manager, needed, checked)
+        await world.shim._reconcile(world.manager, needed, checked)
     for minute in range(20):
         world.now_s = CHECK_S + 60 * minute
-        await world.keeper._reconcile(world.manager, needed, checked)
+        await world.shim._reconcile(world.manager, needed, checked)
     assert (len(logged), world.looks) == (1, 3)

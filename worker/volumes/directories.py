@@ -1,4 +1,4 @@
-"""Keeps the folders of this node's volumes. Its functions block: call them in a thread.
+"""Keeps the directories of this node's volumes. Its functions block: call them in a thread.
 
 volumes/NAME/_data        the files; with options or a driver, their mount point or a link to it
 volumes/NAME/mounted      the id of a driver's mount (`plugin_driver.py`)
@@ -39,8 +39,8 @@ _ANONYMOUS = re.compile(r"^[0-9a-f]{64}\Z")
 _log = logging.getLogger(__name__)
 
 
-class Folders:
-    """The folders of all volumes. In all methods, `name` is the name of a volume."""
+class Directories:
+    """The directories of all volumes. In all methods, `name` is the name of a volume."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -48,64 +48,64 @@ class Folders:
     def load(self, is_used: Callable[[str], object]) -> dict[str, Volume]:
         """Return all volumes, by name. Remove the files of unfinished operations.
 
-        `is_used` returns whether a container uses the volume. Raises OSError if the folder of all
-        volumes cannot be created or read.
+        `is_used` returns whether a container uses the volume. Raises OSError if the directory of
+        all volumes cannot be created or read.
         """
         self.root.mkdir(parents=True, exist_ok=True)
         if self.root.stat().st_mode & 0o777 != 0o700:
             self.root.chmod(0o700)
         found = {}
-        for folder in list(self.root.iterdir()):
-            if _REMOVING.match(folder.name):
-                _delete(folder)
-            elif _INCOMING.match(folder.name):
+        for directory in list(self.root.iterdir()):
+            if _REMOVING.match(directory.name):
+                _delete(directory)
+            elif _INCOMING.match(directory.name):
                 # Keep a complete copy until the leader decides about it. It may be the volume's
                 # only copy. Its record can be restored from the copy of the record.
-                if not any((folder / f"{RECORD}{end}").exists() for end in ("", stored.COPY)):
-                    _delete(folder)
-            elif volume := self._load(folder, is_used):
+                if not any((directory / f"{RECORD}{end}").exists() for end in ("", stored.COPY)):
+                    _delete(directory)
+            elif volume := self._load(directory, is_used):
                 found[volume.name] = volume
         return found
 
-    def _load(self, folder: Path, is_used: Callable[[str], object]) -> Volume | None:
+    def _load(self, directory: Path, is_used: Callable[[str], object]) -> Volume | None:
         try:
-            if not folder.is_dir():
+            if not directory.is_dir():
                 return None
             try:
-                return _read(folder)
+                return _read(directory)
             except (FileNotFoundError, stored.Damaged) as error:
-                return self._restore(folder, error, bool(is_used(folder.name)))
+                return self._restore(directory, error, bool(is_used(directory.name)))
         except OSError as error:
-            _log.error("cannot read volume %s, which cannot be used now: %s", folder, error)
-            return _unknown(folder, Lost.UNREAD)
+            _log.error("cannot read volume %s, which cannot be used now: %s", directory, error)
+            return _unknown(directory, Lost.UNREAD)
 
-    def _restore(self, folder: Path, error: Exception, is_used: bool) -> Volume | None:
+    def _restore(self, directory: Path, error: Exception, is_used: bool) -> Volume | None:
         """Write a new record for a volume without a readable record, and return the volume.
 
-        Return None if `folder` is no volume, or if the volume was unfinished and is now removed.
+        Return None if `directory` is no volume, or if the volume was unfinished and is now removed.
         """
-        # Ignore folders that are no volumes, such as lost+found. The content of `_data` is not read
-        # here, because it may be a mount whose server does not answer.
-        if DATA not in os.listdir(folder) and not _records(folder):
+        # Ignore directories that are no volumes, such as lost+found. The content of `_data` is not
+        # read here, because it may be a mount whose server does not answer.
+        if DATA not in os.listdir(directory) and not _records(directory):
             _log.info(
-                "ignored %s, which is no volume: it has no %s and no %s", folder, RECORD, DATA
+                "ignored %s, which is no volume: it has no %s and no %s", directory, RECORD, DATA
             )
             return None
-        lost = judge(_traces(folder, is_used))
+        lost = judge(_traces(directory, is_used))
         if lost is None:
-            self.remove(folder.name)
+            self.remove(directory.name)
             return None
-        text = warning(folder.name, lost)
-        for path in (folder / RECORD, folder / f"{RECORD}{stored.COPY}"):
+        text = warning(directory.name, lost)
+        for path in (directory / RECORD, directory / f"{RECORD}{stored.COPY}"):
             if path.exists() and path.stat().st_size:
                 stored.put_aside(path, error, f"Its data is untouched: {text}.")
-        _log.warning("volume %s: %s", folder, text)
-        volume = _unknown(folder, lost)
+        _log.warning("volume %s: %s", directory, text)
+        volume = _unknown(directory, lost)
         # Remove the marks of an unfinished volume. With such a mark, the next start of the daemon
         # would delete the data.
         for mark in (_PENDING, _FILLING):
-            (folder / mark).unlink(missing_ok=True)
-        _write(folder, volume)
+            (directory / mark).unlink(missing_ok=True)
+        _write(directory, volume)
         return volume
 
     def make(self, volume: Volume, pending: bool, sync: bool) -> None:
@@ -114,33 +114,33 @@ class Folders:
         `pending`: whether to mark the volume. When the daemon starts, it removes marked volumes
         that no container uses. `keep` removes the mark.
         """
-        folder = self.root / volume.name
-        is_new = not folder.exists()
+        directory = self.root / volume.name
+        is_new = not directory.exists()
         try:
-            (folder / DATA).mkdir(parents=True, exist_ok=True)
+            (directory / DATA).mkdir(parents=True, exist_ok=True)
             if pending:
-                (folder / _PENDING).touch()
-            folder.chmod(0o700)
-            stored.create(folder / RECORD, stored.encode(volume), sync=sync)
+                (directory / _PENDING).touch()
+            directory.chmod(0o700)
+            stored.create(directory / RECORD, stored.encode(volume), sync=sync)
         except OSError:
             if is_new:  # `rmdir` cannot delete anybody's data
                 with contextlib.suppress(OSError):
-                    (folder / _PENDING).unlink(missing_ok=True)
+                    (directory / _PENDING).unlink(missing_ok=True)
                     with contextlib.suppress(FileNotFoundError):
-                        (folder / DATA).rmdir()
-                    folder.rmdir()
+                        (directory / DATA).rmdir()
+                    directory.rmdir()
             raise
 
     def remove(self, name: str) -> None:
         """Remove the volume and its data, unless something is mounted there. Safe to repeat."""
-        folder = self.root / name
-        if mount.holds_mounts(folder):
+        directory = self.root / name
+        if mount.holds_mounts(directory):
             return  # the volume was mounted meanwhile; the next start of the daemon finds it again
         try:
-            gone = put_away(folder, self.root / f".{folder.stat().st_ino}.removing")
+            gone = put_away(directory, self.root / f".{directory.stat().st_ino}.removing")
         except FileNotFoundError:
             return
-        # With a record, releases before 0.2.0 would treat this folder as a volume.
+        # With a record, releases before 0.2.0 would treat this directory as a volume.
         stored.remove(gone / RECORD)
         _delete(gone)
 
@@ -151,13 +151,13 @@ class Folders:
 
         Raises Damaged, or OSError, for example if the volume already exists.
         """
-        folder = incoming_folder(self.root, move_id)
+        directory = incoming_directory(self.root, move_id)
         try:
-            volume = stored.read(folder / RECORD, _parse)
+            volume = stored.read(directory / RECORD, _parse)
         except FileNotFoundError:
             return None
-        folder.rename(self.root / volume.name)
-        files.sync_folder(self.root)
+        directory.rename(self.root / volume.name)
+        files.sync_directory(self.root)
         return volume
 
     def moved_by(self, name: str) -> str:
@@ -176,7 +176,7 @@ class Folders:
         old.rename(new)
         volume = msgspec.structs.replace(volume, name=name)
         try:
-            files.sync_folder(self.root)
+            files.sync_directory(self.root)
             stored.replace(new / RECORD, stored.encode(volume))
         except OSError:
             new.rename(old)
@@ -221,8 +221,8 @@ class Folders:
             return
         data = Path(os.path.realpath(self.root / name / DATA))
         if data.is_dir():
-            # Rename the folder first, because the thread that copies the files may still run when
-            # the daemon ends.
+            # Rename the directory first, because the thread that copies the files may still run
+            # when the daemon ends.
             gone = self.root / f".{data.stat().st_ino}.removing"
             try:
                 data.rename(gone)
@@ -234,8 +234,8 @@ class Folders:
         mark.unlink()
 
 
-def incoming_folder(root: Path, move_id: str) -> Path:
-    """Return the folder into which a `volume move` copies a volume from another node."""
+def incoming_directory(root: Path, move_id: str) -> Path:
+    """Return the directory into which a `volume move` copies a volume from another node."""
     return root / f".{move_id}.incoming"
 
 
@@ -246,102 +246,104 @@ def incoming_ids(root: Path) -> tuple[str, ...]:
 
 
 def abandoned_copies(root: Path, name: str) -> list[Path]:
-    """Return the folders with complete copies of volume `name` that earlier moves have left."""
+    """Return the directories with complete copies of volume `name` that earlier moves have left."""
     found = []
-    for folder in root.iterdir():
-        if _INCOMING.match(folder.name):
+    for directory in root.iterdir():
+        if _INCOMING.match(directory.name):
             with contextlib.suppress(FileNotFoundError, stored.Damaged):
-                if stored.read(folder / RECORD, _parse).name == name:
-                    found.append(folder)
+                if stored.read(directory / RECORD, _parse).name == name:
+                    found.append(directory)
     return found
 
 
-def _read(folder: Path) -> Volume:
-    """Return the volume in `folder`. Raises Damaged, OSError.
+def _read(directory: Path) -> Volume:
+    """Return the volume in `directory`. Raises Damaged, OSError.
 
-    If the record has another name than the folder, write the folder's name into the record.
+    If the record has another name than the directory, write the directory's name into the record.
     """
-    path = folder / RECORD
+    path = directory / RECORD
     try:
         volume = stored.read(path, _parse)
     except FileNotFoundError:
         raise
     except OSError as error:
         try:  # the disk may still be able to read the copy, which is at another place
-            volume = stored.read(folder / f"{RECORD}{stored.COPY}", _parse, has_copy=False)
+            volume = stored.read(directory / f"{RECORD}{stored.COPY}", _parse, has_copy=False)
         except (OSError, stored.Damaged):
             raise error from None
         _log.error("cannot read %s, so its copy is used: %s", path, error)
-    if volume.name == folder.name:
+    if volume.name == directory.name:
         return volume
     _log.warning("%s is for volume %s; the directory's name counts", path, volume.name)
-    volume = msgspec.structs.replace(volume, name=folder.name)
-    _write(folder, volume)
+    volume = msgspec.structs.replace(volume, name=directory.name)
+    _write(directory, volume)
     return volume
 
 
-def _write(folder: Path, volume: Volume) -> None:
+def _write(directory: Path, volume: Volume) -> None:
     """Write the record of a volume. If this fails, only log the error.
 
     So the daemon can start even if the disk is full. Its next start tries again.
     """
     try:
-        stored.create(folder / RECORD, stored.encode(volume))
+        stored.create(directory / RECORD, stored.encode(volume))
     except OSError as error:
-        _log.warning("cannot write %s: %s", folder / RECORD, error)
+        _log.warning("cannot write %s: %s", directory / RECORD, error)
 
 
 def _parse(data: bytes) -> Volume:
     return stored.decode(data, Volume)
 
 
-def _unknown(folder: Path, lost: Lost) -> Volume:
+def _unknown(directory: Path, lost: Lost) -> Volume:
     """Return a volume of which only the name and the approximate time of creation are known."""
     seconds = 0.0
     with contextlib.suppress(OSError):
-        seconds = folder.stat().st_mtime
+        seconds = directory.stat().st_mtime
     return Volume(
-        name=folder.name, created_at=dt.datetime.fromtimestamp(seconds, dt.UTC), lost=lost
+        name=directory.name, created_at=dt.datetime.fromtimestamp(seconds, dt.UTC), lost=lost
     )
 
 
-def _traces(folder: Path, is_used: bool) -> Traces:
+def _traces(directory: Path, is_used: bool) -> Traces:
     """Return the files and mounts that exist for a volume without a readable record.
 
     Raises OSError.
     """
-    has_mount = mount.holds_mounts(folder) or mount.is_our_link(folder / DATA)
+    has_mount = mount.holds_mounts(directory) or mount.is_our_link(directory / DATA)
     return Traces(
-        has_record=_records(folder),
-        has_data=not has_mount and (folder / DATA).is_dir() and bool(os.listdir(folder / DATA)),
-        has_others=_others(folder),
+        has_record=_records(directory),
+        has_data=not has_mount
+        and (directory / DATA).is_dir()
+        and bool(os.listdir(directory / DATA)),
+        has_others=_others(directory),
         has_mount=has_mount,
-        has_driver=any(name.startswith(_MOUNTED) for name in os.listdir(folder)),
+        has_driver=any(name.startswith(_MOUNTED) for name in os.listdir(directory)),
         is_used=is_used,
     )
 
 
-def _records(folder: Path) -> bool:
-    """Whether the files in `folder` show that the volume had a record. Raises OSError.
+def _records(directory: Path) -> bool:
+    """Whether the files in `directory` show that the volume had a record. Raises OSError.
 
     An empty record counts, except for anonymous volumes. Their records may not be synced to the
     disk, and are then empty after a power cut. An empty copy without a record does not count,
     because it remains if the daemon crashes while it creates the volume.
     """
     sizes = {
-        name: (folder / name).stat().st_size
-        for name in os.listdir(folder)
+        name: (directory / name).stat().st_size
+        for name in os.listdir(directory)
         if name.startswith(RECORD)
     }
-    return any(sizes.values()) or (RECORD in sizes and not _ANONYMOUS.match(folder.name))
+    return any(sizes.values()) or (RECORD in sizes and not _ANONYMOUS.match(directory.name))
 
 
-def _others(folder: Path) -> bool:
-    """Whether `folder` contains files that are not Shoal's."""
+def _others(directory: Path) -> bool:
+    """Whether `directory` contains files that are not Shoal's."""
     ours = (RECORD, f".{RECORD}", _MOUNTED)
     return any(
         name not in (DATA, _PENDING, _FILLING, MOVED_BY) and not name.startswith(ours)
-        for name in os.listdir(folder)
+        for name in os.listdir(directory)
     )
 
 
@@ -351,11 +353,12 @@ def _unmark(mark: Path) -> None:
         mark.unlink(missing_ok=True)
 
 
-def _delete(folder: Path) -> None:
-    """Delete files that are no longer needed, unless something is mounted in `folder`."""
-    if not mount.holds_mounts(folder):
-        remove_tree(folder)
-    if folder.exists():
+def _delete(directory: Path) -> None:
+    """Delete files that are no longer needed, unless something is mounted in `directory`."""
+    if not mount.holds_mounts(directory):
+        remove_tree(directory)
+    if directory.exists():
         _log.warning(
-            "cannot delete all files in %s, which is not needed any more; delete it by hand", folder
+            "cannot delete all files in %s, which is not needed any more; delete it by hand",
+            directory,
         )

@@ -1,4 +1,4 @@
-"""Uses the connection to keepers of each release, which are slow, refuse, or die at any moment.
+"""Uses the connection to shims of each release, which are slow, refuse, or die at any moment.
 
 `make exact` tries many more seeds.
 """
@@ -16,14 +16,14 @@ import pytest
 from common.errors import Unavailable
 from tests.support.seeds import for_seeds
 from tests.support.virtual_time import VirtualTimeLoop
-from worker.runtime import ipc, keeper_states, shim_client
-from worker.runtime.shim_client import KeeperClient
+from worker.runtime import ipc, shim_client, shim_states
+from worker.runtime.shim_client import ShimClient
 
 INSTALLED = "0.3.0+a"
 
 
-class Keeper:
-    """The keeper of a node, and its successors. `code` is None for release 0.1.0."""
+class Shim:
+    """The shim of a node, and its successors. `code` is None for release 0.1.0."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng, self.loop = rng, asyncio.get_running_loop()
@@ -95,10 +95,10 @@ class Keeper:
 
 async def play(seed: int) -> None:
     rng, losses = random.Random(seed), asyncio.Queue[None]()
-    keeper = Keeper(rng)
-    asyncio.get_running_loop().set_exception_handler(lambda _, why: keeper.faults.append(why))
-    client = KeeperClient(Path(), Path(), Path(), lambda _: None, lambda: losses.put_nowait(None))
-    client._connect, client._code = keeper.connect, INSTALLED
+    shim = Shim(rng)
+    asyncio.get_running_loop().set_exception_handler(lambda _, why: shim.faults.append(why))
+    client = ShimClient(Path(), Path(), Path(), lambda _: None, lambda: losses.put_nowait(None))
+    client._connect, client._code = shim.connect, INSTALLED
 
     async def engine() -> None:
         while True:
@@ -108,10 +108,10 @@ async def play(seed: int) -> None:
                 await asyncio.sleep(1)
             else:
                 await losses.get()
-                assert keeper.mortality or keeper.deaths, "a loss was reported without a reason"
+                assert shim.mortality or shim.deaths, "a loss was reported without a reason"
 
     async def container(name: str) -> None:
-        await asyncio.sleep(rng.choice((0, 1, 2, 5, 20)) + 5 * (not keeper.mortality))
+        await asyncio.sleep(rng.choice((0, 1, 2, 5, 20)) + 5 * (not shim.mortality))
         try:
             for op in ("attach", "start")[rng.randrange(2) :]:
                 async with asyncio.timeout(60):
@@ -119,35 +119,35 @@ async def play(seed: int) -> None:
                 assert (answer["op"], answer["container"]) == (op, name)
                 await asyncio.sleep(rng.choice((0, 1, 3)))
         except Unavailable:
-            assert keeper.mortality, "a request failed without a reason"
+            assert shim.mortality, "a request failed without a reason"
             with contextlib.suppress(Unavailable):
                 await client.request("forget", container=name)
-        keeper.end(name)
+        shim.end(name)
 
     async with asyncio.TaskGroup() as group:
         running = group.create_task(engine())
         await asyncio.gather(*(container(str(number)) for number in range(rng.randrange(6))))
-        keeper.deaths += bool(keeper.mortality)
-        keeper.mortality = 0
+        shim.deaths += bool(shim.mortality)
+        shim.mortality = 0
         await asyncio.sleep(100)
-        assert client._state in keeper_states.SENDING
-        assert keeper.code == INSTALLED or not keeper.exits, "the keeper was not replaced"
-        if not keeper.deaths and rng.random() < 0.5:
+        assert client._state in shim_states.SENDING
+        assert shim.code == INSTALLED or not shim.exits, "the shim was not replaced"
+        if not shim.deaths and rng.random() < 0.5:
             await client.open()
         running.cancel()
     await client.close()
-    keeper.hang_up()
-    assert not keeper.faults
+    shim.hang_up()
+    assert not shim.faults
 
 
-def test_requests_are_answered_and_old_keepers_are_replaced(
+def test_requests_are_answered_and_old_shims_are_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     taken = set()
 
-    def step(*args: Any) -> keeper_states.Step:
+    def step(*args: Any) -> shim_states.Step:
         taken.add(args)
-        return keeper_states.step(*args)
+        return shim_states.step(*args)
 
     def check(seed: int) -> None:
         with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
@@ -156,5 +156,5 @@ def test_requests_are_answered_and_old_keepers_are_replaced(
     monkeypatch.setattr(shim_client, "step", step)
     monkeypatch.setattr(shim_client, "_interpreter", lambda: os.open(os.devnull, os.O_RDONLY))
     for_seeds(check, 400)
-    every = {(state, event) for state, steps in keeper_states.STEPS.items() for event in steps}
+    every = {(state, event) for state, steps in shim_states.STEPS.items() for event in steps}
     assert every <= taken or "SEED" in os.environ

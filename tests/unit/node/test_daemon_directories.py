@@ -5,26 +5,26 @@ from pathlib import Path
 import pytest
 
 from common.config import DaemonConfig
-from node.daemon_folders import make_folders
+from node.daemon_directories import make_directories
 
 
 def is_reachable(path: Path, top: Path) -> bool:
     """Whether other users who reach `top` can open `path`."""
-    above = [folder for folder in path.resolve().parents if top in folder.parents]
-    return all(folder.stat().st_mode & 0o011 for folder in reversed(above))
+    above = [directory for directory in path.resolve().parents if top in directory.parents]
+    return all(directory.stat().st_mode & 0o011 for directory in reversed(above))
 
 
 def plant(path: Path, top: Path) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.touch()
-    for folder in path.resolve().parents:
-        if top in folder.parents:
-            folder.chmod(0o711)
+    for directory in path.resolve().parents:
+        if top in directory.parents:
+            directory.chmod(0o711)
     return path
 
 
 def test_a_new_state_is_closed(tmp_path: Path) -> None:
-    make_folders(DaemonConfig(state_dir=tmp_path / "state", run_dir=tmp_path / "run"))
+    make_directories(DaemonConfig(state_dir=tmp_path / "state", run_dir=tmp_path / "run"))
     assert not is_reachable(tmp_path / "state/anything", tmp_path)
     assert is_reachable(tmp_path / "run/shoal.sock", tmp_path)
 
@@ -34,8 +34,8 @@ def test_the_state_of_an_earlier_release_is_closed_but_not_the_socket(
     tmp_path: Path, run: str
 ) -> None:
     state = tmp_path / "state"
-    for folder in (state, tmp_path / "disk", tmp_path / "run-cluster-volumes"):
-        folder.mkdir()
+    for directory in (state, tmp_path / "disk", tmp_path / "run-cluster-volumes"):
+        directory.mkdir()
     (state / "volumes").symlink_to(tmp_path / "disk")
     (state / "csi").symlink_to(tmp_path / "run-cluster-volumes")
     names = ("volumes/v/_data/f", "builds/mounts/m/f", "images/layers/l/f", "csi/v/published/f")
@@ -43,6 +43,6 @@ def test_the_state_of_an_earlier_release_is_closed_but_not_the_socket(
     files.append(plant(tmp_path / f"{run}-volume-mounts/v/f", tmp_path))
     socket = plant(tmp_path / run / "shoal.sock", tmp_path)
     assert all(is_reachable(file, tmp_path) for file in files)
-    make_folders(DaemonConfig(state_dir=state, run_dir=tmp_path / run))
+    make_directories(DaemonConfig(state_dir=state, run_dir=tmp_path / run))
     assert [file for file in (*files, state / "containers/c") if is_reachable(file, tmp_path)] == []
     assert is_reachable(socket, tmp_path)
