@@ -1,6 +1,7 @@
 """Runs a long calculation in a thread, so that the event loop keeps serving heartbeats."""
 
 import asyncio
+import contextvars
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -20,4 +21,6 @@ async def calculate(steps: int, work: Callable[[], T]) -> T:
     """
     if steps <= STEPS_ON_LOOP:
         return work()
-    return await asyncio.get_running_loop().run_in_executor(_thread, work)
+    # With the context, because what the store shows depends on the current caller.
+    run = contextvars.copy_context().run
+    return await asyncio.get_running_loop().run_in_executor(_thread, run, work)

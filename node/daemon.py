@@ -45,7 +45,7 @@ from node.listeners.lasting_sockets import (
     own_socket_files,
     receive_sockets,
 )
-from node.listeners.leader_proxy import LEADER_WAIT_S, forward
+from node.listeners.leader_proxy import LEADER_WAIT_S, caller_header, forward
 from node.listeners.tls_transport import server_context
 from node.membership.local_state import LocalNodeState
 from node.settings_check import check
@@ -80,7 +80,7 @@ class Daemon:
         version: str,
         clock: Clock,
         rng: random.Random,
-        make_app: "Callable[[Daemon], web.Application]",
+        make_app: Callable[..., web.Application],
         make_parts: "MakeComponents",
     ) -> None:
         self.config = config
@@ -167,7 +167,7 @@ class Daemon:
                 make_agent=lambda membership: make_agent(
                     self._worker, self.config, self.version, self.clock, self._rng, membership
                 ),
-                make_api=lambda: self._make_app(self),
+                make_api=lambda: self._make_app(self, forwarded=True),
                 make_parts=self._make_parts,
                 machine=self._worker.machine,
                 read_layer=self._worker.images.offer,
@@ -217,7 +217,7 @@ class Daemon:
         if member is None or member.manager is None:
             raise NotManager("this node stopped being a manager; ask another manager")
         address = member.manager.leader_address or member.manager.address
-        return await member.trust.client.stream(address, f"/forward{path}")
+        return await member.trust.client.stream(address, f"/forward{path}", headers=caller_header())
 
     def end_containers(self, *, uninstall: bool) -> None:
         """Make this daemon stop all containers when it ends, as at a shutdown of the machine.

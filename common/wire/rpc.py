@@ -172,7 +172,13 @@ class Client:
             raise Unavailable(f"{address} gave an invalid answer to {path}: {error}") from error
 
     async def stream(
-        self, address: str, path: str, *, host: str = MANAGER, limit: int = MESSAGE_LIMIT
+        self,
+        address: str,
+        path: str,
+        *,
+        host: str = MANAGER,
+        limit: int = MESSAGE_LIMIT,
+        headers: Mapping[str, str] | None = None,
     ) -> WebSocketStream:
         """Open a stream to `path` at `address`. Raises the errors of `call`."""
         try:
@@ -181,6 +187,7 @@ class Client:
                     f"https://{address}{path}",
                     ssl=self._context,
                     server_hostname=host,
+                    headers=headers,
                     max_msg_size=limit,
                     timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_S),
                 )

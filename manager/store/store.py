@@ -13,11 +13,13 @@ import asyncio
 import contextlib
 import hashlib
 from collections.abc import AsyncGenerator, Callable, Iterator
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
+from common.caller import current_caller
 from common.clock import Clock
+from common.model.access import Caller
 from common.model.base import Object, Version
 from manager.store import snapshot_codec
 from manager.store.change import PROVISIONAL, Event, apply_change, decode_entry
@@ -41,6 +43,13 @@ T = TypeVar("T")
 _deterministic = msgspec.msgpack.Encoder(order="deterministic")
 
 
+class Guard(Protocol):
+    """Decides what the sender of a request sees and may change (`common/caller.py`)."""
+
+    def view(self, view: View, caller: Caller) -> View: ...
+    def review(self, tx: Tx, caller: Caller) -> None: ...
+
+
 class Store:
     """All objects of the cluster.
 
@@ -51,11 +60,13 @@ class Store:
         self,
         clock: Clock,
         *,
+        guard: Guard | None = None,
         commits_max: int = COMMITS_MAX,
         events_max: int = EVENTS_MAX,
         bytes_max: int = BYTES_MAX,
     ) -> None:
         self._clock = clock
+        self._guard = guard
         self._tables = Tables()
         self._version = 0
         self._ring = Ring(commits_max, events_max, bytes_max)
@@ -71,8 +82,9 @@ class Store:
         return self._version
 
     def view(self) -> View:
-        """Return the current committed state."""
-        return View(self._tables, self._version)
+        """Return the current committed state, as far as the current caller may see it."""
+        view, caller = View(self._tables, self._version), current_caller()
+        return view if caller is None or self._guard is None else self._guard.view(view, caller)
 
     def watch(self, since: int | None = None, kinds: Kinds = None) -> Watcher:
         """Return a watcher for changes from now on, or after the version `since`.
@@ -165,7 +177,7 @@ class Store:
             raise Pipeline.not_leader()
         tx = self._begin(pipeline)
         try:
-            result = fn(tx)
+            result = self.run(fn, tx)
         except Exception:
             await pipeline.settled()
             raise
@@ -182,10 +194,17 @@ class Store:
             raise Pipeline.not_leader()
         async with pipeline.alone():
             tx = self._begin(pipeline)
-            result = await asyncio.to_thread(fn, tx)
+            result = await asyncio.to_thread(self.run, fn, tx)
             if pipeline.stopped:
                 raise Pipeline.not_leader()
         await pipeline.commit(tx)
+        return result
+
+    def run(self, fn: Callable[[Tx], T], tx: Tx) -> T:
+        """Return `fn(tx)`. Raises the guard's error if the current caller may not do that."""
+        result, caller = fn(tx), current_caller()
+        if caller is not None and self._guard is not None:
+            self._guard.review(tx, caller)
         return result
 
     def _begin(self, pipeline: Pipeline) -> Tx:

@@ -12,6 +12,7 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from common.errors import NotLeader, ShoalError, machine_errors
+from node.api.access.gate import gate
 from node.api.cluster.backup import BackupRoutes
 from node.api.cluster.certificates import CertificateRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
@@ -56,8 +57,11 @@ _OURS = {
 }
 
 
-def make_app(daemon: Backend) -> web.Application:
-    """Return the web application with the API of `daemon`. Several listeners can share it."""
+def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
+    """Return the web application with the API of `daemon`. Several listeners can share it.
+
+    `forwarded`: only other managers reach it, so it believes whom they name as the sender.
+    """
     app = web.Application(
         middlewares=[_errors(daemon.config.api_names), _versions],
         client_max_size=API_BODY_LIMIT,
@@ -95,9 +99,9 @@ def make_app(daemon: Backend) -> web.Application:
             handler = until_gone(route.handler) if route.endless else route.handler
             if route.on_leader:
                 handler = on_leader(daemon, handler, stale=route.stale)
-            app.router.add_route(
-                route.method, route.path, api_versions.reading(route.path, handler)
-            )
+            handler = api_versions.reading(route.path, handler)
+            handler = gate(daemon, route, handler, forwarded=forwarded)
+            app.router.add_route(route.method, route.path, handler)
     app.router.register_resource(VersionedPaths(app.router))
     app.on_response_prepare.append(_add_headers)
     return app

@@ -10,14 +10,17 @@ answer within `ANSWER_S` seconds.
 
 import asyncio
 import contextlib
+import json
 from typing import TYPE_CHECKING
 
 import aiohttp
 from aiohttp import web
 
 from common.asyncio_tasks import race
+from common.caller import current_caller
 from common.crypto.tls import MANAGER
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
+from common.model.base import to_builtins
 from common.wire import rpc
 from common.wire.transports import abort
 from node.listeners.http_connection import is_disconnected
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
     from manager.manager import Manager
 
 FORWARDED_HEADER = "X-Shoal-Forwarded"  # marks a forwarded request, which is not forwarded again
+CALLER_HEADER = "X-Shoal-Caller"  # on a forwarded request: who has sent it, as JSON
 # Header of an answer: the manager does not lead, and has refused the request. Nothing has changed.
 NOT_LEADER = "Shoal-Not-Leader"
 LEADER_WAIT_S = 5.0  # how long a request waits for a leader
@@ -34,7 +38,7 @@ _CHUNK_LOOK_S = 1.0  # while an answer pauses, how often to check that the clien
 _PAUSE_S = 0.05  # wait this long before a request is sent again
 NO_ROUTE = b'{"message":"page not found"}'  # the answer of a daemon that does not know the path
 _HOP_BY_HOP = {"connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
-_HOP_BY_HOP |= {"host", "content-length"}
+_HOP_BY_HOP |= {"host", "content-length", CALLER_HEADER.lower()}
 
 
 class _Lost(Exception):
@@ -117,7 +121,7 @@ async def _ask(
     headers = {
         name: value for name, value in request.headers.items() if name.lower() not in _HOP_BY_HOP
     }
-    headers[FORWARDED_HEADER] = "1"
+    headers |= {FORWARDED_HEADER: "1", **caller_header()}
     ask = client.request(
         leader,
         request.method,
@@ -135,6 +139,12 @@ async def _ask(
             answer.close()
             raise _Refused
         return answer
+
+
+def caller_header() -> dict[str, str]:
+    """Return the header that tells the leader who has sent the current request."""
+    caller = current_caller()
+    return {} if caller is None else {CALLER_HEADER: json.dumps(to_builtins(caller))}
 
 
 async def _relay(
