@@ -1,0 +1,55 @@
+"""Reads the labels shoal.api and shoal.api.stacks, which give containers a socket of the API."""
+
+import re
+
+from common.errors import Invalid
+from common.model.access import ALL_STACKS, AccessRole, Caller
+from common.model.extension_labels import API, API_STACKS, STACK
+from common.model.service import ServiceSpec
+
+STACKS_MAX = 64  # the list is sent with each request that is forwarded to the leader
+_STACK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+
+
+def granted(spec: ServiceSpec) -> Caller | None:
+    """Return as whom the containers of `spec` use the API, or None if they get no socket.
+
+    Raises Invalid.
+    """
+    if API not in spec.labels:
+        if API_STACKS in spec.labels:
+            raise Invalid(f"label {API} is missing; set it to the role for {API_STACKS}")
+        return None
+    role, own = _role(spec.labels[API].strip()), spec.labels.get(STACK, "")
+    if API_STACKS in spec.labels:
+        stacks = _stacks(spec.labels[API_STACKS])
+    elif own and role in (AccessRole.VIEW, AccessRole.DEPLOY):
+        stacks = (own,)
+    else:
+        stacks = (ALL_STACKS,)
+    if role is AccessRole.ADMIN and stacks != (ALL_STACKS,):
+        raise Invalid(
+            f"label {API_STACKS}: the role admin holds for the whole cluster; remove this label, "
+            f"or use {API}=deploy"
+        )
+    return Caller(name=spec.name, via="service", role=role, stacks=stacks)
+
+
+def _role(text: str) -> AccessRole:
+    try:
+        return AccessRole(text)
+    except ValueError:
+        known = ", ".join(role.value for role in AccessRole)
+        raise Invalid(f"label {API} = {text[:80]!r} is not a role; use {known}") from None
+
+
+def _stacks(text: str) -> tuple[str, ...]:
+    found = tuple(dict.fromkeys(part.strip() for part in text.split(",")))
+    if found != (ALL_STACKS,) and not all(map(_STACK.fullmatch, found)):
+        raise Invalid(
+            f"label {API_STACKS} = {text[:80]!r} is not valid; write names of stacks, as in "
+            f"shop,blog, or {ALL_STACKS} for all"
+        )
+    if len(found) > STACKS_MAX:
+        raise Invalid(f"label {API_STACKS} names {len(found)} stacks; use {STACKS_MAX} at most")
+    return found
