@@ -17,10 +17,10 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from common.caller import current_caller
 from common.clock import Clock
 from common.model.access import Caller
 from common.model.base import Object, Version
+from common.model.caller import current_caller
 from manager.store import snapshot_codec
 from manager.store.change import PROVISIONAL, Event, apply_change, decode_entry
 from manager.store.pipeline import Pipeline, Proposer
@@ -44,7 +44,7 @@ _deterministic = msgspec.msgpack.Encoder(order="deterministic")
 
 
 class Guard(Protocol):
-    """Decides what the sender of a request sees and may change (`common/caller.py`)."""
+    """Decides what the sender of a request sees and may change (`common/model/caller.py`)."""
 
     def view(self, view: View, caller: Caller) -> View: ...
     def review(self, tx: Tx, caller: Caller) -> None: ...

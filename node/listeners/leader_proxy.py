@@ -17,10 +17,10 @@ import aiohttp
 from aiohttp import web
 
 from common.asyncio_tasks import race
-from common.caller import current_caller
 from common.crypto.tls import MANAGER
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
 from common.model.base import to_builtins
+from common.model.caller import current_caller
 from common.wire import rpc
 from common.wire.transports import abort
 from node.listeners.http_connection import is_disconnected

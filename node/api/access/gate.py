@@ -2,7 +2,7 @@
 
 from aiohttp import web
 
-from common.caller import acting_as
+from common.model.caller import acting_as
 from node.api.access.identify import identify
 from node.api.server.backend import Backend
 from node.api.server.route import Handler, Route
