@@ -69,9 +69,12 @@ def command(engine: HttpEngine, home: Path, *words: str) -> float:
     }
     begin = time.perf_counter()
     done = subprocess.run(
-        ["docker", *words], env=environment, stdin=subprocess.DEVNULL, capture_output=True,
+        ["docker", *words],
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
         check=False,
-    )  # fmt: skip
+    )
     if done.returncode != 0:
         raise Failed(f"{engine.name}: docker {' '.join(words)}: {done.stderr.decode()}")
     return (time.perf_counter() - begin) * 1000
@@ -127,13 +130,24 @@ def requests(
 
 
 def rows(engines: list[HttpEngine], home: Path, size: Size) -> Iterator[Row]:
-    yield commands(engines, home, size.commands, "docker run --rm … true",
-                   lambda _: ["run", "--rm", IMAGE, "true"])  # fmt: skip
+    yield commands(
+        engines,
+        home,
+        size.commands,
+        "docker run --rm … true",
+        lambda _: ["run", "--rm", IMAGE, "true"],
+    )
     running = {engine.name: _running(engine, size.containers) for engine in engines}
-    yield commands(engines, home, size.commands, "docker exec … true",
-                   lambda name: ["exec", running[name][0], "true"])  # fmt: skip
-    yield commands(engines, home, size.commands, f"docker ps, {size.containers} containers",
-                   lambda _: ["ps"])  # fmt: skip
+    yield commands(
+        engines,
+        home,
+        size.commands,
+        "docker exec … true",
+        lambda name: ["exec", running[name][0], "true"],
+    )
+    yield commands(
+        engines, home, size.commands, f"docker ps, {size.containers} containers", lambda _: ["ps"]
+    )
     paths: dict[str, Callable[[str], str]] = {
         f"list of {size.containers}": lambda _: "/containers/json",
         "inspect": lambda name: f"/containers/{running[name][0]}/json",

@@ -84,9 +84,12 @@ class Api:
     def load(self, archive: Path) -> Any:
         """Load an image archive into the daemon."""
         return self.request(
-            "POST", "/images/load", _chunks(archive), content_type="application/x-tar",
+            "POST",
+            "/images/load",
+            _chunks(archive),
+            content_type="application/x-tar",
             deadline_s=120,
-        )  # fmt: skip
+        )
 
 
 def wait_until(

@@ -56,8 +56,19 @@ class Size(NamedTuple):
     many: tuple[int, ...]
 
 
-FULL = Size(200, 100, 4, 2.0, 3, 1024, 64, (10, 100, 500))
-QUICK = Size(6, 5, 1, 0.5, 1, 256, 8, (10,))
+FULL = Size(
+    starts=200,
+    execs=100,
+    slices=4,
+    slice_s=2.0,
+    logs=3,
+    log_mb=1024,
+    peer_log_mb=64,
+    many=(10, 100, 500),
+)
+QUICK = Size(
+    starts=6, execs=5, slices=1, slice_s=0.5, logs=1, log_mb=256, peer_log_mb=8, many=(10,)
+)
 
 
 class Variant(NamedTuple):
@@ -75,16 +86,26 @@ class Variant(NamedTuple):
 
 def of_engine(engine: HttpEngine, mode: str) -> Variant:
     return Variant(
-        f"{engine.name}, {mode}", lambda: engine.create(mode), engine.start, engine.stop,
-        engine.remove, engine.execute, True,
-    )  # fmt: skip
+        name=f"{engine.name}, {mode}",
+        create=lambda: engine.create(mode),
+        start=engine.start,
+        stop=engine.stop,
+        remove=engine.remove,
+        execute=engine.execute,
+        creates=True,
+    )
 
 
 def of_runtime(runtime: Runtime) -> Variant:
     return Variant(
-        runtime.name, runtime.create, runtime.start, runtime.stop, runtime.remove,
-        runtime.execute, False,
-    )  # fmt: skip
+        name=runtime.name,
+        create=runtime.create,
+        start=runtime.start,
+        stop=runtime.stop,
+        remove=runtime.remove,
+        execute=runtime.execute,
+        creates=False,
+    )
 
 
 # --- starts, cycles, execs: all variants take turns
@@ -418,8 +439,10 @@ def note(what: str) -> None:
 
 
 def show(result: dict[str, Any]) -> None:
-    print(f"{'':<18}{'start: min':>11}{'p50':>8}{'p99':>8}{'created':>9}{'exec p50':>10}{'p99':>8}"
-          f"{'cycles/s: 1':>13}{'8 at once':>11}")  # fmt: skip
+    print(
+        f"{'':<18}{'start: min':>11}{'p50':>8}{'p99':>8}{'created':>9}{'exec p50':>10}{'p99':>8}"
+        f"{'cycles/s: 1':>13}{'8 at once':>11}"
+    )
     for name, span in result["start"].items():
         ran = result["exec"].get(name)
         executed = f"{ran['p50_ms']:>10.1f}{ran['p99_ms']:>8.1f}" if ran else " " * 18

@@ -76,8 +76,11 @@ async def ingress(rig: Rig, size: Size, report: Report, proxy: bool) -> None:
                 inner = haproxy(Place(node.netns), plain.node_address)
                 pids.append(await stack.enter_async_context(inner))
                 ways[name] = Way(rig.client, node.ip, PROXY_PORT, PROXY_SINK)
-        goals = {name: 0.85 if name.startswith("entry") else 0.50
-                 for name in ways if name.startswith(("entry", "remote"))}  # fmt: skip
+        goals = {
+            name: 0.85 if name.startswith("entry") else 0.50
+            for name in ways
+            if name.startswith(("entry", "remote"))
+        }
         await compare(ways, {"pour": goals, "rate": goals}, size, pids, report)
     await rig.remove(*services)
     await rig.close(box)

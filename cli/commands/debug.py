@@ -132,9 +132,12 @@ def _tools(client: Client) -> str:
         raise CliError("this host has no static busybox: install busybox-static, or use --image")
     query: dict[str, object] = {"fromSrc": "-", "repo": TOOLS, "changes": 'CMD ["/bin/sh"]'}
     for item in client.objects(
-        "POST", "/images/create", body=tools_archive(Path(found)), query=query,
+        "POST",
+        "/images/create",
+        body=tools_archive(Path(found)),
+        query=query,
         content_type="application/x-tar",
-    ):  # fmt: skip
+    ):
         if "error" in item:
             raise CliError(str(item["error"]))
     return TOOLS

@@ -78,9 +78,11 @@ def fetch(
 
 
 _platform = click.option(
-    "--platform", metavar="OS/ARCH", callback=lambda _, __, text: types.platform(text),
+    "--platform",
+    metavar="OS/ARCH",
+    callback=lambda _, __, text: types.platform(text),
     help="Fail if the image is for a different platform, such as linux/arm64.",
-)  # fmt: skip
+)
 
 
 @image.command()

@@ -95,9 +95,8 @@ volumes = _with_all(
     "volumes", "all unused volumes without a name", "all unused volumes", "all", "true"
 )
 images = _with_all(
-    "images", "all unused images without a name", "all unused images",
-    "dangling", "false",
-)  # fmt: skip
+    "images", "all unused images without a name", "all unused images", "dangling", "false"
+)
 
 
 @click.command("prune")
@@ -131,8 +130,7 @@ def system(
     also = ", volumes without a name" if with_volumes else ""
     cache = "all unused build cache" if everything else "unused build cache"
     _confirm(
-        force,
-        f"all stopped containers, unused networks{also}, unused images{unnamed} and {cache}",
+        force, f"all stopped containers, unused networks{also}, unused images{unnamed} and {cache}"
     )
     found = []
     for kind in kinds:

@@ -20,9 +20,11 @@ def spelled_out(command: click.Command, words: Sequence[str]) -> list[str]:
         if name in command.commands:
             return [name, *spelled_out(command.commands[name], words[1:])]
     options = {
-        name: param for param in command.params if isinstance(param, click.Option)
+        name: param
+        for param in command.params
+        if isinstance(param, click.Option)
         for name in (*param.opts, *param.secondary_opts)
-    }  # fmt: skip
+    }
     ends_early = not command.context_settings.get("allow_interspersed_args", True)
     left, result = list(words), list[str]()
     while left:

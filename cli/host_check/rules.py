@@ -143,26 +143,41 @@ def _kernel_argument(facts: Facts, argument: str) -> tuple[str, ...]:
 def _firewall(facts: Facts) -> Iterator[Problem]:
     firewall, ports = facts.firewall, _wanted_ports(facts)
     if firewall.firewalld is not None:
-        yield from _closed(firewall.firewalld, "firewalld", [
-            (port, rf'port="{port.number}" protocol="{port.protocol}"',
-             firewalld_allow(port))
-            for port in ports
-        ], _RELOAD)  # fmt: skip
-        exposed = [port for port in ports if _firewalld_exposes(firewall.firewalld, port)]
-        yield from _exposed("firewalld", exposed, (
-            *map(firewalld_allow, exposed),
-            *(f"firewall-cmd --permanent --remove-port={_name(port)}" for port in exposed),
+        yield from _closed(
+            firewall.firewalld,
+            "firewalld",
+            [
+                (port, rf'port="{port.number}" protocol="{port.protocol}"', firewalld_allow(port))
+                for port in ports
+            ],
             _RELOAD,
-        ))  # fmt: skip
+        )
+        exposed = [port for port in ports if _firewalld_exposes(firewall.firewalld, port)]
+        yield from _exposed(
+            "firewalld",
+            exposed,
+            (
+                *map(firewalld_allow, exposed),
+                *(f"firewall-cmd --permanent --remove-port={_name(port)}" for port in exposed),
+                _RELOAD,
+            ),
+        )
     if firewall.ufw is not None:
-        yield from _closed(firewall.ufw, "ufw", [
-            (port, rf"allow (any|{port.protocol}) ({port.number}|any) ", ufw_allow(port))
-            for port in ports
-        ], "")  # fmt: skip
+        yield from _closed(
+            firewall.ufw,
+            "ufw",
+            [
+                (port, rf"allow (any|{port.protocol}) ({port.number}|any) ", ufw_allow(port))
+                for port in ports
+            ],
+            "",
+        )
         found = {port: rule for port in ports if (rule := _ufw_rule_for_all(firewall.ufw, port))}
-        yield from _exposed("ufw", list(found), (
-            *map(ufw_allow, found), *(f"ufw delete allow {rule}" for rule in found.values())
-        ))  # fmt: skip
+        yield from _exposed(
+            "ufw",
+            list(found),
+            (*map(ufw_allow, found), *(f"ufw delete allow {rule}" for rule in found.values())),
+        )
     yield from _dropping(firewall)
     if firewall.flushed_by:
         yield (

@@ -81,23 +81,23 @@ def _free_text(resource: _Resource, refusals: Sequence[Refusal]) -> str:
 def _resources(asked: Amount) -> Iterator[_Resource]:
     if asked.memory_bytes:
         yield _Resource(
-            "of memory",
-            asked.memory_bytes,
-            16 * _MIB,  # more than the smallest reservation that is accepted
-            lambda info: info.capacity.memory_bytes,
-            lambda info: info.memory_bytes,
-            lambda count: f"{count // _MIB} MiB",
-            lambda count: ("--reserve-memory", f"{count // _MIB}M" if count else "0"),
+            name="of memory",
+            asked=asked.memory_bytes,
+            unit=16 * _MIB,  # more than the smallest reservation that is accepted
+            total=lambda info: info.capacity.memory_bytes,
+            used=lambda info: info.memory_bytes,
+            shown=lambda count: f"{count // _MIB} MiB",
+            flags=lambda count: ("--reserve-memory", f"{count // _MIB}M" if count else "0"),
         )
     if asked.nano_cpus:
         yield _Resource(
-            "CPUs",
-            asked.nano_cpus,
-            _CPU // 100,
-            lambda info: info.capacity.nano_cpus,
-            lambda info: info.nano_cpus,
-            lambda nano: f"{nano / _CPU:g}",
-            lambda nano: ("--reserve-cpu", f"{nano / _CPU:g}"),
+            name="CPUs",
+            asked=asked.nano_cpus,
+            unit=_CPU // 100,
+            total=lambda info: info.capacity.nano_cpus,
+            used=lambda info: info.nano_cpus,
+            shown=lambda nano: f"{nano / _CPU:g}",
+            flags=lambda nano: ("--reserve-cpu", f"{nano / _CPU:g}"),
         )
     for kind, count in asked.generic.items():
         yield _generic(kind, count)
@@ -109,11 +109,11 @@ def _generic(kind: str, asked: int) -> _Resource:
         return "--generic-resource-rm", kind, *add
 
     return _Resource(
-        kind,
-        asked,
-        1,
-        lambda info: info.capacity.generic.get(kind, 0),
-        lambda info: info.generic.get(kind, 0),
-        str,
-        flags,
+        name=kind,
+        asked=asked,
+        unit=1,
+        total=lambda info: info.capacity.generic.get(kind, 0),
+        used=lambda info: info.generic.get(kind, 0),
+        shown=str,
+        flags=flags,
     )

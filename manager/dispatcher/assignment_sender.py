@@ -12,17 +12,13 @@ from common.protocol.dispatcher import (
     Refused,
 )
 from manager.dispatcher.assignment_numbers import AssignmentNumbers
-from manager.dispatcher.assignments import Assignments, Hold
-from manager.dispatcher.connections import Connections, loop_time
+from manager.dispatcher.assignments import Hold
+from manager.dispatcher.connections import loop_time
 from manager.dispatcher.driver_secrets import SecretRequest
 from manager.dispatcher.endpoint_entries import Topics
-from manager.dispatcher.leaving_nodes import LeavingNodes
-from manager.dispatcher.liveness import Liveness
-from manager.dispatcher.log_broker import LogRelay
 from manager.dispatcher.secret_provider import Ask, Providers
 from manager.dispatcher.session import Connection
-from manager.dispatcher.stop_barrier import StopBarrier
-from manager.dispatcher.volume_assignments import VolumeAssignments
+from manager.dispatcher.shared import Shared
 
 log = logging.getLogger("manager.dispatcher.dispatcher")  # one `part` in the log for all of it
 
@@ -36,37 +32,10 @@ RESYNC_S = 1.0
 
 
 class AssignmentSender:
-    """Decides when assignments are sent. `Assignments` decides what they contain.
+    """Decides when assignments are sent. `Assignments` decides what they contain."""
 
-    Others set `dirty` when there are changes to send. This class sets `timers` when a deadline of
-    `barrier` may have changed.
-    """
-
-    def __init__(
-        self,
-        *,
-        connections: Connections,
-        assignments: Assignments,
-        barrier: StopBarrier,
-        liveness: Liveness,
-        leaving: LeavingNodes,
-        volumes: VolumeAssignments,
-        relay: LogRelay,
-        dirty: asyncio.Event,
-        timers: asyncio.Event,
-        drain_s: float,
-        notice_s: float,
-        ask_driver: Ask,
-    ) -> None:
-        self._connections = connections
-        self._assignments = assignments
-        self._barrier = barrier
-        self._liveness = liveness
-        self._leaving = leaving
-        self._volumes = volumes
-        self._relay = relay
-        self._dirty = dirty
-        self._timers = timers
+    def __init__(self, shared: Shared, *, drain_s: float, notice_s: float, ask_driver: Ask) -> None:
+        self._shared = shared
         self._drain_s = drain_s
         self._notice_s = notice_s
         self.providers = Providers(ask_driver, self._provide)
@@ -80,9 +49,9 @@ class AssignmentSender:
 
     async def flush_often(self) -> None:
         while True:
-            await self._dirty.wait()
+            await self._shared.dirty.wait()
             await asyncio.sleep(COALESCE_S)
-            self._dirty.clear()
+            self._shared.dirty.clear()
             # Wait while the agents handle these changes. Changes that are made in this time are
             # sent together.
             await asyncio.sleep(self.flush() * EACH_S)
@@ -106,41 +75,43 @@ class AssignmentSender:
         For tasks whose stop has to wait, the delay starts now (`stop_barrier.py`). Return the
         number of agents whose assignments have changed.
         """
-        flush = self._assignments.flush()
+        flush = self._shared.assignments.flush()
         for node_id, increment in flush.increments.items():
-            self._connections.by_node[node_id].assign(self._numbered(node_id, increment))
-        for node_id in self._volumes.changed():
-            if node_id in self._connections.by_node:
-                self._connections.by_node[node_id].queue(self._volumes.of(node_id))
+            self._shared.connections.by_node[node_id].assign(self._numbered(node_id, increment))
+        for node_id in self._shared.volumes.changed():
+            if node_id in self._shared.connections.by_node:
+                self._shared.connections.by_node[node_id].queue(self._shared.volumes.of(node_id))
         self._ask_drivers()
         # Send the changed assignments first, so that agents know a task before they are asked for
         # its logs.
         changed, self.changed_tasks = self.changed_tasks, {}
         for task in changed.values():
-            self._relay.observe(task)
+            self._shared.relay.observe(task)
         alike: dict[tuple[Topics, bool, str], list[str]] = {}
         for hold in flush.holds:
             key = hold.topics, hold.needs_notice, self._polled_service(hold)
             alike.setdefault(key, []).append(hold.task_id)
         for (topics, needs_notice, polled), tasks in alike.items():
             drain_s = self._notice_s if needs_notice else self._drain_s
-            self._barrier.begin(tasks, self._unconfirmed(topics), loop_time(), drain_s, polled)
-            self._timers.set()
-        for node_id in self._leaving.new():
-            waits = self._unconfirmed(self._assignments.topics(node_id))
-            self._barrier.begin([node_id], waits, loop_time(), self._drain_s)
-            self._timers.set()
+            self._shared.barrier.begin(
+                tasks, self._unconfirmed(topics), loop_time(), drain_s, polled
+            )
+            self._shared.timers.set()
+        for node_id in self._shared.leaving.new():
+            waits = self._unconfirmed(self._shared.assignments.topics(node_id))
+            self._shared.barrier.begin([node_id], waits, loop_time(), self._drain_s)
+            self._shared.timers.set()
         return len(flush.increments)
 
     def _polled_service(self, hold: Hold) -> str:
         """Return the id of the task's service if its stop waits for polls of proxies, else ""."""
-        task = self._assignments.task(hold.task_id) if hold.needs_notice else None
-        return task.service_id if task and self._barrier.is_polled(task.service_id) else ""
+        task = self._shared.assignments.task(hold.task_id) if hold.needs_notice else None
+        return task.service_id if task and self._shared.barrier.is_polled(task.service_id) else ""
 
     def polled(self, service_id: str, proxy: str) -> None:
         """Record that `proxy` has just got the list of the service's tasks from the API."""
-        self._barrier.polled(service_id, proxy, loop_time())
-        self._timers.set()
+        self._shared.barrier.polled(service_id, proxy, loop_time())
+        self._shared.timers.set()
 
     def _unconfirmed(self, topics: frozenset[str]) -> dict[str, int]:
         """Return node id -> number of the assignment that the node still has to apply.
@@ -149,10 +120,10 @@ class AssignmentSender:
         disconnected node may still send requests to tasks, so it is included until it is down.
         """
         waits = {}
-        for node_id in self._liveness.alive():
-            if self._assignments.topics(node_id) & topics:
+        for node_id in self._shared.liveness.alive():
+            if self._shared.assignments.topics(node_id) & topics:
                 last = self.numbers.last(node_id)
-                if not self._assignments.follows(node_id):
+                if not self._shared.assignments.follows(node_id):
                     last += 1  # the node's complete assignments will have this number
                 if not self.numbers.has_applied(node_id, last):
                     waits[node_id] = last
@@ -162,23 +133,23 @@ class AssignmentSender:
         return msgspec.structs.replace(assign, sequence=self.numbers.next(node_id))
 
     def complete(self, node_id: str, digest: str) -> EncodedAssign:
-        complete = self._numbered(node_id, self._assignments.connect(node_id, digest))
+        complete = self._numbered(node_id, self._shared.assignments.connect(node_id, digest))
         self._ask_drivers()
         return complete
 
     def _ask_drivers(self) -> None:
-        for want in self._assignments.wants():
+        for want in self._shared.assignments.wants():
             self.providers.want(want)
 
     def _provide(self, want: SecretRequest, value: bytes | str) -> None:
-        self._assignments.provide(want, value)
-        self._dirty.set()
+        self._shared.assignments.provide(want, value)
+        self._shared.dirty.set()
 
     def on_heartbeat(self, connection: Connection, beat: Heartbeat) -> None:
         connection.answer_heartbeat()
         node_id = connection.node_id
         if beat.digest and beat.sequence == self.numbers.last(node_id):
-            expected = self._assignments.digest(node_id)
+            expected = self._shared.assignments.digest(node_id)
             if expected and beat.digest != expected:
                 log.warning(
                     "the network table of node %s differs from the one that it was sent; "
@@ -190,8 +161,8 @@ class AssignmentSender:
 
     def on_applied(self, node_id: str, sequence: int) -> None:
         if self.numbers.apply(node_id, sequence):
-            self._barrier.applied(node_id, sequence, loop_time())
-            self._timers.set()
+            self._shared.barrier.applied(node_id, sequence, loop_time())
+            self._shared.timers.set()
 
     def resync(self, connection: Connection) -> None:
         now = loop_time()

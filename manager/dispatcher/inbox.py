@@ -24,19 +24,10 @@ from common.protocol.task_usage import UsageReport
 from common.protocol.volumes import VolumesUnmounted
 from common.wire.message_stream import Stream, StreamClosed
 from manager.dispatcher.assignment_sender import AssignmentSender
-from manager.dispatcher.assignments import Assignments
-from manager.dispatcher.attachments import AttachmentIntake
-from manager.dispatcher.connections import Connections, loop_time
-from manager.dispatcher.exec_relay import ExecRelay
-from manager.dispatcher.liveness import Liveness, MessageLimit
-from manager.dispatcher.log_broker import LogRelay
-from manager.dispatcher.path_checks import PathChecks
+from manager.dispatcher.connections import loop_time
+from manager.dispatcher.liveness import MessageLimit
 from manager.dispatcher.session import Connection
-from manager.dispatcher.silent_nodes import SilentNodes
-from manager.dispatcher.status_updates import StatusIntake
-from manager.dispatcher.task_usage import TaskUsageCache
-from manager.dispatcher.volume_assignments import VolumeAssignments
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.shared import Shared
 
 log = logging.getLogger("manager.dispatcher.dispatcher")  # one `part` in the log for all of it
 
@@ -46,43 +37,16 @@ UNKNOWN_MAX = 100  # maximum number of unknown message types that are logged
 class Inbox:
     """Passes each message of an agent to the part of the dispatcher that handles it."""
 
-    def __init__(
-        self,
-        *,
-        connections: Connections,
-        assignments: Assignments,
-        liveness: Liveness,
-        silent: SilentNodes,
-        volumes: VolumeAssignments,
-        relay: LogRelay,
-        attaching: AttachmentIntake,
-        intake: StatusIntake,
-        sender: AssignmentSender,
-        execs: ExecRelay,
-        local_volumes: VolumeRequests,
-        usage: TaskUsageCache,
-        shown_usage: TaskUsageCache,
-        paths: PathChecks,
-    ) -> None:
-        self._connections = connections
-        self._assignments = assignments
-        self._liveness = liveness
-        self._silent = silent
-        self._volumes = volumes
-        self._relay = relay
-        self._attaching = attaching
-        self._intake = intake
+    def __init__(self, shared: Shared, *, sender: AssignmentSender) -> None:
+        self._shared = shared
         self._sender = sender
-        self._execs = execs
-        self._local_volumes = local_volumes
-        self._usage = usage
-        self._shown_usage = shown_usage
-        self._paths = paths
         # Types of messages that were ignored, because they are unknown
         self._unknown: set[str] = set()
 
     async def read(self, connection: Connection, stream: Stream) -> None:
-        limit = self._connections.limits.setdefault(connection.node_id, MessageLimit(loop_time()))
+        limit = self._shared.connections.limits.setdefault(
+            connection.node_id, MessageLimit(loop_time())
+        )
         while True:
             data = await stream.receive()
             if not limit.admit(loop_time()):
@@ -95,7 +59,7 @@ class Inbox:
             message = decode_from_agent(data)
             if connection.ended:
                 return
-            self._liveness.heard(connection.node_id, self._silent.listening_s())
+            self._shared.heard(connection.node_id)
             connection.stirred.set()
             self._take(connection, message)
 
@@ -107,7 +71,7 @@ class Inbox:
             case Applied():
                 self._sender.on_applied(node_id, message.sequence)
             case StatusReport():
-                if refused := self._intake.take(node_id, connection.session_id, message):
+                if refused := self._shared.intake.take(node_id, connection.session_id, message):
                     log.warning(
                         "ignoring invalid reports of node %s, or reports about tasks of other "
                         "nodes: %s",
@@ -123,27 +87,27 @@ class Inbox:
                 )
                 self._sender.resync(connection)
             case LogChunk():
-                self._relay.chunk(node_id, message)
+                self._shared.relay.chunk(node_id, message)
             case LogEnd():
-                self._relay.end(node_id, message)
+                self._shared.relay.end(node_id, message)
             case ExecOutput() | ExecInputAck() | ExecEnd():
-                self._execs.take(node_id, message)
+                self._shared.execs.take(node_id, message)
             case UsageReport():
-                self._usage.take(node_id, message)
-                self._shown_usage.take(node_id, message)
+                self._shared.usage.take(node_id, message)
+                self._shared.shown_usage.take(node_id, message)
             case PathReport():
-                self._paths.take(node_id, message)
+                self._shared.paths.take(node_id, message)
             case ImagePeersRequest():
                 connection.queue(self._holders(node_id, message.task_id))
             case Attach() | Detach():
-                self._attaching.take(node_id, message)
+                self._shared.attaching.take(node_id, message)
             case VolumesUnmounted():
-                self._volumes.take(node_id, message.ids)
+                self._shared.volumes.take(node_id, message.ids)
             case VolumeReply():
-                self._local_volumes.take(node_id, message)
+                self._shared.local_volumes.take(node_id, message)
             case VolumesChanged():
-                self._local_volumes.take_inventory(node_id, message.inventory)
-                self._local_volumes.take_copies(node_id, message.copies)
+                self._shared.local_volumes.take_inventory(node_id, message.inventory)
+                self._shared.local_volumes.take_copies(node_id, message.copies)
             case UnknownMessage(tag=tag):
                 self._note_unknown(node_id, tag)
             case Hello():
@@ -165,10 +129,11 @@ class Inbox:
 
         Nodes without a session or without a cluster listener are left out.
         """
-        found = self._assignments.holders(node_id, task_id)
+        found = self._shared.assignments.holders(node_id, task_id)
         nodes = tuple(
             ImagePeer(node_id=id, address=connection.listener, has=has)
             for id, has in found.items()
-            if (connection := self._connections.by_node.get(id)) is not None and connection.listener
+            if (connection := self._shared.connections.by_node.get(id)) is not None
+            and connection.listener
         )
         return ImagePeers(task_id=task_id, nodes=nodes)

@@ -444,7 +444,17 @@ class Raft:
         last_index, last_term = self.log.last_index, self.log.last_term
         for voter in self.log.configuration.voters:
             if voter != self.id:
-                self._send(Vote(self.id, voter, term, pre, last_index, last_term, transfer))
+                self._send(
+                    Vote(
+                        source=self.id,
+                        target=voter,
+                        term=term,
+                        pre=pre,
+                        last_index=last_index,
+                        last_term=last_term,
+                        transfer=transfer,
+                    )
+                )
         self._count_votes()
 
     def _count_votes(self) -> None:

@@ -261,7 +261,15 @@ class Leadership:
             return
         last = previous if ask else log.last_index
         entries = log.slice(progress.next, last, self._config.append_bytes)
-        message = Append(self._id, target, self._term, previous, previous_term, log.commit, entries)
+        message = Append(
+            source=self._id,
+            target=target,
+            term=self._term,
+            previous_index=previous,
+            previous_term=previous_term,
+            commit=log.commit,
+            entries=entries,
+        )
         self._send(message)
         size = sum(len(entry.data) for entry in entries)
         progress.sent_append(entries[-1].index if entries else previous, size)

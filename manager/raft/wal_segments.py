@@ -212,7 +212,15 @@ class Segments:
         path = self._directory / _name(number)
         key = self._keyring.for_new_file(path.name)
         chain = self._writer.chain
-        header = Header(VERSION, self._member_id, number, size, chain, key.id, new_salt())
+        header = Header(
+            version=VERSION,
+            member_id=self._member_id,
+            number=number,
+            size=size,
+            previous_chain=chain,
+            key_id=key.id,
+            salt=new_salt(),
+        )
         writer = Writer()
         first = writer.encode([header_record(header)])
         writer.sealer = header.sealer(key)

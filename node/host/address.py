@@ -173,13 +173,13 @@ def machine_interfaces() -> list[Interface]:
     default = {route.index for route in routes if route.destination.prefixlen == 0}
     return [
         Interface(
-            link.name,
-            tuple(str(found.ip) for found in own[link.index]),
-            link.index in default,
-            link.kind == "bridge",
-            link.mtu,
-            link.mac,
-            tuple(found.network.prefixlen for found in own[link.index]),
+            name=link.name,
+            addresses=tuple(str(found.ip) for found in own[link.index]),
+            has_default_route=link.index in default,
+            is_bridge=link.kind == "bridge",
+            mtu=link.mtu,
+            mac=link.mac,
+            prefix_lengths=tuple(found.network.prefixlen for found in own[link.index]),
         )
         for link in links
         if link.up and link.kind != "vxlan" and not link.name.startswith("shoal")

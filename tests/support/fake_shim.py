@@ -153,8 +153,8 @@ def fake_engine(base: Path, kept: Kept, monkeypatch: pytest.MonkeyPatch) -> Engi
     A second engine on the same directory acts as that of the next daemon.
     """
 
-    def client(*given: Any) -> FakeShim:
-        return FakeShim(kept, given[3])
+    def client(**given: Any) -> FakeShim:
+        return FakeShim(kept, given["on_event"])
 
     monkeypatch.setattr("worker.engine.engine.ShimClient", client)
     groups = base / "cgroup"

@@ -111,6 +111,7 @@ class Agent:
 
     def __init__(
         self,
+        *,
         connect: Callable[[str], Awaitable[Stream]],
         managers: list[str],
         executor: Executor,
@@ -122,7 +123,6 @@ class Agent:
         clock: Clock,
         rng: random.Random,
         on_role: Callable[[SessionUpdate | Welcome], object],
-        *,
         address: Callable[[], str],
         behind_nat: Callable[[], bool] = bool,
         listener: Callable[[], str] = lambda: "",

@@ -144,9 +144,7 @@ class Builder:
                 await found[name].take_remote(source, request.client)
         return found
 
-    async def _cache(
-        self, request: Request, created: dt.datetime | None, report: Report
-    ) -> Cache:  # fmt: skip
+    async def _cache(self, request: Request, created: dt.datetime | None, report: Report) -> Cache:
         sources = await self._sources(request, report)
         return Cache(self._images, self._clock, sources, request.fresh, created)
 
@@ -419,10 +417,7 @@ def _translate_file_errors() -> Iterator[None]:
 def _scope(request: Request, target: str) -> Scope:
     """Return the request's build arguments, and those about platforms, such as TARGETARCH."""
     shared: dict[str, str] = {}
-    for prefix, platform in (
-        ("BUILD", manifest.platform()),
-        ("TARGET", manifest.platform(target)),
-    ):
+    for prefix, platform in (("BUILD", manifest.platform()), ("TARGET", manifest.platform(target))):
         shared |= {
             f"{prefix}PLATFORM": str(platform),
             f"{prefix}OS": platform.os,

@@ -100,8 +100,10 @@ class Builds:
                 except ShoalError as error:
                     log.warning(
                         "cannot remove container %s of an interrupted build; the next start of the "
-                        "daemon tries again: %s", container.id, error,
-                    )  # fmt: skip
+                        "daemon tries again: %s",
+                        container.id,
+                        error,
+                    )
         await asyncio.to_thread(self._clear)
 
     def _clear(self) -> None:
@@ -142,9 +144,13 @@ class Builds:
             from worker.builder.build import Builder
 
             self._builder = Builder(
-                self._engine, self._images, self._clock, self._background, self._running,
+                self._engine,
+                self._images,
+                self._clock,
+                self._background,
+                self._running,
                 self._mounts,
-            )  # fmt: skip
+            )
         try:
             return await self._builder.build(request, chunks, report)
         finally:
@@ -227,9 +233,7 @@ class Builds:
                 found.append(one)
         return found
 
-    async def prune(
-        self, wanted: Callable[[Cached], bool], keep: int = 0
-    ) -> tuple[list[str], int]:  # fmt: skip
+    async def prune(self, wanted: Callable[[Cached], bool], keep: int = 0) -> tuple[list[str], int]:
         """Remove cache entries, and return their keys and the number of freed bytes.
 
         Only entries that `wanted` selects are removed, and never entries in use. The least recently

@@ -28,9 +28,7 @@ from worker.engine.filesystem.tar_extractor import Owner, owner_of
 from worker.engine.filesystem.tar_writer import tar_stream
 
 
-def write(
-    path: Path, image: int, found: Sequence[Source], do: Copy, target: str, now: int
-) -> None:  # fmt: skip
+def write(path: Path, image: int, found: Sequence[Source], do: Copy, target: str, now: int) -> None:
     """Write the layer of a COPY or ADD to the file `path`. Raises Invalid.
 
     `image`: file descriptor of the root directory of the unfinished image.

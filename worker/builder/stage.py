@@ -362,10 +362,16 @@ class StageBuilder:
             agents = SshAgents(shared.request.client, shared.workspace.new())
             host = await agents.with_sockets(mounts.agents, host, stack)
             making = run_instruction.container(
-                shared.engine, shared.images, shared.background, self._state,
-                line, {**self._scope.for_commands(), **agents.variables}, host, secrets,
+                shared.engine,
+                shared.images,
+                shared.background,
+                self._state,
+                line,
+                {**self._scope.for_commands(), **agents.variables},
+                host,
+                secrets,
                 shared.built_in.hostname,
-            )  # fmt: skip
+            )
             ref = await stack.enter_async_context(making)
             await self._output.say(f" ---> Running in {ref[:_SHORT]}\n")
             foreign = image_state.foreign_platform(self._state)

@@ -87,9 +87,7 @@ def _secret(options: dict[str, str]) -> dict[str, str]:
     return {"id": id, **file, **options}
 
 
-def complete(
-    mount: Mount, fill: Callable[[str], str], directory: Callable[[str], str]
-) -> Mount:  # fmt: skip
+def complete(mount: Mount, fill: Callable[[str], str], directory: Callable[[str], str]) -> Mount:
     """Return `mount` with the final values of its options, and with defaults for missing options.
 
     `fill` replaces the variables in a text by their values. `directory` makes a path absolute.

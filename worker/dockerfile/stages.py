@@ -103,9 +103,7 @@ def find(dockerfile: Dockerfile, name: str, before: int) -> Stage | None:
     return None
 
 
-def plan(
-    dockerfile: Dockerfile, target: str, labels: Mapping[str, str], scope: Scope
-) -> Plan:  # fmt: skip
+def plan(dockerfile: Dockerfile, target: str, labels: Mapping[str, str], scope: Scope) -> Plan:
     """Return the plan for the stage `target`; "" means the last stage. Raises Invalid."""
     every = len(dockerfile.stages)
     last = find(dockerfile, target, every) if target else dockerfile.stages[-1]

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import random
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -13,10 +13,8 @@ import msgspec
 
 from common import random_names
 from common.asyncio_tasks import run_in_own_thread
-from common.clock import Clock
 from common.errors import Conflict, Invalid, NotFound, NotSupported, ShoalError
-from common.ids import Ids
-from common.model.container import ContainerConfig, ContainerCreate, HostConfig, LogConfig
+from common.model.container import ContainerConfig, ContainerCreate, HostConfig
 from worker.engine.config import (
     container_settings,
     cpuset,
@@ -24,8 +22,6 @@ from worker.engine.config import (
     mount_propagation,
     namespaces,
 )
-from worker.engine.config.runtimes import Runtimes
-from worker.engine.config.userns_remap import UsernsMap
 from worker.engine.logs import options
 from worker.engine.model.container import (
     Container,
@@ -34,12 +30,10 @@ from worker.engine.model.container import (
     MountPoint,
     State,
 )
-from worker.engine.model.container_store import Disk
-from worker.engine.model.interfaces import Images
 from worker.engine.network_connections import Connections
+from worker.engine.shared import Shared
 from worker.network.model import Attachment, HostPort
 from worker.volumes.populate import copy_up
-from worker.volumes.volume_service import Volumes
 
 
 class Names:
@@ -92,32 +86,12 @@ class ResourcesInUse(NamedTuple):
 
 class Creation:
     def __init__(
-        self,
-        *,
-        available: int,
-        disk: Disk,
-        images: Images,
-        volumes: Volumes,
-        names: Names,
-        ids: Ids,
-        clock: Clock,
-        find: Callable[[str], Container],
-        runtimes: Runtimes,
-        users: UsernsMap,
-        connections: Connections,
-        default_log: LogConfig,
+        self, shared: Shared, *, available: int, names: Names, connections: Connections
     ) -> None:
-        self._default_log = default_log
-        self._users = users
+        self._default_log = options.default(shared.config)
         self._connections = connections
-        self._runtimes = runtimes
-        self._find = find
-        self._disk = disk
-        self._images = images
-        self._volumes = volumes
+        self._shared = shared
         self._names = names
-        self._ids = ids
-        self._clock = clock
         self._available = available  # mask of the capabilities that this machine can give
         self.in_use: dict[str, ResourcesInUse] = {}
 
@@ -134,14 +108,14 @@ class Creation:
 
         Raises NotFound if the image is missing, other ShoalErrors, and OSError.
         """
-        image = self._images.get(body.image)
-        container_id = self._ids.hex(64)
+        image = self._shared.images.get(body.image)
+        container_id = self._shared.ids.hex(64)
         namespaces.check(body)
         # Do not check the CPUs of tasks, because a service may run on nodes with different CPUs.
         if not owner:
             cpuset.check(body.host_config)
-        runtime = self._runtimes.for_new(body.host_config.runtime)
-        self._users.check(body.host_config, runtime)
+        runtime = self._shared.runtimes.for_new(body.host_config.runtime)
+        self._shared.users.check(body.host_config, runtime)
         host = self._completed(body.host_config)
         body = msgspec.structs.replace(body, host_config=host)
         config, line = container_settings.merged(self._named(body, container_id), image.config)
@@ -155,7 +129,7 @@ class Creation:
             record = ContainerRecord(
                 id=container_id,
                 name=chosen,
-                created_at=self._clock.now(),
+                created_at=self._shared.clock.now(),
                 image_id=image.id,
                 config=config,
                 host_config=host,
@@ -169,10 +143,10 @@ class Creation:
                 host_ports=host_ports or container_settings.host_ports(config, host),
                 owner=owner,
             )
-            lower = self._images.lower_dirs(image.id)
-            await asyncio.to_thread(self._disk.create, record, lower)
+            lower = self._shared.images.lower_dirs(image.id)
+            await asyncio.to_thread(self._shared.disk.create, record, lower)
             for volume in in_use.own:
-                await asyncio.to_thread(self._volumes.keep, volume)
+                await asyncio.to_thread(self._shared.volumes.keep, volume)
         return Container(record, State())
 
     @contextlib.asynccontextmanager
@@ -194,9 +168,9 @@ class Creation:
             # Raise the first error, even if the disk also refuses to remove files.
             for volume in in_use.own:
                 with contextlib.suppress(ShoalError, OSError):
-                    await self._volumes.remove(volume, force=True)
+                    await self._shared.volumes.remove(volume, force=True)
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(self._disk.remove, container_id)
+                await asyncio.to_thread(self._shared.disk.remove, container_id)
             raise
         del self.in_use[container_id]
 
@@ -213,7 +187,7 @@ class Creation:
         for text in host.volumes_from or ():
             ref, mode = mount_points.volumes_from(text)
             try:
-                others = self._find(ref).record.mounts
+                others = self._shared.find(ref).record.mounts
             except NotFound as error:
                 # Do not raise NotFound: clients would take it for a missing image, and pull the
                 # image.
@@ -231,7 +205,7 @@ class Creation:
             if not ref:
                 continue
             try:
-                changes[field] = namespaces.CONTAINER + self._find(ref).id
+                changes[field] = namespaces.CONTAINER + self._shared.find(ref).id
             except NotFound as error:
                 # Do not raise NotFound: clients would take it for a missing image, and pull the
                 # image.
@@ -251,7 +225,7 @@ class Creation:
         if host.network_mode == "host" or host.uts_mode == "host":
             name = socket.gethostname()
         elif ref := namespaces.donor(host.uts_mode) or namespaces.donor(host.network_mode):
-            name = self._find(ref).config.hostname
+            name = self._shared.find(ref).config.hostname
         return msgspec.structs.replace(body, hostname=name)
 
     def _networks_of(
@@ -283,8 +257,8 @@ class Creation:
         if point.type != "volume":
             return point
         in_use.volumes.add(point.name)
-        known = self._volumes.has(point.name)
-        volume = await self._volumes.create(
+        known = self._shared.volumes.has(point.name)
+        volume = await self._shared.volumes.create(
             point.name,
             driver=request.driver,
             opts=dict(request.options),
@@ -297,16 +271,16 @@ class Creation:
         in_use.volumes.add(name)
         if point.anonymous and not known:
             in_use.own.append(name)
-        path = self._volumes.path(name)
+        path = self._shared.volumes.path(name)
         if request.copy:
-            lower = self._images.lower_dirs(image)
-            async with self._volumes.filling(name):
+            lower = self._shared.images.lower_dirs(image)
+            async with self._shared.volumes.filling(name):
                 await run_in_own_thread(partial(copy_up, lower, point.destination, path))
         return msgspec.structs.replace(point, name=name, source=str(path), driver=volume["Driver"])
 
     def _with_image(self, point: MountPoint, in_use: ResourcesInUse) -> MountPoint:
         try:
-            image = self._images.get(point.source)
+            image = self._shared.images.get(point.source)
         except NotFound as error:
             # Do not raise NotFound: clients would take it for a missing image, and pull the new
             # container's image.
@@ -324,7 +298,7 @@ class Creation:
                 raise Invalid("Renaming a container with the same name as its current name")
             record = msgspec.structs.replace(container.record, name=new)
             try:
-                await asyncio.to_thread(self._disk.save_record, record)
+                await asyncio.to_thread(self._shared.disk.save_record, record)
             except OSError:
                 self._names.free(new, container.id)
                 raise

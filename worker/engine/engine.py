@@ -46,7 +46,6 @@ from worker.engine.filesystem.archive import Files
 from worker.engine.filesystem.tmpfs_files import MemoryFiles
 from worker.engine.health import CheckCounts, Monitors
 from worker.engine.lifecycle import Lifecycle
-from worker.engine.logs import options
 from worker.engine.logs.forwarding import Forwarding
 from worker.engine.logs.logs import Logs
 from worker.engine.model.container import (
@@ -64,6 +63,7 @@ from worker.engine.references import References
 from worker.engine.removal import Removal
 from worker.engine.resource_limits import ResourceLimits
 from worker.engine.restore import Recovery
+from worker.engine.shared import Shared
 from worker.engine.statistics import Statistics
 from worker.engine.streams import Streams
 from worker.network.model import Attachment, HostPort
@@ -95,152 +95,105 @@ class Engine:
     ) -> None:
         if text := architecture.problem():
             raise Invalid(text)
-        self.runtimes = Runtimes(
-            configured=config.runtimes, default=config.runtime, cgroup_root=config.cgroup_root
-        )
-        self._users = users = userns_remap.load(config.userns_remap)
-        self._clock = clock
         self._resources = generic_resources.parse(config.node_generic_resources)
         self._access = config.resource_access
         self._closing = False
-        self._containers: dict[str, Container] = {}
         # A lock for each container that is paused while its files are read for a commit.
         self._freezing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._background = BackgroundTasks()
         self._network_id = functools.cache(lambda name: str(networks.inspect(name)["Id"]))
-        self._disk = Disk(config.state_dir / "containers")
-        self._memory = MemoryFiles(config.run_dir / "files")
-        try:
-            self._hierarchy = cgroups.detect(str(config.cgroup_root))
-        except OSError as error:
-            raise Invalid(f"cgroup_root: {error.strerror}") from error
-        ids = Ids(rng)
-        self._names = Names(rng)
-        self._shim = ShimClient(
-            config.run_dir,
-            self._disk.root,
-            config.cgroup_root,
-            self._on_event,
-            self._on_shim_lost,
-            config.container_open_files,
+        self._names = names = Names(rng)
+        self._shared = shared = self._make_shared(config, images, networks, clock, Ids(rng))
+        self.runtimes, self.events, self.volumes = shared.runtimes, shared.events, shared.volumes
+        self._bundles = bundles = Bundles(shared)
+        self._lifecycle = lifecycle = Lifecycle(
+            shared, bundles=bundles, auto_remove=lambda one: self._removal.remove_after_end(one)
         )
-        self.events = EventBus(clock)
-        ours = (config.state_dir, config.run_dir)
-        self.volumes = Volumes(
-            config.state_dir / "volumes",
-            clock,
-            ids,
-            self.events.publish,
-            lambda name: self.references.volume_users(name),
-            DriverRegistry(config.plugin_dirs, ids, ours, self._background, config.proxies),
-        )
-        self._bundles = Bundles(
-            config=config,
-            disk=self._disk,
-            memory=self._memory,
-            hierarchy=self._hierarchy,
-            find=self.find,
-            runtimes=self.runtimes,
-            users=users,
-        )
-        self._lifecycle = Lifecycle(
-            config=config,
-            disk=self._disk,
-            shim=self._shim,
-            images=images,
-            networks=networks,
-            events=self.events,
-            hierarchy=self._hierarchy,
-            clock=clock,
-            background=self._background,
-            auto_remove=lambda container: self._removal.remove_after_end(container),
-            bundles=self._bundles,
-            volumes=self.volumes,
-        )
+        lifecycle.on_started, lifecycle.on_ended = self._on_started, self._on_ended
         available = capabilities.own()
-        if not self._bundles.device_filter:
+        if not bundles.device_filter:
             available &= ~capabilities.mask(["CAP_MKNOD"])
         self.limits = ResourceLimits(
-            available=available,
-            disk=self._disk,
-            hierarchy=self._hierarchy,
-            bundles=self._bundles,
-            lifecycle=self._lifecycle,
+            shared, available=available, bundles=bundles, lifecycle=lifecycle
         )
-        self._connections = Connections(networks=networks, disk=self._disk, find=self.find)
+        self._connections = Connections(shared)
         self._creation = Creation(
-            available=available,
-            disk=self._disk,
-            images=images,
-            volumes=self.volumes,
-            names=self._names,
-            ids=ids,
-            clock=clock,
-            find=self.find,
-            runtimes=self.runtimes,
-            users=users,
-            connections=self._connections,
-            default_log=options.default(config),
+            shared, available=available, names=names, connections=self._connections
         )
-        self.references: References = References(
-            containers=self._containers, running=self.list, creation=self._creation, images=images
-        )
-        self.statistics = Statistics(
-            find=self.find,
-            running=self.list,
-            hierarchy=self._hierarchy,
-            bundles=self._bundles,
-            clock=clock,
-        )
+        self.references: References = References(shared, creation=self._creation)
+        self.statistics = Statistics(shared, bundles=bundles)
         self.files = Files(
             find=self.find,
-            disk=self._disk,
+            disk=shared.disk,
             images=images,
             volumes=self.volumes,
-            id_mapping=self._bundles.id_mapping,
+            id_mapping=bundles.id_mapping,
         )
-        self.execs = Execs(
-            shim=self._shim, lifecycle=self._lifecycle, bundles=self._bundles, ids=ids
-        )
+        self.execs = Execs(shared, lifecycle=lifecycle, bundles=bundles)
+        background, directory = shared.background, shared.disk.directory
         self._monitors = Monitors(
-            execs=self.execs,
-            clock=clock,
-            background=self._background,
-            publish=self._lifecycle.publish,
+            execs=self.execs, clock=clock, background=background, publish=lifecycle.publish
         )
-        self._logs = Logs(directory=self._disk.directory, clock=clock, follow=self._follow)
-        self.streams = Streams(
-            find=self.find, shim=self._shim, logs=self._logs, lifecycle=self._lifecycle
-        )
+        self._logs = logs = Logs(directory=directory, clock=clock, follow=self._follow)
+        self.streams = Streams(shared, logs=logs, lifecycle=lifecycle)
         self._forwarding = Forwarding(
-            directory=self._disk.directory,
-            logs=self._logs,
-            background=self._background,
-            hostname=config.hostname,
+            directory=directory, logs=logs, background=background, hostname=config.hostname
         )
-        self._lifecycle.on_started = self._on_started
-        self._lifecycle.on_ended = self._on_ended
         self._recovery = Recovery(
-            containers=self._containers,
-            shim=self._shim,
-            lifecycle=self._lifecycle,
-            monitors=self._monitors,
-            logs=self._logs,
-            networks=networks,
-            background=self._background,
-            add_lost=self._add_lost,
+            shared, lifecycle=lifecycle, monitors=self._monitors, logs=logs, add_lost=self._add_lost
         )
         self._removal: Removal = Removal(
-            containers=self._containers,
-            names=self._names,
-            disk=self._disk,
-            memory=self._memory,
-            volumes=self.volumes,
+            shared,
+            names=names,
             references=self.references,
-            lifecycle=self._lifecycle,
-            logs=self._logs,
+            lifecycle=lifecycle,
+            logs=logs,
             forwarding=self._forwarding,
             recovery=self._recovery,
+        )
+
+    def _make_shared(
+        self, config: DaemonConfig, images: Images, networks: Networks, clock: Clock, ids: Ids
+    ) -> Shared:
+        try:
+            hierarchy = cgroups.detect(str(config.cgroup_root))
+        except OSError as error:
+            raise Invalid(f"cgroup_root: {error.strerror}") from error
+        background, events = BackgroundTasks(), EventBus(clock)
+        disk, ours = Disk(config.state_dir / "containers"), (config.state_dir, config.run_dir)
+        return Shared(
+            config=config,
+            clock=clock,
+            ids=ids,
+            containers={},
+            find=self.find,
+            running=self.list,
+            background=background,
+            runtimes=Runtimes(
+                configured=config.runtimes, default=config.runtime, cgroup_root=config.cgroup_root
+            ),
+            users=userns_remap.load(config.userns_remap),
+            disk=disk,
+            memory=MemoryFiles(config.run_dir / "files"),
+            hierarchy=hierarchy,
+            shim=ShimClient(
+                run_dir=config.run_dir,
+                containers=disk.root,
+                cgroup_root=config.cgroup_root,
+                on_event=self._on_event,
+                on_lost=self._on_shim_lost,
+                open_files=config.container_open_files,
+            ),
+            events=events,
+            images=images,
+            networks=networks,
+            volumes=Volumes(
+                root=config.state_dir / "volumes",
+                clock=clock,
+                ids=ids,
+                publish=events.publish,
+                in_use=lambda name: self.references.volume_users(name),
+                plugged=DriverRegistry(config.plugin_dirs, ids, ours, background, config.proxies),
+            ),
         )
 
     async def open(self) -> None:
@@ -254,22 +207,22 @@ class Engine:
         daemon) does not answer, Invalid if `userns_remap` does not work here, and OSError.
         """
         await asyncio.to_thread(self._bundles.apparmor.load)
-        if self._users.ranges[0]:
+        if self._shared.users.ranges[0]:
             await run_in_process(
-                userns_probe.check, str(self._disk.root.parent), *self._users.ranges
+                userns_probe.check, str(self._shared.disk.root.parent), *self._shared.users.ranges
             )
         # A crash during an update may have left this cgroup.
         trial = f"{self._bundles.parent}/{devices.TRIAL}"
-        await asyncio.to_thread(self._hierarchy.remove, trial)
-        for record, state in await asyncio.to_thread(self._disk.load):
+        await asyncio.to_thread(self._shared.hierarchy.remove, trial)
+        for record, state in await asyncio.to_thread(self._shared.disk.load):
             self._add(record, state)
         await self.volumes.open()
         ended = await self._recovery.at_start()
-        await asyncio.to_thread(self._memory.keep, set(self._containers))
+        await asyncio.to_thread(self._shared.memory.keep, set(self._shared.containers))
         await self.volumes.adopt(
-            {c.id: volumes_of(c.record.mounts) for c in self._containers.values() if c.live}
+            {c.id: volumes_of(c.record.mounts) for c in self._shared.containers.values() if c.live}
         )
-        for container in self._containers.values():
+        for container in self._shared.containers.values():
             if container.state != "created":
                 self._forwarding.begin(container)
         for container in ended:
@@ -292,12 +245,12 @@ class Engine:
                 name,
             )
             record = msgspec.structs.replace(record, name=name)
-        container = self._containers[record.id] = Container(record, state)
+        container = self._shared.containers[record.id] = Container(record, state)
         return container
 
     async def _add_lost(self, container_id: str) -> Container:
         """List a container that runs although its directory is missing."""
-        return self._add(await asyncio.to_thread(self._disk.lost, container_id), State())
+        return self._add(await asyncio.to_thread(self._shared.disk.lost, container_id), State())
 
     @property
     def longest_stop_s(self) -> float:
@@ -314,14 +267,14 @@ class Engine:
     async def close(self) -> None:
         """Close all connections and end background work. The containers continue to run."""
         self._closing = True
-        await self._background.close()
-        await self._shim.close()
-        await asyncio.to_thread(self._hierarchy.discard_empty, self._bundles.parent)
+        await self._shared.background.close()
+        await self._shared.shim.close()
+        await asyncio.to_thread(self._shared.hierarchy.discard_empty, self._bundles.parent)
 
     @property
     def shim_pid(self) -> int:
         """The process id of the shim, which is the parent process of all containers."""
-        return self._shim.shim_pid
+        return self._shared.shim.shim_pid
 
     # --- find containers
 
@@ -330,17 +283,19 @@ class Engine:
 
         The oldest container comes first.
         """
-        found = [c for c in self._containers.values() if all or c.live or c.state == "restarting"]
+        found = [
+            c for c in self._shared.containers.values() if all or c.live or c.state == "restarting"
+        ]
         return sorted(found, key=lambda container: container.record.created_at)
 
     def find(self, ref: str) -> Container:
         """Return the container `ref`. Raises NotFound, or Conflict if several containers match."""
-        if ref in self._containers:
-            return self._containers[ref]
-        named = self._containers.get(self._names.find(ref.removeprefix("/")))
+        if ref in self._shared.containers:
+            return self._shared.containers[ref]
+        named = self._shared.containers.get(self._names.find(ref.removeprefix("/")))
         if named is not None:
             return named
-        matches = [c for key, c in self._containers.items() if ref and key.startswith(ref)]
+        matches = [c for key, c in self._shared.containers.items() if ref and key.startswith(ref)]
         if not matches:
             raise NotFound(f"No such container: {ref}")
         if len(matches) > 1:
@@ -351,7 +306,7 @@ class Engine:
         """Return the container in the JSON format of `docker inspect`."""
         container = self.find(ref)
         shown = inspect.inspect(
-            container, self._disk.directory(container.id), self.runtimes.default
+            container, self._shared.disk.directory(container.id), self.runtimes.default
         )
         self._name_networks(shown)
         return shown | {"AppArmorProfile": self._bundles.apparmor.profile(container.host_config)}
@@ -363,7 +318,7 @@ class Engine:
 
     def summary(self, container: Container) -> dict[str, Any]:
         """Return the container's entry in the list of `GET /containers/json`."""
-        shown = inspect.summary(container, self._clock.now())
+        shown = inspect.summary(container, self._shared.clock.now())
         self._name_networks(shown)
         return shown
 
@@ -405,7 +360,7 @@ class Engine:
         begins with "cannot", followed by `action`.
         """
         with disk_errors(action):
-            return await self._background.finish(work, action)
+            return await self._shared.background.finish(work, action)
 
     async def _create(
         self,
@@ -422,7 +377,7 @@ class Engine:
         host = await self.limits.possible(body.host_config)
         body = msgspec.structs.replace(body, host_config=host)
         container = await self._creation.create(body, name, attachments, host_ports, owner, files)
-        self._containers[container.id] = container
+        self._shared.containers[container.id] = container
         self._lifecycle.publish(container, "create")
         return container.id
 
@@ -433,7 +388,7 @@ class Engine:
             if container.removed:
                 raise NotFound(f"No such container: {container.id}")
             points = self._bundles.files_of(container)
-            await asyncio.to_thread(self._memory.write, container.id, points, contents)
+            await asyncio.to_thread(self._shared.memory.write, container.id, points, contents)
 
     async def try_start(self, ref: str) -> None:
         """Raise ShoalError if the start of a task's container would fail. Run nothing in it."""
@@ -475,7 +430,7 @@ class Engine:
         container = self.find(ref)
         self._lifecycle.check_undamaged(container)
         work = self._restart(container, timeout_s, signal)
-        await self._background.finish(work, f"restart {container.name}")
+        await self._shared.background.finish(work, f"restart {container.name}")
 
     async def _restart(
         self, container: Container, timeout_s: float | None, signal: str | None
@@ -538,10 +493,10 @@ class Engine:
                 yield
             finally:
                 container.current.frozen_for_commit = False
-                now = self._containers.get(container.id)
+                now = self._shared.containers.get(container.id)
                 if is_paused_here and now is not None and now.state == "paused":
                     try:
-                        await self._background.finish(
+                        await self._shared.background.finish(
                             self._lifecycle.freezer.unpause(container), "unpause"
                         )
                     except ShoalError:
@@ -570,7 +525,7 @@ class Engine:
 
     async def renew_resolv_confs(self) -> None:
         """Give running containers the machine's present DNS settings."""
-        await self._connections.renew_resolv_confs(list(self._containers.values()))
+        await self._connections.renew_resolv_confs(list(self._shared.containers.values()))
 
     async def disconnect(self, ref: str, network: str) -> None:
         """Disconnect a container from a network. This is also possible while it runs."""
@@ -649,7 +604,7 @@ class Engine:
         if event["event"] == "log":
             self._logs.grown(container_id)
             return
-        container = self._containers.get(container_id)
+        container = self._shared.containers.get(container_id)
         if container is None:
             return
         if event["event"] == "exit":
@@ -664,7 +619,7 @@ class Engine:
         if not container.removed and not self._closing:
             # If the shim process is lost, `Recovery` repeats this request to the next one.
             with contextlib.suppress(Unavailable):
-                await self._shim.request("follow", container=container.id, on=on)
+                await self._shared.shim.request("follow", container=container.id, on=on)
 
     def _on_started(self, container: Container) -> None:
         self._monitors.begin(container)
@@ -672,7 +627,7 @@ class Engine:
         # If a client already followed the log before this start, tell the shim process.
         if container.id in self._logs.followed():
             work = self._logs.follow_again(container)
-            self._background.start(work, f"follow {container.name}")
+            self._shared.background.start(work, f"follow {container.name}")
 
     def _on_ended(self, container: Container) -> None:
         self._monitors.end(container)
@@ -681,6 +636,8 @@ class Engine:
 
     def _on_shim_lost(self) -> None:
         if not self._closing:
-            self._background.start(self._recovery.after_loss(), "shim recovery")
+            self._shared.background.start(self._recovery.after_loss(), "shim recovery")
             for entry in self.execs.running():
-                self._background.start(self.execs.watch_orphan(entry), f"exec {entry.id[:12]}")
+                self._shared.background.start(
+                    self.execs.watch_orphan(entry), f"exec {entry.id[:12]}"
+                )

@@ -10,15 +10,15 @@ import msgspec
 
 from common.errors import Conflict, Invalid, NotFound
 from common.fd_ready import ready
-from common.ids import Ids
 from common.model.base import Model
 from worker.engine.bundle import Bundles
 from worker.engine.config import container_settings, oci_spec
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.model.container import Container
+from worker.engine.shared import Shared
 from worker.engine.stdio import Pipes
 from worker.runtime import syscalls
-from worker.runtime.shim_client import ShimClient, ShimError
+from worker.runtime.shim_client import ShimError
 
 _KEPT = 200  # number of ended processes that can still be inspected
 # Exit codes as in Docker: the program was not found, or there was another error.
@@ -67,13 +67,10 @@ class Exec:
 
 
 class Execs:
-    def __init__(
-        self, *, shim: ShimClient, lifecycle: Lifecycle, bundles: Bundles, ids: Ids
-    ) -> None:
-        self._shim = shim
+    def __init__(self, shared: Shared, *, lifecycle: Lifecycle, bundles: Bundles) -> None:
+        self._shared = shared
         self._lifecycle = lifecycle
         self._bundles = bundles
-        self._ids = ids
         self._execs: dict[str, Exec] = {}
 
     def create(self, container: Container, config: ExecConfig, visible: bool = True) -> str:
@@ -89,7 +86,7 @@ class Execs:
         if not config.cmd:
             raise Invalid("No exec command specified")
         self._drop_old()
-        entry = Exec(self._ids.hex(64), container, config)
+        entry = Exec(self._shared.ids.hex(64), container, config)
         self._execs[entry.id] = entry
         if visible:
             container.exec_ids.append(entry.id)
@@ -197,7 +194,7 @@ class Execs:
         own = msgspec.structs.replace(container.config, user=config.user or container.config.user)
         # Call `seccomp` in a thread, because it may write the filter to a file.
         seccomp = await asyncio.to_thread(self._bundles.seccomp, container, config.privileged)
-        answer = await self._shim.request(
+        answer = await self._shared.shim.request(
             "exec",
             fds,
             container=container.id,
@@ -303,7 +300,9 @@ class Execs:
     async def _kill(self, exec_id: str) -> None:
         entry = self.find(exec_id)
         try:
-            await self._shim.request("signal", container=entry.container.id, exec=exec_id, signal=9)
+            await self._shared.shim.request(
+                "signal", container=entry.container.id, exec=exec_id, signal=9
+            )
         except ShimError:
             return
 

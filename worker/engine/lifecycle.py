@@ -19,26 +19,19 @@ from typing import Any
 
 import msgspec
 
-from common.clock import Clock
-from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, ShoalError, Unavailable
 from worker import signals
-from worker.background_tasks import BackgroundTasks
 from worker.engine import restart_policy, start_sync, trial_start
 from worker.engine.bundle import Bundles
 from worker.engine.config import (
     oci_spec,
     oom,
 )
-from worker.engine.events import EventBus
 from worker.engine.freezer import Freezer
 from worker.engine.model.container import Container, images_of, volumes_of
-from worker.engine.model.container_store import Disk
-from worker.engine.model.interfaces import Images, Networks
+from worker.engine.shared import Shared
 from worker.network.model import Sandbox, SandboxSpec
-from worker.runtime.cgroups import Hierarchy
-from worker.runtime.shim_client import ShimClient, ShimError
-from worker.volumes.volume_service import Volumes
+from worker.runtime.shim_client import ShimError
 
 # The shim (the process that starts containers and outlives the daemon) may take this many seconds
 # for a start. A shorter timeout would make a busy machine even busier, because the container would
@@ -60,36 +53,14 @@ class Lifecycle:
     """
 
     def __init__(
-        self,
-        *,
-        config: DaemonConfig,
-        disk: Disk,
-        shim: ShimClient,
-        images: Images,
-        networks: Networks,
-        events: EventBus,
-        hierarchy: Hierarchy,
-        clock: Clock,
-        background: BackgroundTasks,
-        auto_remove: Callable[[Container], Any],
-        bundles: Bundles,
-        volumes: Volumes,
+        self, shared: Shared, *, auto_remove: Callable[[Container], Any], bundles: Bundles
     ) -> None:
         self._bundles = bundles
-        self._volumes = volumes
-        self._config = config
-        self._disk = disk
-        self._shim = shim
-        self._images = images
-        self._networks = networks
-        self._events = events
-        self._hierarchy = hierarchy
-        self._clock = clock
-        self._background = background
+        self._shared = shared
         self.freezer = Freezer(
-            hierarchy=hierarchy,
+            hierarchy=shared.hierarchy,
             bundles=bundles,
-            background=background,
+            background=shared.background,
             save=self.save,
             publish=self.publish,
         )
@@ -114,7 +85,7 @@ class Lifecycle:
         """
         executed = asyncio.get_running_loop().create_future()
         work = self._start_locked(container, lambda: executed.set_result(None))
-        await self._background.finish(work, f"start {container.name}", executed)
+        await self._shared.background.finish(work, f"start {container.name}", executed)
 
     async def _start_locked(self, container: Container, executed: Callable[[], None]) -> None:
         async with container.lock:
@@ -149,18 +120,18 @@ class Lifecycle:
         self.check_undamaged(container)
         ports = trial_start.contested_ports(container, others)
         spec = _sandbox_spec(container)
-        await self._networks.try_sandbox(msgspec.structs.replace(spec, host_ports=ports))
-        layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
+        await self._shared.networks.try_sandbox(msgspec.structs.replace(spec, host_ports=ports))
+        layers = {id: self._shared.images.lower_dirs(id) for id in images_of(container.record)}
         configuration = await asyncio.to_thread(self._bundles.configuration, container, layers, {})
         limits = configuration["linux"]["resources"]
         await asyncio.to_thread(
-            trial_start.try_limits, self._hierarchy, self._bundles.parent, limits
+            trial_start.try_limits, self._shared.hierarchy, self._bundles.parent, limits
         )
         volumes = set(volumes_of(container.record.mounts))
-        shared = set(filter(self._volumes.can_share, volumes))
+        shared = set(filter(self._shared.volumes.can_share, volumes))
         remapped = bool(self._bundles.userns(container))
         unknown = trial_start.unknown_targets(container, volumes - shared, remapped=remapped)
-        async with self._volumes.held(sorted(shared), f"trial of {container.id}"):
+        async with self._shared.volumes.held(sorted(shared), f"trial of {container.id}"):
             await trial_start.try_process(configuration, unknown)
 
     def check_undamaged(self, container: Container) -> None:
@@ -174,12 +145,12 @@ class Lifecycle:
         try:
             donors = self._bundles.donors(container)
             begin = partial(self._begin, container, donors)
-            await self._volumes.hold(volumes_of(container.record.mounts), container.id)
+            await self._shared.volumes.hold(volumes_of(container.record.mounts), container.id)
             if "network" in donors:
-                await self._networks.share(donors["network"].id)
+                await self._shared.networks.share(donors["network"].id)
                 answer = await begin(None)
             else:
-                connect = partial(self._networks.open_sandbox, _sandbox_spec(container))
+                connect = partial(self._shared.networks.open_sandbox, _sandbox_spec(container))
                 answer = await start_sync.start(connect, begin)
         except (ShoalError, OSError) as error:
             await self._start_failed(container, error)
@@ -204,17 +175,17 @@ class Lifecycle:
         the new process waits at the pipe `waiting`.
         """
         container.sandbox = sandbox
-        layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
+        layers = {id: self._shared.images.lower_dirs(id) for id in images_of(container.record)}
         await asyncio.to_thread(self._bundles.write_files, container, layers, donors)
         asked()
         fds = (waiting,) if waiting >= 0 else ()
-        return await self._shim.request("start", fds, _START_S, container=container.id)
+        return await self._shared.shim.request("start", fds, _START_S, container=container.id)
 
     async def _start_failed(self, container: Container, error: Exception) -> None:
         # An error without an exit code means that the shim process has refused the request. The
         # container may still run from an earlier start.
         refused = isinstance(error, ShimError) and not error.code
-        if (refused or isinstance(error, Unavailable)) and self._shim.connected:
+        if (refused or isinstance(error, Unavailable)) and self._shared.shim.connected:
             await self.end_late_start(container)
         await self._release_resources(container)
         current = container.current
@@ -226,7 +197,7 @@ class Lifecycle:
         self.on_ended(container)
         container.wake_waiters()
         if container.host_config.auto_remove and container.state in ("created", "exited"):
-            self._background.start(self.auto_remove(container), f"remove {container.name}")
+            self._shared.background.start(self.auto_remove(container), f"remove {container.name}")
         if isinstance(error, ShimError):
             text = f"failed to start container {container.name}: {error}"
             if refused:
@@ -245,14 +216,14 @@ class Lifecycle:
         # After an error, the container does not run any more, or the shim process is lost.
         with contextlib.suppress(ShimError, Unavailable):
             for _ in range(round(_KILL_S / _KILL_CHECK_S)):
-                await self._shim.request("signal", container=container.id, signal=9)
+                await self._shared.shim.request("signal", container=container.id, signal=9)
                 await asyncio.sleep(_KILL_CHECK_S)
 
     def record_start(self, container: Container, answer: dict[str, Any]) -> None:
         """Record that a container runs, as the shim process has reported."""
         current = container.current
         current.status, current.pid = "running", answer["pid"]
-        current.started_at = moment(answer["started_ns"]) or self._clock.now()
+        current.started_at = moment(answer["started_ns"]) or self._shared.clock.now()
         current.exit_code, current.oom_killed, current.error = 0, False, ""
         container.wake_waiters()
 
@@ -260,7 +231,7 @@ class Lifecycle:
 
     def ended(self, container: Container, event: dict[str, Any]) -> None:
         """Handle the end of a container's first process, as reported by the shim process."""
-        self._background.start(self._ended(container, event), f"end of {container.name}")
+        self._shared.background.start(self._ended(container, event), f"end of {container.name}")
 
     async def _ended(self, container: Container, event: dict[str, Any]) -> None:
         async with container.lock:
@@ -269,7 +240,9 @@ class Lifecycle:
                 return
             await self.record_end(container, event)
             if container.host_config.auto_remove and not container.restarted_by_user:
-                self._background.start(self.auto_remove(container), f"remove {container.name}")
+                self._shared.background.start(
+                    self.auto_remove(container), f"remove {container.name}"
+                )
                 return
             self.plan_restart(container)
 
@@ -289,7 +262,7 @@ class Lifecycle:
         current.oom_killed = bool(event.get("oom"))
         if current.oom_killed and current.exit_code and not current.error:
             current.error = oom.reason(event)
-        current.finished_at = moment(event.get("finished_ns") or 0) or self._clock.now()
+        current.finished_at = moment(event.get("finished_ns") or 0) or self._shared.clock.now()
         wait = self._restart_delay(container)
         if wait is not None:
             current.status = "restarting"
@@ -297,7 +270,7 @@ class Lifecycle:
         self.publish(container, "die", {"exitCode": str(current.exit_code)})
         await self.save(container)
         with contextlib.suppress(Unavailable, ShimError):
-            await self._shim.request("forget", container=container.id)
+            await self._shared.shim.request("forget", container=container.id)
         container.exits += 1
         container.wake_waiters()
         await self._release_resources(container)
@@ -308,11 +281,11 @@ class Lifecycle:
         Errors are only logged, so that the container can be started again.
         """
         try:
-            await self._networks.close_sandbox(container.id)
+            await self._shared.networks.close_sandbox(container.id)
         except ShoalError as error:
             _log.error("container %s: %s", container.name, error)
         container.sandbox = None
-        await self._volumes.release(volumes_of(container.record.mounts), container.id)
+        await self._shared.volumes.release(volumes_of(container.record.mounts), container.id)
 
     def _restart_delay(self, container: Container) -> float | None:
         """Return and store the seconds until the next start, or None if there is no restart."""
@@ -335,7 +308,7 @@ class Lifecycle:
         """Start the container again after its restart delay, if its restart policy says so."""
         if container.state == "restarting" and container.id not in self._restarts:
             work = self._restart_later(container, self._delays.get(container.id, 0.1))
-            task = self._background.start(work, f"restart {container.name}")
+            task = self._shared.background.start(work, f"restart {container.name}")
             self._restarts[container.id] = task
 
     async def _restart_later(self, container: Container, seconds: float) -> None:
@@ -391,7 +364,7 @@ class Lifecycle:
         """
         number = signals.number(signal or container.config.stop_signal or "SIGTERM")
         work = self._stop(container, timeout_s, number)
-        await self._background.finish(work, f"stop {container.name}")
+        await self._shared.background.finish(work, f"stop {container.name}")
 
     async def _stop(self, container: Container, timeout_s: float | None, number: int) -> None:
         if not container.live:
@@ -444,7 +417,7 @@ class Lifecycle:
     def _grace(self, container: Container, timeout_s: float | None) -> float | None:
         if timeout_s is None:
             own = container.config.stop_timeout
-            timeout_s = self._config.stop_grace_s if own is None else float(own)
+            timeout_s = self._shared.config.stop_grace_s if own is None else float(own)
         return None if timeout_s < 0 else timeout_s
 
     async def _ends(self, container: Container, seen: int, seconds: float | None) -> bool:
@@ -474,7 +447,7 @@ class Lifecycle:
         if number in (9, stop_signal):
             container.current.manually_stopped = True
         if number == 9:
-            await self._background.finish(
+            await self._shared.background.finish(
                 self._kill(container, container.exits), f"kill {container.name}"
             )
         else:
@@ -482,7 +455,7 @@ class Lifecycle:
 
     async def _signal(self, container: Container, number: int) -> None:
         try:
-            await self._shim.request("signal", container=container.id, signal=number)
+            await self._shared.shim.request("signal", container=container.id, signal=number)
         except ShimError:  # the container has just ended
             return
         self.publish(container, "kill", {"signal": str(number)})
@@ -495,8 +468,8 @@ class Lifecycle:
         The caller holds the container's lock.
         """
         with contextlib.suppress(ShimError):
-            await self._shim.request("forget", container=container.id, removed=True)
-        await self._networks.close_sandbox(container.id)
+            await self._shared.shim.request("forget", container=container.id, removed=True)
+        await self._shared.networks.close_sandbox(container.id)
         container.sandbox = None
         self._delays.pop(container.id, None)
 
@@ -506,7 +479,7 @@ class Lifecycle:
         async with container.saving:  # with this lock, the newest state is written last
             try:
                 copy = msgspec.structs.replace(container.current)
-                await asyncio.to_thread(self._disk.save_state, container.id, copy)
+                await asyncio.to_thread(self._shared.disk.save_state, container.id, copy)
             except OSError as error:
                 _log.error("cannot write the state of container %s: %s", container.name, error)
 
@@ -519,16 +492,16 @@ class Lifecycle:
             "name": container.name,
             **(extra or {}),
         }
-        self._events.publish("container", action, container.id, attributes)
+        self._shared.events.publish("container", action, container.id, attributes)
 
     async def close_strays(self, live: set[str]) -> None:
         """Close all network sandboxes, except those of the containers with the ids `live`.
 
         Errors are only logged, so that the daemon can start.
         """
-        for sandbox_id in set(self._networks.sandboxes()) - live:
+        for sandbox_id in set(self._shared.networks.sandboxes()) - live:
             try:
-                await self._networks.close_sandbox(sandbox_id)
+                await self._shared.networks.close_sandbox(sandbox_id)
             except ShoalError as error:
                 _log.error("container %s: %s", sandbox_id[:12], error)
 

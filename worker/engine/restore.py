@@ -12,17 +12,16 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from common.errors import ShoalError, Unavailable
-from worker.background_tasks import BackgroundTasks
 from worker.engine import restart_policy
 from worker.engine.config import namespaces
 from worker.engine.health import Monitors
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.logs.logs import Logs
 from worker.engine.model.container import Container
-from worker.engine.model.interfaces import Networks
 from worker.engine.network_connections import note_networks
+from worker.engine.shared import Shared
 from worker.engine.slots import Slots
-from worker.runtime.shim_client import ShimClient, ShimError
+from worker.runtime.shim_client import ShimError
 
 _RETRY_S = 0.2
 # When many containers start, a slow one delays the others for at most this many seconds.
@@ -35,27 +34,21 @@ class Recovery:
 
     def __init__(
         self,
+        shared: Shared,
         *,
-        containers: dict[str, Container],
-        shim: ShimClient,
         lifecycle: Lifecycle,
         monitors: Monitors,
         logs: Logs,
-        networks: Networks,
-        background: BackgroundTasks,
         add_lost: Callable[[str], Awaitable[Container]],
     ) -> None:
         """Prepare the recovery.
 
         `add_lost` adds a container that runs, but is missing in `containers`.
         """
-        self._containers = containers
-        self._shim = shim
+        self._shared = shared
         self._lifecycle = lifecycle
         self._monitors = monitors
         self._logs = logs
-        self._networks = networks
-        self._background = background
         self._add_lost = add_lost
         self._found: dict[str, dict[str, Any]] = {}
         # Ids of containers whose end was reported after the shim process was asked for its list.
@@ -85,18 +78,18 @@ class Recovery:
 
         Returns the ended containers that have `--rm`, which the caller removes.
         """
-        await self._shim.open()
+        await self._shared.shim.open()
         await self._sync()
         await self._lifecycle.freezer.thaw(
-            c for c in self._containers.values() if c.state == "running"
+            c for c in self._shared.containers.values() if c.state == "running"
         )
-        for container in self._containers.values():
+        for container in self._shared.containers.values():
             if container.state == "restarting":  # the restart timer ended with the old daemon
                 container.current.status = "exited"
-        live = {container.id for container in self._containers.values() if container.live}
+        live = {container.id for container in self._shared.containers.values() if container.live}
         await self._lifecycle.close_strays(live)
         gone = []
-        for container in self._containers.values():
+        for container in self._shared.containers.values():
             if container.live or container.state == "created":
                 continue
             if container.host_config.auto_remove:
@@ -117,7 +110,7 @@ class Recovery:
                 container.current.status = "restarting"
                 container.current.manually_stopped = False
                 container.current.restart_count = 0
-            task = self._background.start(self._start(container), f"start {container.name}")
+            task = self._shared.background.start(self._start(container), f"start {container.name}")
             self._starting[container.id] = task
 
     async def _start(self, container: Container) -> None:
@@ -142,28 +135,28 @@ class Recovery:
         _log.warning("the container shim ended; starting another")
         while True:
             try:
-                await self._shim.open()
+                await self._shared.shim.open()
                 await self._sync()
             except (Unavailable, ShimError) as error:
                 _log.error("%s", error)
                 await asyncio.sleep(_RETRY_S)
             else:
                 # The shim process may have been lost since its last answer.
-                if self._shim.connected:
+                if self._shared.shim.connected:
                     break
-        for container in self._containers.values():
+        for container in self._shared.containers.values():
             if container.host_config.auto_remove and container.state == "exited":
                 work = self._lifecycle.auto_remove(container)
-                self._background.start(work, f"remove {container.name}")
+                self._shared.background.start(work, f"remove {container.name}")
             self._lifecycle.plan_restart(container)
 
     async def _sync(self) -> None:
         self._found, self._ended = {}, set()
-        pids = {container.id: container.pid for container in self._containers.values()}
-        await self._shim.request("list")
+        pids = {container.id: container.pid for container in self._shared.containers.values()}
+        await self._shared.shim.request("list")
         found = self._found
-        sandboxes = self._networks.sandboxes()
-        known = dict(self._containers)
+        sandboxes = self._shared.networks.sandboxes()
+        known = dict(self._shared.containers)
         for container_id in set(found) - set(known):
             leaving = container_id in self._removed or container_id.startswith(".")
             if found[container_id]["running"] and not leaving:
@@ -210,7 +203,7 @@ class Recovery:
             except ShoalError as error:
                 _log.warning("cannot resume container %s: %s", container.name, error)
         if container.id in self._logs.followed():
-            await self._shim.request("follow", container=container.id, on=True)
+            await self._shared.shim.request("follow", container=container.id, on=True)
             self._logs.grown(container.id)
         if not container.health:
             self._monitors.begin(container)
@@ -220,5 +213,5 @@ class Recovery:
         with contextlib.suppress(ShimError):
             if report["running"]:
                 _log.warning("container %s was being removed; ending it", container_id[:12])
-                await self._shim.request("signal", container=container_id, signal=9)
-            await self._shim.request("forget", container=container_id)
+                await self._shared.shim.request("signal", container=container_id, signal=9)
+            await self._shared.shim.request("forget", container=container_id)

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 
 from common.errors import Conflict, NotSupported
@@ -13,9 +13,10 @@ from worker.engine.logs.logs import ALL, Batches, LogLine, LogQuery, Logs, each
 from worker.engine.model.container import (
     Container,
 )
+from worker.engine.shared import Shared
 from worker.engine.stdio import Attachment as Attached
 from worker.engine.stdio import NullStdio
-from worker.runtime.shim_client import ShimClient, ShimError
+from worker.runtime.shim_client import ShimError
 
 # After a container's last output, wait at most this many seconds until its end is recorded.
 _END_S = 2.0
@@ -24,16 +25,8 @@ _END_S = 2.0
 class Streams:
     """Serves `docker logs` and `docker attach`. `ref` is a container's id or name."""
 
-    def __init__(
-        self,
-        *,
-        find: Callable[[str], Container],
-        shim: ShimClient,
-        logs: Logs,
-        lifecycle: Lifecycle,
-    ) -> None:
-        self._find = find
-        self._shim = shim
+    def __init__(self, shared: Shared, *, logs: Logs, lifecycle: Lifecycle) -> None:
+        self._shared = shared
         self._logs = logs
         self._lifecycle = lifecycle
 
@@ -43,7 +36,7 @@ class Streams:
 
     def log_batches(self, ref: str, query: LogQuery = ALL) -> Batches:
         """Yield the log lines of a container in batches. For long logs, `logs` is much slower."""
-        container = self._find(ref)
+        container = self._shared.find(ref)
         if not options.readable(container.host_config.log_config):
             raise NotSupported("configured logging driver does not support reading")
         return self._logs.batches(container, query)
@@ -61,7 +54,7 @@ class Streams:
 
         The output ends when the container ends.
         """
-        container = self._find(ref)
+        container = self._shared.find(ref)
         if container.state == "paused":
             raise Conflict(f"container {container.name} is paused, unpause it first")
         before: tuple[tuple[int, bytes], ...] = ()
@@ -74,7 +67,7 @@ class Streams:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with theirs:
-                await self._shim.request(
+                await self._shared.shim.request(
                     "attach",
                     (theirs.fileno(),),
                     container=container.id,
@@ -100,10 +93,12 @@ class Streams:
                     pass
 
     async def resize(self, ref: str, rows: int, columns: int) -> None:
-        container = self._find(ref)
+        container = self._shared.find(ref)
         if not container.live:
             raise Conflict(f"container {container.name} is not running")
         try:
-            await self._shim.request("resize", container=container.id, rows=rows, columns=columns)
+            await self._shared.shim.request(
+                "resize", container=container.id, rows=rows, columns=columns
+            )
         except ShimError:  # the container has just ended
             return

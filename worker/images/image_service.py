@@ -586,13 +586,16 @@ class Images:
                     self._store.put_blob(step.config.encode())
                     log.warning(
                         "restored the configuration of image %s from the build cache: nothing is "
-                        "missing", self._name(record),
-                    )  # fmt: skip
+                        "missing",
+                        self._name(record),
+                    )
                 return details(step.config.encode(), record.id)
             log.warning(
                 "cannot read the configuration of image %s (%s); %s",
-                self._name(record), error, _AGAIN,
-            )  # fmt: skip
+                self._name(record),
+                error,
+                _AGAIN,
+            )
             self._unread.add(record.id)
             layers = [layer.diff_id for layer in record.layers]
             return details(json.dumps({"rootfs": {"diff_ids": layers}}).encode(), record.id)

@@ -65,8 +65,10 @@ class Connection:
         if not self._is_away:
             _log.warning(
                 "log of %s: cannot send to %s: %s; the lines wait on this node until it works",
-                self._name, self._endpoint, describe(error),
-            )  # fmt: skip
+                self._name,
+                self._endpoint,
+                describe(error),
+            )
         self._is_away = True
         self._successes = 0
         await asyncio.sleep(self._backoff.next_s())

@@ -90,9 +90,11 @@ def endpoint(option: str, text: str, schemes: tuple[str, ...], port: int = 0) ->
     except ValueError as error:
         raise wrong from error
     local = found.scheme.startswith("unix")
-    right = (found.path.startswith("/") and not found.host) if local else (
-        found.host and found.port and not found.path
-    )  # fmt: skip
+    right = (
+        (found.path.startswith("/") and not found.host)
+        if local
+        else (found.host and found.port and not found.path)
+    )
     if found.scheme not in schemes or not right or parts.query or parts.username is not None:
         raise wrong
     return Endpoint(found.scheme, path=found.path) if local else found

@@ -361,8 +361,10 @@ class Volumes:
                 if as_is:
                     _log.warning(
                         "volume %s exists with the options %s, so the options %s are ignored",
-                        name, known.options, given,
-                    )  # fmt: skip
+                        name,
+                        known.options,
+                        given,
+                    )
                 else:
                     raise Conflict(
                         f"volume {name} exists with other options: remove it, or leave the options "

@@ -483,9 +483,14 @@ async def complaint(response: aiohttp.ClientResponse) -> tuple[str, str]:
         first = (body.get("errors") or [{"message": body["details"]}])[0]  # as Docker Hub does
         return str(first.get("code", "")), str(first.get("message", ""))[:200]
     except (
-        msgspec.DecodeError, UnicodeDecodeError, RecursionError, ShoalError, LookupError, TypeError,
+        msgspec.DecodeError,
+        UnicodeDecodeError,
+        RecursionError,
+        ShoalError,
+        LookupError,
+        TypeError,
         AttributeError,
-    ):  # fmt: skip
+    ):
         return "", ""
 
 

@@ -112,8 +112,12 @@ class BuildCache:
         log.error(
             "%d files of the build cache are damaged; they were put aside in %s as %s%s%s. Builds "
             "do these steps again: you can remove the damaged files",
-            len(keys), self._directory, keys[0], stored.DAMAGED, ", …" if keys[1:] else "",
-        )  # fmt: skip
+            len(keys),
+            self._directory,
+            keys[0],
+            stored.DAMAGED,
+            ", …" if keys[1:] else "",
+        )
 
     def _read_again(self, known: Step) -> Step | None:
         """Return a step with its configuration, or None if it cannot be read.

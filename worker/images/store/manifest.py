@@ -157,8 +157,10 @@ def parse(data: bytes, what: str) -> Manifest | Index:
     try:
         head: dict[str, Any] = msgspec.json.decode(data, type=dict[str, Any])
         if head.get("schemaVersion") != 2:
-            raise Invalid(f"{what} has a manifest of schema {head.get('schemaVersion')}; push it "
-                          "again with a newer client, which makes schema 2")  # fmt: skip
+            raise Invalid(
+                f"{what} has a manifest of schema {head.get('schemaVersion')}; push it "
+                "again with a newer client, which makes schema 2"
+            )
         if "manifests" in head:
             index = go_json_reader.convert(head, Index)
             if len(index.manifests) > MAX_MANIFESTS:

@@ -180,9 +180,12 @@ def plain_tar(pieces: ChunkReader) -> tarfile.TarFile:
     """Open an uncompressed archive, which can be read only once."""
     tar: tarfile.TarFile = tarfile.open(  # noqa: SIM115
         fileobj=pieces,  # type: ignore[call-overload]
-        mode="r|", bufsize=_CHUNK, tarinfo=SafeTarInfo,
-        encoding="utf-8", errors="surrogateescape",
-    )  # fmt: skip
+        mode="r|",
+        bufsize=_CHUNK,
+        tarinfo=SafeTarInfo,
+        encoding="utf-8",
+        errors="surrogateescape",
+    )
     return tar
 
 

@@ -68,7 +68,15 @@ def parse(data: bytes) -> Query:
         raise Malformed(f"class {klass}", identity, NOTIMP)
     name = ".".join(labels).lower()
     size, version = _edns(data, end + 4) if additional else (0, 0)
-    return Query(identity, flags, name, kind, data[12 : end + 4], size, version)
+    return Query(
+        identity=identity,
+        flags=flags,
+        name=name,
+        kind=kind,
+        question=data[12 : end + 4],
+        udp_size=size,
+        edns=version,
+    )
 
 
 def _labels(data: bytes, offset: int, identity: int) -> tuple[list[str], int]:

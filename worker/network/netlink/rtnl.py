@@ -628,13 +628,13 @@ def parse_link(message: Message) -> Link:
     _, _, index, flags, _ = _IFINFO.unpack_from(message.body)
     found = parse(message.body, _IFINFO.size)
     return Link(
-        index,
-        untext(found.get(_LINK_NAME, b"")),
-        mac_text(found.get(_LINK_ADDRESS, b"")),
-        _number(found.get(_LINK_MTU)),
-        untext(found.get(_LINK_ALIAS, b"")),
-        bool(flags & _UP),
-        untext(parse(found.get(_LINK_INFO, b"")).get(_INFO_KIND, b"")),
+        index=index,
+        name=untext(found.get(_LINK_NAME, b"")),
+        mac=mac_text(found.get(_LINK_ADDRESS, b"")),
+        mtu=_number(found.get(_LINK_MTU)),
+        alias=untext(found.get(_LINK_ALIAS, b"")),
+        up=bool(flags & _UP),
+        kind=untext(parse(found.get(_LINK_INFO, b"")).get(_INFO_KIND, b"")),
     )
 
 

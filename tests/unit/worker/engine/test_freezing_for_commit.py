@@ -36,9 +36,10 @@ async def test_a_pause_by_a_user_outlasts_a_commit(by_user: bool, afterwards: st
     engine: Any = SimpleNamespace(
         find=lambda _: container,
         _freezing={},
-        _containers={"c": container},
         _lifecycle=SimpleNamespace(freezer=FakeFreezer(by_user)),
-        _background=SimpleNamespace(finish=finish),
+        _shared=SimpleNamespace(
+            containers={"c": container}, background=SimpleNamespace(finish=finish)
+        ),
     )
     async with Engine.frozen(engine, "c"):
         assert container.state == "paused"

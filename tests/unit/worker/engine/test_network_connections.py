@@ -1,6 +1,7 @@
 """Tests the networks of plain containers, and their records after a crash."""
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -56,7 +57,8 @@ def connections(tmp_path: Path, *known: Container, in_cluster: bool = False) -> 
     disk = Disk(tmp_path / "containers")
     for one in known:
         disk.create(one.record)
-    return Connections(networks=cast(Any, Networks(in_cluster=in_cluster)), disk=disk, find=find)
+    networks = Networks(in_cluster=in_cluster)
+    return Connections(cast(Any, SimpleNamespace(networks=networks, disk=disk, find=find)))
 
 
 def test_endpoint_settings_are_stored_in_the_attachment(tmp_path: Path) -> None:
