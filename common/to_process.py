@@ -20,6 +20,7 @@ import msgspec
 
 from common.asyncio_tasks import run_in_own_thread
 from common.errors import Invalid, Unavailable
+from common.programs import memory_file
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -81,18 +82,20 @@ class _Child:
 
     def run(self, data: bytes) -> tuple[int, bytes, bytes]:
         """Run the process with the input `data`. Return its exit code, stdout and stderr."""
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", __name__, self._what],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            env={**os.environ, "PYTHONPATH": str(_ROOT)},
-        )
-        with self._process as process:
-            if self._ended:
-                process.kill()
-            out, trouble = process.communicate(data)
-        return process.returncode, out, trouble
+        with memory_file(data) as given, memory_file() as trouble:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", __name__, self._what],
+                stdin=given,
+                stdout=subprocess.PIPE,
+                stderr=trouble,
+                env={**os.environ, "PYTHONPATH": str(_ROOT)},
+            )
+            with self._process as process:
+                if self._ended:
+                    process.kill()
+                out, _ = process.communicate()
+            trouble.seek(0)
+            return process.returncode, out, trouble.read()
 
     def end(self) -> None:
         """Kill the process if it still runs, so that `run` returns.

@@ -10,6 +10,8 @@ import socket
 import subprocess
 from pathlib import Path
 
+from common import programs
+
 _RUNS = Path(
     "/run/systemd/system"
 )  # this directory exists if systemd runs this machine: sd_booted(3)
@@ -84,7 +86,7 @@ def machine_stops(runs: Path = _RUNS) -> bool:
         return False
     command = ("systemctl", "show", "--property=ActiveState,Job", "shutdown.target")
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=_ASK_S, check=False)
+        done = programs.run_text(command, _ASK_S)
     except (OSError, subprocess.TimeoutExpired):
         return False
     found = dict(line.split("=", 1) for line in done.stdout.splitlines() if "=" in line)

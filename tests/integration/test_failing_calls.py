@@ -19,14 +19,17 @@ CASES = """
 create: ENOSPC+ at daemon mkdir state/containers/*/upper #1
 create: ENOSPC at daemon create state/volumes/*/pending #1
 create: short at daemon write state/containers/*/.container.json.new #1
-start: EIO at keeper mknod state/containers/*/stderr.fifo #1
-start: EMFILE at keeper open /proc/*/stat #1
+create: EMFILE+ at daemon open state/volumes/v/_data #2
+start: ENOSPC at shim write state/containers/*/container.log #1
+start: EIO at shim mknod state/containers/*/stderr.fifo #1
+start: EMFILE at shim open /proc/*/stat #1
 exec: EMFILE at daemon open /dev/null #1
 logs: EIO at daemon stat state/containers/*/container.log.* #3
 commit: EMFILE+ at daemon create state/images/.index.json.copy.new #1
 commit: ENOSPC at daemon write state/images/ingest/.*-* #2
 pull: EIO at daemon sync state/images #1
 pull: cancel at daemon rename state/images/.index.json.new #1
+network-remove: EMFILE at daemon pipe #2
 remove: kill at daemon rename state/containers/* #1
 """
 

@@ -8,6 +8,7 @@ import logging
 import subprocess
 from pathlib import Path
 
+from common import programs
 from common.errors import Invalid, NotSupported
 from common.model.container import HostConfig
 from worker.engine.config import container_settings
@@ -82,9 +83,7 @@ class AppArmor:
         command = ["apparmor_parser", "--replace", "--skip-cache"]
         text = f"abi <{_ABI}>,\n{_TEXT}" if self._abi.exists() else _TEXT
         try:
-            done = subprocess.run(
-                command, input=text, text=True, capture_output=True, timeout=_LOAD_S, check=False
-            )
+            done = programs.run_text(command, _LOAD_S, text)
             problem = done.stderr.strip() if done.returncode else ""
         except (OSError, subprocess.TimeoutExpired) as error:
             problem = str(error)

@@ -11,6 +11,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from common import programs
 from common.errors import Invalid, NotSupported
 from worker.engine.inspect import time
 from worker.runtime.cgroups import Hierarchy, Usage
@@ -137,13 +138,7 @@ def ps(hierarchy: Hierarchy, cgroup: str, arguments: str) -> dict[str, Any]:
         raise Invalid(f"ps_args = {arguments[:80]!r}: {error}") from error
     own = {str(pid) for pid in hierarchy.pids(cgroup)}
     try:
-        done = subprocess.run(
-            ["ps", *words],
-            capture_output=True,
-            timeout=_PS_S,
-            check=False,
-            stdin=subprocess.DEVNULL,
-        )
+        done = programs.run(["ps", *words], _PS_S)
     except FileNotFoundError:
         raise NotSupported("the machine has no ps; leave the arguments out") from None
     except subprocess.TimeoutExpired:

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from common import programs
 from common.asyncio_tasks import run_in_own_thread
 from common.errors import Invalid, describe
 from worker.engine.config import devices
@@ -79,15 +80,10 @@ async def try_process(configuration: dict[str, Any], unknown: list[str]) -> None
     command = [sys.executable, "-I", "-S", "-X", "utf8", "-c", _PROGRAM, _ROOT]
     question = msgspec.json.encode((configuration, unknown))
 
-    def run() -> subprocess.CompletedProcess[bytes]:
-        return subprocess.run(
-            command, input=question, capture_output=True, timeout=LIMIT_S, check=False
-        )
-
     try:
         # A process that waits for a file server does not end even if it is killed.
         async with asyncio.timeout(LIMIT_S + 1):
-            done = await run_in_own_thread(run)
+            done = await run_in_own_thread(lambda: programs.run(command, LIMIT_S, question))
     except (OSError, subprocess.SubprocessError) as error:
         _log.warning("cannot try the start of a container: %s", describe(error))
         return

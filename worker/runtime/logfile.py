@@ -72,6 +72,7 @@ class Writer:
         self._max_files = max(max_files, 1)
         self._on_rotated = on_rotated
         self._fd = -1
+        self._written: tuple[int, ...] = ()  # times of the frames that a failed `write` has written
         self._open()
 
     def _open(self) -> None:
@@ -81,10 +82,14 @@ class Writer:
     def write(self, stream: int, data: bytes | memoryview, time_ns: int) -> None:
         """Append output to the log, and rotate the files if necessary. Raises OSError.
 
-        If the disk is full, a partly written frame is removed again.
+        If the disk is full, a partly written frame is removed again. A repeated call then writes
+        only the missing frames.
         """
         for piece_ns, piece in _split(data, time_ns, self._max_size):
-            self._append(stream, piece, piece_ns)
+            if piece_ns not in self._written:
+                self._append(stream, piece, piece_ns)
+                self._written += (piece_ns,)
+        self._written = ()
 
     def _append(self, stream: int, data: bytes | memoryview, time_ns: int) -> None:
         size = self._size()

@@ -37,7 +37,12 @@ class UserNamespaces:
 
 def _make(mapping: Mapping) -> int:
     waiting, ours = os.pipe()
-    pid, pidfd = sc.clone3(sc.CLONE_NEWUSER)
+    try:
+        pid, pidfd = sc.clone3(sc.CLONE_NEWUSER)
+    except OSError:
+        os.close(ours)
+        os.close(waiting)
+        raise
     if pid == 0:
         with contextlib.suppress(BaseException):
             os.close(ours)

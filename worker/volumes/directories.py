@@ -141,7 +141,8 @@ class Directories:
         except FileNotFoundError:
             return
         # With a record, releases before 0.2.0 would treat this directory as a volume.
-        stored.remove(gone / RECORD)
+        with contextlib.suppress(OSError):  # the volume is gone; `_delete` warns of what stays
+            stored.remove(gone / RECORD)
         _delete(gone)
 
     def place(self, move_id: str) -> Volume | None:
@@ -355,9 +356,10 @@ def _unmark(mark: Path) -> None:
 
 def _delete(directory: Path) -> None:
     """Delete files that are no longer needed, unless something is mounted in `directory`."""
-    if not mount.holds_mounts(directory):
-        remove_tree(directory)
-    if directory.exists():
+    with contextlib.suppress(OSError):
+        if not mount.holds_mounts(directory):
+            remove_tree(directory)
+    if os.path.lexists(directory):
         _log.warning(
             "cannot delete all files in %s, which is not needed any more; delete it by hand",
             directory,

@@ -56,6 +56,9 @@ class Volumes:
         plugged: DriverRegistry | None = None,
     ) -> None:
         self._directories = Directories(root)
+        # For volumes that still have the mark of `filling`: the function that removes the mark.
+        self._unfinished: dict[str, Callable[[str], None]] = {}
+        self._finishing = asyncio.Lock()
         self._clock = clock
         self._ids = ids
         self._publish_event = publish
@@ -95,11 +98,13 @@ class Volumes:
         """
         name = volume.name
         if self._in_use(name):  # keep the files, because the containers may have changed them
-            self._directories.end_filling(name)
+            self._unfinished[name] = self._directories.end_filling
         else:
             if not volume.plain and volume.usable:
                 mount.detach(self.path(name))
-            self._directories.empty_half_filled(name)
+            self._unfinished[name] = self._directories.empty_half_filled
+        self._unfinished[name](name)
+        del self._unfinished[name]
         if not self._is_abandoned(name):
             self.keep(name)
         elif volume.driver == LOCAL:
@@ -133,11 +138,24 @@ class Volumes:
                 if marked:
                     is_shared, directories = len(self._in_use(name)) > 1, self._directories
                     end = directories.end_filling if is_shared else directories.empty_half_filled
-                    await run_in_thread_shielded(end, name)
+                    self._unfinished[name] = end
+                    with contextlib.suppress(OSError):  # the first error says more
+                        await self._finish_filling(name)
                 raise
             if marked:
-                # With the mark, the next start of the daemon could delete the files.
-                await run_in_thread_shielded(self._directories.end_filling, name)
+                self._unfinished[name] = self._directories.end_filling
+                await self._finish_filling(name)
+
+    async def _finish_filling(self, name: str) -> None:
+        """Remove the mark of `filling`, if it is due. Raises OSError.
+
+        Nobody may use the volume before: with the mark, the daemon's next start deletes its files.
+        """
+        if name in self._unfinished:
+            async with self._finishing:
+                if end := self._unfinished.get(name):
+                    await run_in_thread_shielded(end, name)
+                    self._unfinished.pop(name, None)
 
     def list(self, filters: Filters | None = None) -> Rows:
         """Return the local volumes that match `filters`, as Docker's API shows them."""
@@ -212,6 +230,7 @@ class Volumes:
         """
         for name in names:
             _check_usable(self._volumes.get(name))
+            await self._finish_filling(name)
             self._uses[name] += 1
             if content := self._content(name):
                 await self._holds.take(name, holder, content, self.path(name))
@@ -490,6 +509,7 @@ class Volumes:
             yield
 
     async def _rename(self, volume: Volume, name: str) -> None:
+        await self._finish_filling(volume.name)
         renamed = await run_in_thread_shielded(self._directories.rename, volume, name)
         self._volumes[name] = renamed
         del self._volumes[volume.name]
@@ -531,6 +551,7 @@ class Volumes:
                         self._volumes[name] = volume
                         raise
                 del self._uses[name]
+                self._unfinished.pop(name, None)
                 self._marked.discard(name)
         self._publish("volume", "destroy", name, {"driver": driver})
 

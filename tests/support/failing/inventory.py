@@ -16,7 +16,7 @@ def processes(machine: Machine) -> dict[int, str]:
     init, daemon = machine.init, machine.daemon
     assert init is not None
     python = os.readlink(f"/proc/{init.pid}/exe")
-    found, left = {}, [(pid, "keeper") for pid in _children(init.pid)]
+    found, left = {}, [(pid, "shim") for pid in _children(init.pid)]
     while left:
         pid, role = left.pop()
         with contextlib.suppress(OSError):
@@ -65,7 +65,7 @@ def inventory(machine: Machine) -> Counter[str]:
     found += [f"cgroup {path}" for path in cgroups.present(machine.cgroup_parent)]
     for pid, role in processes(machine).items():
         found.append(f"process {role}")
-        if role in ("daemon", "keeper"):
+        if role in ("daemon", "shim"):
             found += [f"descriptor of the {role}: {target}" for target in _descriptors(pid)]
     # That file is first written at any time.
     return Counter(

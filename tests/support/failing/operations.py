@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -56,7 +57,9 @@ def _running(api: Api) -> None:
 
 
 def _has_logged(api: Api) -> bool:
-    return "300" in (api.get("/containers/c/logs", stdout=True) or "")
+    """Whether the log has all lines of each start, in order and once."""
+    text = re.sub("[^0-9\n]", "", api.get("/containers/c/logs", stdout=True) or "")
+    return bool(text) and not text.replace(_LINES, "")
 
 
 def _found(api: Api, path: str) -> Any:

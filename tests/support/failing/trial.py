@@ -149,7 +149,7 @@ class Bench:
         roles = {
             pid: role
             for pid, role in processes(self.machine).items()
-            if role in ("daemon", "keeper", "child")
+            if role in ("daemon", "shim", "child")
         }
         user = client.Client(self._api.path)
         with Tracer(
@@ -195,7 +195,7 @@ class Bench:
                 seen += f"; then: {refused}"
                 return False
 
-        # The first try may still be under way, or the daemon may be starting another keeper.
+        # The first try may still be under way, or the daemon may be starting another shim.
         if self._soon(is_done):
             return []
         return [f"the work is not done ({story}; second answer: {seen or 'none, or success'})"]

@@ -12,6 +12,7 @@ import logging
 import subprocess
 from collections.abc import Callable, Iterable, Mapping
 
+from common import programs
 from worker.network.drift import KernelFact
 from worker.network.netlink import nft
 from worker.network.netlink.connection import Channel
@@ -162,13 +163,7 @@ class Firewalld:
         """Call a method of firewalld, and return its answer in JSON; None after an error."""
         place = f"/{_NAME.replace('.', '/')}", f"{_NAME}.{part}"
         try:
-            done = subprocess.run(
-                (*_ASK, *place, method, *arguments),
-                capture_output=True,
-                errors="replace",
-                timeout=_DEADLINE_S,
-                check=False,
-            )
+            done = programs.run_text((*_ASK, *place, method, *arguments), _DEADLINE_S)
         except (OSError, subprocess.TimeoutExpired) as error:
             self._note(str(error))
             return None

@@ -23,7 +23,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
-from common import forwarding_rules
+from common import forwarding_rules, programs
 from worker.network import netns
 from worker.network.drift import KernelFact
 from worker.network.host_settings import FORWARDING
@@ -330,9 +330,7 @@ def _warn(program: str, error: str) -> None:
 
 def _output(*argv: str) -> "subprocess.CompletedProcess[str]":
     try:
-        return subprocess.run(
-            argv, capture_output=True, errors="replace", timeout=_DEADLINE_S, check=False
-        )
+        return programs.run_text(argv, _DEADLINE_S)
     except (OSError, subprocess.TimeoutExpired) as error:
         _warn(argv[0], str(error))
         code = _LOCKED if isinstance(error, subprocess.TimeoutExpired) else 127

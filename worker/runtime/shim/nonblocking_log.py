@@ -1,7 +1,7 @@
-"""Writes the logs of containers that have the log option `mode=non-blocking`.
+"""Keeps a container's output in memory while its log cannot be written.
 
-These containers do not wait for a full disk, and rarely for a slow one. One process, the shim,
-writes the logs of all containers.
+One process, the shim, writes the logs of all containers. No container waits for a full disk. Those
+with the log option `mode=non-blocking` rarely wait for a slow one.
 """
 
 import contextlib

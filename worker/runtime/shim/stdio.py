@@ -27,6 +27,7 @@ from worker.runtime.shim.unwritten_output import UnwrittenOutput
 
 _READ_SIZE = 1 << 16
 _HIGH = 1 << 20
+_SPARE = 1 << 18  # bytes of a container's output that wait while the disk refuses them
 # After the container's end, read at most this many bytes from each output. A pipe can hold as many,
 # and another process may still write to it.
 _LAST_DRAIN = WIDEST
@@ -100,7 +101,8 @@ class Relay:
         # The container's output pipes or terminal: descriptor -> stream.
         self._outputs: dict[int, int] = {}
         self._viewers: dict[int, Viewer] = {}  # attached clients, by descriptor
-        self._log: Writer | NonBlockingLog | None = None
+        self._log: NonBlockingLog | None = None
+        self._is_wide = False  # whether the output pipes get larger buffers
         self._input = -1
         self._input_queue = b""
         self._close_input_at_end = False
@@ -112,19 +114,20 @@ class Relay:
     def log_to(self, log: Writer | None, buffer: int = 0) -> None:
         """Write output to `log`.
 
-        If `buffer` is set, up to `buffer` bytes of output wait in memory while the disk is slow or
-        full, and more output is dropped.
+        While the disk is full, some output waits in memory, and more is dropped. If `buffer` is
+        set, this many bytes can wait, also while the disk is slow.
         """
-        if log is not None and buffer:
-            self._log = NonBlockingLog(log, buffer, self._reactor.later, self._on_output)
-        else:
-            self._log = log
+        self._log, self._is_wide = None, bool(buffer)
+        if log is not None:
+            clock = None if buffer else lambda: 0.0  # by this clock, no write is slow
+            later = self._reactor.later
+            self._log = NonBlockingLog(log, buffer or _SPARE, later, self._on_output, clock)
 
     def connect(self, outputs: dict[int, int]) -> None:
         """Start reading `outputs` (stream -> descriptor)."""
         for stream, fd in outputs.items():
             os.set_blocking(fd, False)
-            if isinstance(self._log, NonBlockingLog):
+            if self._log is not None and self._is_wide:
                 self._log.widen(fd)
             self._outputs[fd] = stream
             self._reactor.watch(fd, 0 if self._held else READ, self._reader(fd))
@@ -199,8 +202,7 @@ class Relay:
 
     def _take(self, stream: int, data: bytes | memoryview, time_ns: int) -> None:
         if self._log is not None:
-            with contextlib.suppress(OSError):  # a full disk must not end the container
-                self._log.write(stream, data, time_ns)
+            self._log.write(stream, data, time_ns)
             self._unlogged.logged()
         self._on_output()
         for viewer in list(self._viewers.values()):
@@ -341,7 +343,7 @@ class Relay:
             close_input_at_end=self._close_input_at_end,
             input_ending=self._ending,
             viewers=tuple(viewer.hand_over() for viewer in self._viewers.values()),
-            waiting_log=self._log.hand_over() if isinstance(self._log, NonBlockingLog) else None,
+            waiting_log=self._log.hand_over() if self._log is not None else None,
         )
 
     def take_over(self, state: StdioState) -> None:
@@ -349,7 +351,7 @@ class Relay:
 
         Call this after `log_to`.
         """
-        if isinstance(self._log, NonBlockingLog) and state.waiting_log is not None:
+        if self._log is not None and state.waiting_log is not None:
             self._log.take_over(state.waiting_log)
         self._terminal = state.terminal
         for stream, fd in state.outputs:

@@ -8,7 +8,7 @@ from worker.runtime.shim_version import Plan
 
 
 @pytest.mark.parametrize(
-    ("keeper", "plan"),
+    ("shim", "plan"),
     [
         ("0.10.0+a", Plan.KEEP),
         ("0.10.0+b", Plan.RENEW),  # a build with a developer's changes

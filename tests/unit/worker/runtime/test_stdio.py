@@ -1,11 +1,15 @@
 """Tests how data gets from a container to its log, and from attached clients to the container."""
 
+import errno
+import itertools
 import os
 import socket
 from collections.abc import Callable
 from pathlib import Path
 
-from worker.runtime.logfile import Writer
+import pytest
+
+from worker.runtime.logfile import Writer, frames
 from worker.runtime.reactor import Reactor
 from worker.runtime.shim.stdio import Relay
 from worker.runtime.shim.unwritten_output import UnwrittenOutput
@@ -64,3 +68,31 @@ def test_all_output_that_a_pipe_can_hold_is_logged_after_the_containers_end(tmp_
     relay.finish()
     assert (tmp_path / "log").stat().st_size > size
     reactor._epoll.close()
+
+
+@pytest.mark.parametrize("failing", range(3))
+def test_output_is_logged_once_if_the_disk_refuses_a_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: int
+) -> None:
+    """The output needs three files, and so three writes."""
+    output, reactor = b"".join(b"%d\n" % n for n in range(2400)), Files()
+    calls, writev = itertools.count(), os.writev
+
+    def write(fd: int, data: list[bytes]) -> int:
+        if next(calls) == failing:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return writev(fd, data)
+
+    monkeypatch.setattr(os, "writev", write)
+    (tmp_path / "output").write_bytes(output)
+    relay = Relay("c", reactor, UnwrittenOutput("/missing/output"), lambda: None)
+    relay.log_to(Writer(str(tmp_path / "log"), 4096, 9))
+    relay.connect({1: os.open(tmp_path / "output", os.O_RDONLY)})
+    relay.finish()
+    reactor._epoll.close()
+    logged = b""
+    for path in sorted(tmp_path.glob("log*"), reverse=True):
+        with path.open("rb") as file:
+            logged += b"".join(frame.data for frame in frames(file.fileno()))
+    assert next(calls) == 4
+    assert logged == output

@@ -160,3 +160,43 @@ async def test_a_half_filled_volume_on_a_disk_of_its_own_is_emptied(
             raise asyncio.CancelledError
     assert os.listdir(store.path("data")) == []
     assert store.path("data").is_symlink() == has_link
+
+
+@pytest.mark.parametrize("copy_fails", [True, False])
+@pytest.mark.parametrize("call", ["mkdir", "unlink"])
+async def test_a_failed_clean_up_after_a_copy_is_repeated_before_the_volume_is_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, copy_fails: bool
+) -> None:
+    """If the mark of the copy stayed, the daemon's next start would delete the user's files."""
+
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    store = volumes(tmp_path)
+    await store.open()
+    await store.create("data")
+    with contextlib.suppress(OSError):
+        async with store.filling("data"):
+            (store.path("data") / "copied").touch()
+            monkeypatch.setattr(Path, call, refuse)
+            if copy_fails:
+                refuse()
+    monkeypatch.undo()
+    async with store.held(["data"], "container"):
+        (store.path("data") / "own").touch()
+    await volumes(tmp_path).open()
+    assert set(os.listdir(store.path("data"))) == ({"own"} if copy_fails else {"copied", "own"})
+
+
+async def test_a_volume_is_gone_even_if_its_files_cannot_be_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_: Path) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    store = volumes(tmp_path)
+    await store.open()
+    await store.create("data")
+    monkeypatch.setattr(directories, "remove_tree", refuse)
+    await store.remove("data")
+    assert not store.has("data")
