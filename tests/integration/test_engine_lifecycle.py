@@ -98,8 +98,8 @@ async def test_a_command_that_cannot_be_executed_sets_the_exit_code(
 @pytest.mark.parametrize(
     ("host", "text"),
     [
-        ({"binds": ("{}:/etc/passwd",)}, "{} at /etc/passwd: the source is a directory, but"),
-        ({"binds": ("{}/file:/etc",)}, "{}/file at /etc: the source is a file, but"),
+        ({"binds": ("{}:/etc/passwd",)}, "{} at /etc/passwd: cannot mount a directory onto"),
+        ({"binds": ("{}/file:/etc",)}, "{}/file at /etc: cannot mount a file onto"),
         ({"ulimits": (Ulimit(name="nofile", soft=1, hard=1 << 40),)}, "RLIMIT_NOFILE = 1:109951"),
     ],
     ids=["folder on file", "file on folder", "more than the kernel allows"],

@@ -14,6 +14,11 @@ _PROPAGATION = ("private", "rprivate", "slave", "rslave", "shared", "rshared")
 # These mount options are ignored. They only matter with SELinux, which Shoal does not support, or
 # with Docker Desktop on a Mac.
 _WITHOUT_MEANING = ("z", "Z", "consistent", "cached", "delegated")
+_TMPFS_SETTINGS = ("size", "mode", "uid", "gid", "nr_inodes", "nr_blocks")
+_TMPFS_FLAGS = (
+    "ro", "rw", "exec", "noexec", "suid", "nosuid", "dev", "nodev", "defaults",
+    "atime", "noatime", "diratime", "nodiratime", "relatime", "strictatime",
+)  # fmt: skip
 _FORBIDDEN = ("/", "/proc", DEV)
 # Bind mounts at these paths are allowed: /dev for the machine's devices, and the files in /proc
 # with which LXCFS shows a container its own limits.
@@ -253,17 +258,6 @@ def _subpath(text: str, field: str, target: str) -> str:
 def _tmpfs(target: str, options: str) -> MountRequest:
     words = tuple(filter(None, options.split(",")))
     for word in words:
-        name = word.partition("=")[0]
-        if name not in ("size", "mode", "uid", "gid", "nr_inodes", "nr_blocks") and word not in (
-            "ro",
-            "rw",
-            "exec",
-            "noexec",
-            "suid",
-            "nosuid",
-            "dev",
-            "nodev",
-            "noatime",
-        ):
+        if word.partition("=")[0] not in _TMPFS_SETTINGS and word not in _TMPFS_FLAGS:
             raise Invalid(f"tmpfs {target}: unknown option {word!r}")
     return MountRequest(MountPoint(type="tmpfs", destination=destination(target), options=words))

@@ -374,10 +374,12 @@ def _shared_memory(host: HostConfig, donor: Donor | None) -> list[dict[str, Any]
 def user_mount(point: MountPoint, nodev: bool = False) -> dict[str, Any]:
     """Return a mount that the user asked for, in OCI's form."""
     if point.type == "tmpfs":
-        options = ["nosuid", "nodev", *point.options]
-        if not {"exec", "noexec"} & set(options):
-            options.append("noexec")
-        return _mount(point.destination, "tmpfs", options)
+        # Of two opposites, keep the later one. The built-in runtime would keep the stricter one.
+        last = {
+            "ro" if option == "rw" else option.removeprefix("no").partition("=")[0]: option
+            for option in ("nosuid", "nodev", "noexec", *point.options)
+        }
+        return _mount(point.destination, "tmpfs", list(last.values()))
     options = ["rbind" if point.recursive else "bind", point.propagation or "rprivate"]
     options += ["ro"] * point.read_only + ["nodev"] * nodev
     if point.type == "volume":

@@ -305,18 +305,27 @@ def mount_all(plan: Plan, root: int, sources: Sources, first: int, covered: int)
 
     `covered` is the directory that `make_base` returned.
     """
+    sealed = []
     for index, entry in enumerate(plan.mounts[first:], first):
         with _named(entry):
             if entry.kind == "cgroup":
                 _mount_cgroups(entry, root, sources.cgroups, covered)
             else:
                 mode = (("mode", sources.modes[index]),) if index in sources.modes else ()
-                full = entry._replace(data=entry.data + mode)
+                # As with runc, a read-only tmpfs first gets the mount points of later mounts.
+                late = entry.attributes & sc.MOUNT_ATTR_RDONLY if entry.kind == "tmpfs" else 0
+                full = entry._replace(data=entry.data + mode, attributes=entry.attributes & ~late)
                 mount = sources.binds[index] if index in sources.binds else _made(full, root)
                 if entry.kind == "overlay" and entry.subpath:
                     mount = _only_part(mount, entry, root)
                 place(mount, root, entry.target)
-                os.close(mount)
+                if late:
+                    sealed.append(mount)
+                else:
+                    os.close(mount)
+    for mount in sealed:
+        sc.mount_setattr(mount, sc.MOUNT_ATTR_RDONLY)
+        os.close(mount)
 
 
 def _only_part(whole: int, entry: Mount, root: int) -> int:
@@ -376,14 +385,15 @@ def place(mount: int, root: int, target: str) -> None:
     except NotADirectoryError as error:
         if not is_directory:
             raise
-        raise OSError(error.errno, "the source is a directory, but the target is a file") from error
+        # Avoid the words "is a directory": `docker run` would blame the command, and exit with 126.
+        raise OSError(error.errno, "cannot mount a directory onto a file") from error
     try:
         _check_links(root, target, fd)
         sc.move_mount(mount, fd)
     except OSError as error:
         if is_directory or error.errno == errno.EPERM or not stat.S_ISDIR(os.fstat(fd).st_mode):
             raise
-        raise OSError(error.errno, "the source is a file, but the target is a directory") from error
+        raise OSError(error.errno, "cannot mount a file onto a directory") from error
     finally:
         os.close(fd)
 
