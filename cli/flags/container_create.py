@@ -102,6 +102,7 @@ _HOST = {
 }
 _LISTS = {
     "volumes_from": "VolumesFrom",
+    "link": "Links",
     "cap_add": "CapAdd",
     "cap_drop": "CapDrop",
     "group_add": "GroupAdd",

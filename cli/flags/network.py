@@ -11,9 +11,9 @@ from cli.flags import types
 
 def endpoints(flags: dict[str, Any], networks: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Return a container's settings on its `networks`, or {} for one network without settings."""
-    aliases, links = flags.get("network_alias", ()), flags.get("link", ())
+    aliases = flags.get("network_alias", ())
     named = {"ip", "ip6", "mac_address"} & flags.keys()
-    if len(networks) == 1 and not (aliases or links or named or any(networks.values())):
+    if len(networks) == 1 and not (aliases or named or any(networks.values())):
         return {}
     fixed = [name for name in networks if name in ("host", "none") or name.startswith("container:")]
     if fixed and (aliases or named - {"mac_address"}):
@@ -21,7 +21,7 @@ def endpoints(flags: dict[str, Any], networks: dict[str, dict[str, Any]]) -> dic
             "network-scoped aliases and addresses are only supported for user-defined networks, "
             f"not for --network {fixed[0]}"
         )
-    first = endpoint((flags.get("ip"), flags.get("ip6")), aliases, links)
+    first = endpoint((flags.get("ip"), flags.get("ip6")), aliases, ())
     if "mac_address" in flags:
         first["MacAddress"] = flags["mac_address"]
     found = {name: endpoint((None, None), aliases, ()) for name in networks}

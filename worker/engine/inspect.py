@@ -9,6 +9,7 @@ import msgspec
 from common.model.base import to_builtins
 from common.model.container import HostConfig
 from worker.engine.config import mount_points, oci_spec
+from worker.engine.config.container_settings import BRIDGE, network_name
 from worker.engine.config.exposed_ports import single_ports
 from worker.engine.config.runtimes import BUILT_IN
 from worker.engine.model.container import Container, ContainerRecord, MountPoint, Probe
@@ -52,7 +53,9 @@ def inspect(container: Container, directory: Path, runtime: str = BUILT_IN) -> d
     config = msgspec.structs.replace(record.config, exposed_ports=exposed or None)
     host = to_builtins(oci_spec.effective(record.host_config))
     if record.host_config.links:
-        host["Links"] = [_shown_link(text, record.name) for text in record.host_config.links]
+        # As in Docker, links on other networks are shown at their endpoint only.
+        shown = [_shown_link(text, record.name) for text in record.host_config.links]
+        host["Links"] = shown if network_name(record.host_config.network_mode) == BRIDGE else None
     return {
         "Id": record.id,
         "Created": time(record.created_at),

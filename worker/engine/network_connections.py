@@ -105,6 +105,12 @@ class Connections:
                 raise Invalid(f"conflicting options: links and the host network, which {ref} has")
             yield f"{other.id}:{_alias(alias.rpartition('/')[2] or other.name)}"
             if network == BRIDGE:
+                there = self._attached(other) if other.record.network_mode == "private" else ()
+                if all(item.network_name != BRIDGE for item in there):
+                    raise Invalid(
+                        f"cannot link: container {ref} is not attached to default bridge network; "
+                        "use --network with one of its networks"
+                    )
                 yield from (f"{other.id}:{name}" for name in (other.name, other.config.hostname))
 
     # Changes of a container's networks

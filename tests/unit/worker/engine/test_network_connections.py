@@ -73,7 +73,8 @@ def test_endpoint_settings_are_stored_in_the_attachment(tmp_path: Path) -> None:
     )  # fmt: skip
     shown = EndpointConfig(mac_address="02:42:0A:00:00:02", ip_address="10.0.0.2")
     assert connections(tmp_path / "3").attachment("one", shown).mac == ""
-    on_bridge = connections(tmp_path / "2", container("db", config=ContainerConfig(hostname="h")))
+    db = container("db", config=ContainerConfig(hostname="h"), attachments=())
+    on_bridge = connections(tmp_path / "2", db)
     found = on_bridge.attachment("bridge", EndpointConfig(links=("db:store",)))
     assert found.links == ("dbdbdbdb:store", "dbdbdbdb:db", "dbdbdbdb:h")
 
@@ -87,6 +88,7 @@ def test_endpoint_settings_are_stored_in_the_attachment(tmp_path: Path) -> None:
         ("one", {"aliases": ("a b",)}, Invalid, "alias 'a b'"),
         ("one", {"links": ("nobody",)}, Invalid, "could not get container for nobody"),
         ("one", {"links": ("far",)}, Invalid, "links and the host network, which far has"),
+        ("bridge", {"links": ("box",)}, Invalid, "box is not attached to default bridge"),
         ("one", {"mac_address": "1:2"}, Invalid, "invalid MAC address: 1:2"),
         ("one", {"ipam_config": EndpointIPAM(link_local_ips=("10.0.0.1",))}, Invalid, "'10.0.0.1'"),
         ("one", {"driver_opts": {"o": "1"}}, NotSupported, "DriverOpts 'o'"),
@@ -100,7 +102,7 @@ def test_invalid_endpoint_settings_are_refused(
 ) -> None:
     far = container("far", host_config=HostConfig(network_mode="host"))
     with pytest.raises(error, match=message):
-        connections(tmp_path, far).attachment(network, EndpointConfig(**point))
+        connections(tmp_path, far, container()).attachment(network, EndpointConfig(**point))
 
 
 async def test_networks_of_a_stopped_container_are_saved_in_its_record(tmp_path: Path) -> None:
