@@ -452,6 +452,9 @@ class Lifecycle:
             )
         else:
             await self._signal(container, number)
+            if number == stop_signal and container.state == "paused":  # or it could not end
+                with contextlib.suppress(Conflict):  # with cgroup v2, it may have ended
+                    await self.freezer.unpause(container)
 
     async def _signal(self, container: Container, number: int) -> None:
         try:
