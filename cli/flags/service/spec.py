@@ -29,7 +29,7 @@ def created(flags: Mapping[str, Any], present_env: dict[str, str]) -> Spec:
     _change_capabilities(container, flags)
     env = types.environment(flags.get("env", ()), flags.get("env_file", ()), present_env)
     if env:
-        container["Env"] = env
+        container["Env"] = _last_of_each(env)
     if labels := types.pairs(flags.get("container_label", ()), "--container-label"):
         container["Labels"] = labels
     if sysctls := types.pairs(flags.get("sysctl", ()), "--sysctl"):
@@ -54,11 +54,11 @@ def updated(spec: Spec, flags: Mapping[str, Any], present_env: dict[str, str]) -
     _relabel(spec, "Labels", flags, "label")
     _relabel(container, "Labels", flags, "container_label")
     _relabel(container, "Sysctls", flags, "sysctl")
-    env = types.environment(flags.get("env_add", ()), (), present_env)
+    env = _last_of_each(types.environment(flags.get("env_add", ()), (), present_env))
     relist(container, "Env", env, flags.get("env_rm", ()), lambda text: (text.partition("=")[0],))
     for kind in ("Secret", "Config"):
         files, gone = flags.get(f"{kind.lower()}_add", ()), flags.get(f"{kind.lower()}_rm", ())
-        relist(container, f"{kind}s", list(files), gone, _name_of(f"{kind}Name"))
+        relist(container, f"{kind}s", list(files), gone, _names_of_file(f"{kind}Name"))
     _change_ports(spec, flags)
     return spec
 
@@ -151,8 +151,18 @@ def _capability(name: str) -> str:
     return upper if upper == "ALL" or upper.startswith("CAP_") else f"CAP_{upper}"
 
 
-def _name_of(field: str) -> Callable[[Spec], tuple[str, ...]]:
-    return lambda item: (str(item.get(field, "")),)
+def _last_of_each(env: list[str]) -> list[str]:
+    return list({text.partition("=")[0]: text for text in env}.values())
+
+
+def _names_of_file(field: str) -> Callable[[Spec], tuple[str, ...]]:
+    """Name a secret or config first with its target, because a task can have it at several."""
+
+    def names(item: Spec) -> tuple[str, ...]:
+        name = str(item.get(field, ""))
+        return f"{name}\0{(item.get('File') or {}).get('Name', '')}", name
+
+    return names
 
 
 def _relabel(holder: Spec, field: str, flags: Mapping[str, Any], flag: str) -> None:
