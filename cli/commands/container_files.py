@@ -98,7 +98,7 @@ def _copy_out(client: Client, ref: str, path: str, target: str, how: How) -> Non
         shutil.copyfileobj(response, sys.stdout.buffer, CHUNK)
         return
     is_directory = bool(_told(response)["mode"] & _GO_DIRECTORY)
-    if target.endswith("/") and not here.is_dir() and not is_directory:
+    if target.endswith(("/", "/.")) and not here.is_dir() and not is_directory:
         raise CliError(f"cannot copy to {target}: there is no such directory; create it first")
     if here.is_dir():
         parent, name = here, PurePosixPath(path).name
@@ -149,7 +149,7 @@ def _destination(client: Client, here: Path, source: str, ref: str, path: str) -
         raise CliError(
             f"container {ref}: there is no directory {directory}; create it first"
         ) from error
-    if found is None and path.endswith("/") and not here.is_dir():
+    if found is None and path.endswith(("/", "/.")) and not here.is_dir():
         raise CliError(f"container {ref}: there is no directory {path}; create it first")
     if found is not None and found["mode"] & _GO_DIRECTORY:
         return there, "." if source.endswith("/.") else os.path.basename(os.path.abspath(source))
