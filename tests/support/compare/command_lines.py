@@ -65,7 +65,8 @@ _RUN = _SHARED | {
         "<place>", "v1:<place>", "v1:<place>:ro", "v2:<place>:nocopy", "HOST:<place>",
         "HOST:<place>:ro", "HOST/f:<place>", "HOST/new:<place>", "HOST:/m:z", "v1:/m:ro,rw", "v1:m",
     ],
-    "tmpfs": ["", "", ":ro", ":exec", ":size=1m,uid=7", ":suid,dev", ":noatime", ":wrong"],
+    "tmpfs": ["", "", ":ro", ":exec", ":size=1m,uid=7", ":suid,dev", ":noatime", ":wrong",
+              ":ro,rw", ":exec,noexec,relatime"],
     "network": ["none", "host", "bridge", "n1", "n1", "name=n1,alias=x", "absent"],
     "port": [
         "8080:80", "127.0.0.1:8080:80", "127.0.0.1::80", "80", "8081:53/udp", "8080-8081:80-81",
@@ -98,6 +99,7 @@ _SEQUENCE = _SHARED | {
     "line": [
         *["run -d <new> sleep 1000"] * 3, "create <new> sleep 1000", "run <new> sh -c '<shell>'",
         "start <c>", "start <c>", "stop <c>", "restart <c>", "kill <c>", "kill -s HUP <c>",
+        "kill -s TERM <c>",
         "pause <c>", "unpause <c>", "rm <f><c>", "rm -v <f><c>", "rename <c> <c>", "rename <c> c3",
         *["exec <as><c> sh -c '<shell>'"] * 4, "exec <c> /etc", "logs <c>", "logs --tail 1 <c>",
         "port <c>", "port <c> 80", "diff <c>", "update <limit> <c>", "cp HOST/f <c>:<file>",
@@ -206,5 +208,7 @@ def _case(random: Random, words: dict[str, list[str]], lines: list[str]) -> dict
     lines = [filled(line) for line in lines]
     # Docker hangs over a link to a container that shares its own namespace.
     lines = [re.sub(r"(--name (c\d) .*)--\w+ container:\2 ", r"\1", line) for line in lines]
+    # A command that ends and is always restarted would never come to rest.
+    lines = [line.replace("--restart always ", "") if "sh -c" in line else line for line in lines]
     needed = [line for name, line in _NEEDS.items() if any(name in one for one in lines)]
     return {"lines": needed + lines, "client": random.choice(["shoal", "docker"])}
