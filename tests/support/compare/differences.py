@@ -116,6 +116,8 @@ INTENDED = (
     Intended("names of services", "--name S1",
              "error: Docker: .*service s1 not found; Shoal: None"),
     Intended("`--link`", "--link", r"Links: Docker: \['c\d:al'\]; Shoal: \['ID:al'\]"),
+    Intended("capabilities in `shoal service`", r"^shoal (?s:.*--cap-.*--cap-)",
+             r"ContainerSpec.Capability(Add|Drop): "),
 )  # fmt: skip
 
 # Scripts and SDKs look for these words in errors. Where Docker has them, Shoal must have them.
