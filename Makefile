@@ -231,9 +231,9 @@ lab-down: setup ## remove the cluster of `make lab`
 	@$(BIN)/python -m lab down
 
 .PHONY: bench
-bench: packages setup ## measure the main operations, beside Docker Swarm if dockerd is installed (root)
+bench: packages setup ## measure the main operations, compared with Docker Swarm if dockerd is installed (root)
 	@$(BIN)/python -m bench.main_job $(if $(shell command -v dockerd),--peer docker)
 
 .PHONY: bench-consensus
-bench-consensus: setup ## measure the Raft log and the store, beside etcd if it is installed
+bench-consensus: setup ## measure the Raft log and the store, compared with etcd if it is installed
 	@$(BIN)/python -m bench.consensus $(if $(shell command -v etcd),--peer etcd)

@@ -24,8 +24,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.containers.__main__ import archive, enter_own_mounts
 from bench.containers.http import IMAGE, Dockerd, Failed, HttpEngine, Shoald
+from bench.containers.setup import archive, enter_own_mounts
 
 CLIENTS = 8
 

@@ -25,7 +25,9 @@ class Unreachable(LabError):
     """The daemon did not answer at the socket, or not in time."""
 
 
-class _UnixConnection(http.client.HTTPConnection):
+class UnixConnection(http.client.HTTPConnection):
+    """An HTTP connection to a Unix socket."""
+
     def __init__(self, path: Path, timeout: float) -> None:
         super().__init__("localhost", timeout=timeout)
         self._path = path
@@ -70,7 +72,7 @@ class Api:
         raw = isinstance(body, bytes) or (hasattr(body, "__next__") and body is not None)
         data: Any = body if raw or body is None else json.dumps(body).encode()
         headers = {"Content-Type": content_type} if body is not None else {}
-        connection = _UnixConnection(self.path, deadline_s * patience())
+        connection = UnixConnection(self.path, deadline_s * patience())
         try:
             connection.request(method, target, body=data, headers=headers)
             answer = connection.getresponse()

@@ -32,13 +32,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.containers import procs
-from bench.containers.http import IMAGE, Dockerd, Failed, HttpEngine, Shoald
+from bench.containers.http import Dockerd, Failed, HttpEngine, Shoald
 from bench.containers.oci import Runtime
-from lab import images
-from worker.runtime import syscalls
+from bench.containers.setup import LINES, archive, enter_own_mounts
 
 PEERS = ("docker", "crun", "runc")
-_LINES = 8 << 20  # size of the file that a container prints repeatedly, in bytes
 _SETTLE_S = 1.0
 _EDGE = 10  # the median of this many first starts is compared with that of the last starts
 
@@ -200,10 +198,10 @@ def summary(spans: list[float]) -> dict[str, float]:
 
 
 def log(engine: HttpEngine, megabytes: int) -> dict[str, float]:
-    times = max(megabytes * 1_000_000 // _LINES, 1)
+    times = max(megabytes * 1_000_000 // LINES, 1)
     script = f"i=0; while [ $i -lt {times} ]; do dd if=/lines bs=4096 2>/dev/null; i=$((i+1)); done"
     reference = engine.create("none", ("sh", "-c", script))
-    written = times * _LINES
+    written = times * LINES
     pids = engine.processes()
     begin, used = time.perf_counter(), procs.cpu_s(pids)
     engine.start(reference)
@@ -346,16 +344,6 @@ def idle(engine: HttpEngine) -> dict[str, dict[str, float]]:
 # --- all measurements
 
 
-def archive(directory: Path) -> tuple[bytes, bytes]:
-    """Return the image archive for the engines, and its lowest layer for the runtimes."""
-    base = images.base_layer()
-    line = b"a line of a log as programs write them, of one hundred bytes with its end".ljust(99)
-    data = ((line + b"\n") * (_LINES // 100 + 1))[:_LINES]
-    lines = images.layer({"lines": images.File(data)})
-    path = images.archive(directory / "image.tar", IMAGE, [base, lines], {"Cmd": ["sh"]})
-    return path.read_bytes(), base
-
-
 def measure(peers: list[str], size: Size, base: Path) -> dict[str, Any]:
     image, layer = archive(base)
     with contextlib.ExitStack() as stack:
@@ -485,17 +473,6 @@ def show(result: dict[str, Any]) -> None:
         sign = ">=" if goal["at_least"] else "<="
         word = "met" if goal["met"] else "MISSED"
         print(f"{word:<7}{goal['what']:<40}{goal['found']:>9.3f}   goal {sign} {goal['goal']:.3g}")
-
-
-def enter_own_mounts() -> None:
-    """Move this process to its own mount namespace. If the machine uses cgroup v1, hide v2.
-
-    crun refuses machines that have controllers in both versions of cgroups.
-    """
-    syscalls.unshare(syscalls.CLONE_NEWNS)
-    syscalls.make_private("/")
-    with contextlib.suppress(OSError):
-        syscalls.unmount("/sys/fs/cgroup/unified")
 
 
 def main() -> None:

@@ -10,7 +10,6 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import sysconfig
@@ -21,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.containers import procs
+from lab.api import UnixConnection
 
 IMAGE = "bench:latest"
 _ANSWER_S = 120.0
@@ -38,17 +38,8 @@ class Failed(Exception):
     """An engine did not start, or could not carry out a request."""
 
 
-class Connection(http.client.HTTPConnection):
-    """An HTTP connection to a Unix socket. It stays open between requests."""
-
-    def __init__(self, path: Path) -> None:
-        super().__init__("localhost", timeout=_ANSWER_S)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(str(self._path))
+class Connection(UnixConnection):
+    """A connection to an engine. It stays open between requests."""
 
     def ask(
         self, method: str, path: str, body: object = None, kind: str = "application/json"
@@ -131,7 +122,7 @@ class HttpEngine(abc.ABC):
     def api(self) -> Connection:
         """The connection of the current thread."""
         if not hasattr(self._local, "connection"):
-            self._local.connection = Connection(self.socket)
+            self._local.connection = Connection(self.socket, _ANSWER_S)
         connection: Connection = self._local.connection
         return connection
 

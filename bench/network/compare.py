@@ -78,7 +78,7 @@ async def compare(
             low, middle, high = _quartiles(one.rates, plain.rates)
             thrift = _quartiles(one.thrift, plain.thrift)[1]
             usual = f"{figure(statistics.median(one.rates) * scale)} {unit}"
-            note = f"{low:.2f} to {high:.2f}; by processor time {thrift:.2f}; {usual}"
+            note = f"{low:.2f} to {high:.2f}; by CPU time {thrift:.2f}; {usual}"
             report.ratio(f"{name}: {_WORDS[kind]} / {base}", middle, goals.get(name), note)
 
 

@@ -28,7 +28,6 @@ class Interface(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...]
     has_default_route: bool = False
     is_bridge: bool = False
-    mtu: int = 0
     mac: str = ""
     prefix_lengths: tuple[int, ...] = ()  # of the subnets of `addresses`
 
@@ -177,7 +176,6 @@ def machine_interfaces() -> list[Interface]:
             addresses=tuple(str(found.ip) for found in own[link.index]),
             has_default_route=link.index in default,
             is_bridge=link.kind == "bridge",
-            mtu=link.mtu,
             mac=link.mac,
             prefix_lengths=tuple(found.network.prefixlen for found in own[link.index]),
         )

@@ -1,14 +1,13 @@
 """Watches the facts of this machine that change while the daemon runs, and tells subscribers.
 
-The kernel reports changes of addresses, links and default routes. The host name, resolv.conf and
-the clock are looked at every `POLL_S` seconds, which takes a few system calls.
+The kernel reports changes of addresses, links and default routes. resolv.conf and the clock
+are looked at every `POLL_S` seconds, which takes a few system calls.
 """
 
 import asyncio
 import contextlib
 import enum
 import logging
-import socket
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -30,8 +29,6 @@ class Fact(enum.Enum):
     """What a subscriber can follow."""
 
     ADDRESSES = enum.auto()  # the IPv4 addresses, their interfaces, and the default routes
-    MTU = enum.auto()  # of an interface that has an address; also when such a one comes or goes
-    HOSTNAME = enum.auto()
     NAME_SERVERS = enum.auto()  # anything in resolv.conf
     CLOCK = enum.auto()  # it was set, or the machine was suspended
 
@@ -40,7 +37,6 @@ class MachineFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The facts of a machine at one moment."""
 
     interfaces: tuple[Interface, ...] = ()  # only those with an address or a default route
-    hostname: str = ""
     resolv_conf: str = ""
     clock_offset_s: float = 0.0  # time of day minus the monotonic clock
 
@@ -51,13 +47,8 @@ def changes(old: MachineFacts, new: MachineFacts) -> set[Fact]:
     def addresses(facts: MachineFacts) -> set[object]:
         return {(one.name, one.addresses, one.has_default_route) for one in facts.interfaces}
 
-    def mtus(facts: MachineFacts) -> set[object]:
-        return {(one.name, one.mtu) for one in facts.interfaces}
-
     differs = {
         Fact.ADDRESSES: addresses(old) != addresses(new),
-        Fact.MTU: mtus(old) != mtus(new),
-        Fact.HOSTNAME: old.hostname != new.hostname,
         Fact.NAME_SERVERS: old.resolv_conf != new.resolv_conf,
         Fact.CLOCK: abs(old.clock_offset_s - new.clock_offset_s) >= STEP_S,
     }
@@ -136,7 +127,6 @@ class MachineWatch:
             text = ""
         return MachineFacts(
             interfaces=found,
-            hostname=socket.gethostname(),
             resolv_conf=text,
             clock_offset_s=time.time() - time.monotonic(),
         )

@@ -3,7 +3,6 @@
 import asyncio
 import ctypes
 import os
-import socket
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -41,9 +40,7 @@ def test_each_change_is_told_to_its_subscribers_only(
     resolv_conf, real = tmp_path / "resolv.conf", time.time
     steps = [
         (Fact.ADDRESSES, partial(ip, "address add 192.0.2.2/24 dev eth0")),
-        (Fact.MTU, partial(ip, "link set eth0 mtu 1400")),
         (Fact.ADDRESSES, partial(ip, "route add default via 192.0.2.9")),
-        (Fact.HOSTNAME, partial(socket.sethostname, "renamed")),
         (Fact.NAME_SERVERS, partial(resolv_conf.write_text, "nameserver 192.0.2.9\n")),
         (Fact.CLOCK, partial(monkeypatch.setattr, time, "time", lambda: real() - 3600)),
     ]
@@ -51,7 +48,7 @@ def test_each_change_is_told_to_its_subscribers_only(
     async def watch() -> None:
         machine, told = MachineWatch(resolv_conf), asyncio.Queue[Fact | None]()
         running = asyncio.get_running_loop().create_task(machine.run())
-        with machine.subscribe(partial(told.put_nowait, Fact.HOSTNAME), Fact.HOSTNAME):
+        with machine.subscribe(partial(told.put_nowait, Fact.CLOCK), Fact.CLOCK):
             await told.get()
         for fact, change in steps:
             others = set(Fact) - {fact}
@@ -62,7 +59,6 @@ def test_each_change_is_told_to_its_subscribers_only(
                 change()
                 assert await told.get() is fact
                 assert told.empty()
-        assert [one.mtu for one in machine.facts.interfaces] == [1400]
         running.cancel()
 
     with ThreadPoolExecutor(1, initializer=new_machine) as thread:

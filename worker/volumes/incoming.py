@@ -10,8 +10,6 @@ MOVE is the id of the `volume move`. So an earlier move that still runs cannot c
 later move.
 """
 
-import ctypes
-import os
 import shutil
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -105,7 +103,7 @@ class IncomingVolume:
             raise Conflict("the other node stopped sending before all files had come; try again")
         if self._items is not None:
             self._items.flush()
-        _sync_all(self._directory)
+        files.sync_file_system(self._directory)
         for size in check_tree(self._directory / DATA, self._told()):
             self.bytes += size
             yield
@@ -147,13 +145,3 @@ def _remove(directory: Path) -> None:
         # Without the record, the copy no longer counts as complete, even after a crash.
         stored.remove(directory / RECORD)
         shutil.rmtree(directory)
-
-
-def _sync_all(directory: Path) -> None:
-    """Sync the whole file system, which is faster than to sync each file."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
-            raise OSError(ctypes.get_errno(), "cannot write the copy to the disk")
-    finally:
-        os.close(descriptor)

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from common.asyncio_tasks import cancel_and_wait, run_as_task, run_in_thread_shielded
+from common.asyncio_tasks import cancel_and_wait, race, run_as_task, run_in_thread_shielded
 
 
 class Lost(Exception):
@@ -126,3 +126,63 @@ async def test_a_task_that_fails_after_a_second_cancellation_of_its_caller_is_no
     del caller
     gc.collect()
     assert logged == []
+
+
+async def answer() -> int:
+    return 42
+
+
+@pytest.mark.parametrize("cancel_once", [False, True])
+async def test_the_loser_of_a_race_runs_until_the_block_ends(cancel_once: bool) -> None:
+    async with race(answer(), asyncio.Event().wait(), cancel_once=cancel_once) as (work, rival):
+        assert (work.result(), rival.done()) == (42, False)
+    assert rival.cancelled()
+    async with race(asyncio.Event().wait(), answer(), cancel_once=cancel_once) as (late, rival):
+        assert (late.done(), rival.result()) == (False, 42)
+    assert late.cancelled()
+
+
+async def test_a_race_that_times_out_leaves_the_callers_own_task_running() -> None:
+    own = asyncio.get_running_loop().create_task(asyncio.Event().wait())
+    async with race(asyncio.Event().wait(), own, timeout_s=0) as (work, rival):
+        assert (work.done(), rival) == (False, own)
+    assert (work.cancelled(), own.done()) == (True, False)
+    await cancel_and_wait(own)
+
+
+@pytest.mark.parametrize("cancel_once", [False, True])
+async def test_only_cancel_once_lets_a_slow_clean_up_finish(
+    cancel_once: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("common.asyncio_tasks._AGAIN_S", 0)
+    steps = []
+
+    async def work() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            for step in range(100):
+                await asyncio.sleep(0)
+                steps.append(step)
+
+    async with race(work(), answer(), cancel_once=cancel_once):
+        pass
+    assert (len(steps) == 100) is cancel_once
+
+
+async def test_a_cancelled_caller_ends_both_sides_of_its_race() -> None:
+    before, started = asyncio.all_tasks(), asyncio.Event()
+
+    async def work() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    async def caller() -> None:
+        async with race(work(), asyncio.Event().wait()):
+            pass
+
+    calling = asyncio.get_running_loop().create_task(caller())
+    await started.wait()
+    await cancel_and_wait(calling)
+    assert calling.cancelled()
+    assert asyncio.all_tasks() == before

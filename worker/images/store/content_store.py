@@ -32,7 +32,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from common.disk import stored
+from common.disk import files, stored
 from common.disk.remove_tree import put_away
 from common.docker.image_reference import is_digest, parse
 from common.errors import Unavailable
@@ -122,7 +122,7 @@ class Store:
             if self._unsynced:
                 self._unsynced = False
                 try:
-                    _sync_all(self.directory)
+                    files.sync_file_system(self.directory)
                 except OSError:
                     self._unsynced = True
                     raise
@@ -383,19 +383,6 @@ class Store:
         )
         self.save(index)
         return index
-
-
-def _sync_all(directory: Path) -> None:
-    """Sync the whole file system, which is faster than syncing thousands of small files."""
-    import ctypes
-
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number), str(directory))
-    finally:
-        os.close(descriptor)
 
 
 @contextlib.contextmanager

@@ -30,7 +30,9 @@ def test_new_blobs_are_synced_once_before_the_index_is_saved(
     seen: list[bool] = []
     before = store.directory / "index.json"
     before.unlink()
-    monkeypatch.setattr(stores, "_sync_all", lambda directory: seen.append(before.exists()))
+    monkeypatch.setattr(
+        stores.files, "sync_file_system", lambda directory: seen.append(before.exists())
+    )
     store.put_blob(b"one")
     store.put_blob(b"two")
     assert seen == []
@@ -48,7 +50,7 @@ def test_a_sync_that_failed_is_tried_again(store: Store, monkeypatch: pytest.Mon
 
     store.put_blob(b"one")
     with monkeypatch.context() as patch:
-        patch.setattr(stores, "_sync_all", fail)
+        patch.setattr(stores.files, "sync_file_system", fail)
         for _ in range(2):
             with pytest.raises(OSError, match="broken"):
                 store.save(Index())
