@@ -38,6 +38,7 @@ LONG = (
     "test_console.py",
     "test_node_add.py",
     "test_first_day.py",
+    "test_guides.py",
     "test_stack_builds.py",
     "test_certificates.py",
 )

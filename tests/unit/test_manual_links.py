@@ -8,6 +8,7 @@ import click
 import pytest
 
 from cli.main import shoal
+from tests.support import manual
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(
@@ -64,3 +65,11 @@ def test_commands_and_their_options_exist(name):
 def test_the_check_finds_unknown_commands_and_options():
     assert unknown_words(["service", "crate"]) == ["crate"]
     assert unknown_words(["service", "create", "--name", "web", "--replica=3"]) == ["--replica=3"]
+
+
+def test_each_command_of_the_guides_runs_on_a_lab_or_has_a_reason():
+    commands = [command for page in manual.PAGES for command in manual.commands(page)]
+    typed = [manual.on_lab(command) for command in commands if not manual.is_left_out(command)]
+    assert [command for command in typed if not re.match(manual.HARMLESS, command)] == []
+    patterns = [*manual.LEFT_OUT, *manual.REPLACED]
+    assert [one for one in patterns if not any(re.search(one, text) for text in commands)] == []

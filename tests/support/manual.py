@@ -1,0 +1,96 @@
+"""Finds the commands in the README and the guides, and says how to type them on a lab."""
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+# test_first_day.py types the commands of first-day.md, on machines with sshd.
+GUIDES = {path.stem: path for path in sorted(ROOT.glob("docs/guides/*.md"))}
+PAGES = {"README": ROOT / "README.md"} | {n: p for n, p in GUIDES.items() if n != "first-day"}
+REGISTRY = "localhost:5001"
+
+# Lab machines share this computer's files, so nothing else is ever typed.
+HARMLESS = r"(m\d# )?(\w+=\w+ |(printf|cat|echo) [^|]+\| )?(shoal (?!uninstall)|busybox wget )"
+
+# Pattern of a command -> why it is not typed.
+LEFT_OUT = {
+    r"ssh://|^ssh |node add": "needs machines with sshd: test_first_day.py, test_node_add.py",
+    r"^make ": "starts a lab, the tests or the package's build",
+    r"^export DOCKER_HOST=unix": "the test's lab has another name",
+    r"^(apt|ufw|firewall-cmd|rm|python3) |^/opt/|ln -s": "changes this computer",
+    r"swarm join": "needs a machine behind NAT: test_node_add.py",
+    r"-H (tcp|unix:///tmp)": "needs the TLS listener or the tunnel of the step before",
+    r"certificate (enable|renew)": "would ask Let's Encrypt: test_certificates.py has pebble",
+    r"exec -it": "needs a terminal",
+}
+
+# Pattern -> what stands for it on the lab.
+REPLACED = {
+    r"^\.venv/bin/python -m lab shell (m\d)": r"\1#",
+    r"^\.venv/bin/": "",
+    r"(service (create|update))\b": r"\1 --no-resolve-image",
+    r"(stack (deploy|plan))\b": r"\1 --resolve-image never",
+    r"registry\.example\.(com|org)": REGISTRY,
+    r"shoal login": "echo secret | shoal login --username me --password-stdin",
+    r"-v /run/shoal": "-v $RUN_DIR",
+    r"logs -f": "logs",
+    r"\bm4\b": "m3",
+    r"\bCOMMAND\b": "true",
+    r"…": "--rm web:1 true",
+}
+
+_CREATE = "shoal service create --update-monitor 1ms --rollback-monitor 1ms --name"
+
+# Page -> the beginning of a command -> what the page expects that the reader has done before.
+BEFORE = {
+    "README": {
+        ".venv/bin/python": "m2# until busybox wget -qO- localhost:8080; do sleep 0.1; done",
+    },
+    "builds": {
+        "shoal build --secret": "ssh-agent -a $SSH_AUTH_SOCK >/dev/null 2>&1",
+        "shoal build --platform": r"printf 'FROM scratch\nCOPY new.txt /' >Dockerfile",
+    },
+    "logs": {"shoal logs": f"shoal run --name CONTAINER web:1 true; {_CREATE} web web:1"},
+    "placement": {
+        "shoal service create --name db": "shoal node update --label-add disk=ssd m2",
+    },
+    "registries": {
+        "shoal push registry.example.com/team/web:latest": (
+            "shoal tag web:1 registry.example.com/team/web:latest"
+        ),
+    },
+    "routes": {
+        "shoal service update": f"{_CREATE} web --label shoal.route=app.test:80 web:1;"
+        " until shoal service inspect shoal-proxy; do sleep 0.1; done",
+    },
+    "services": {
+        "shoal service update --dry-run": f"{_CREATE} web web:1",
+        "shoal service create --name web --depends-on": f"{_CREATE} db postgres:17;"
+        f" {_CREATE} migrate --mode replicated-job backup:1",
+        "shoal service exec agent": f"{_CREATE} agent --mode global agent:1",
+    },
+    "volume-backups": {
+        "shoal service ps": "until shoal service inspect db-backup; do sleep 0.1; done",
+    },
+    "volumes": {
+        "shoal why": f"{_CREATE} shop_db postgres:17",
+        "shoal volume move": "! shoal volume homes | grep '^data .* m3 '"
+        " || shoal volume move data m2",
+    },
+}
+
+
+def commands(page: str) -> list[str]:
+    """Return the commands that follow a prompt in the page's blocks, without their comments."""
+    text = re.sub(r" *\\\n +", " ", PAGES[page].read_text())
+    return re.findall(r"^    +\w*[$#] (.+?)(?:  +# .*)?$", text, re.MULTILINE)
+
+
+def is_left_out(command: str) -> bool:
+    return any(re.search(pattern, command) for pattern in LEFT_OUT)
+
+
+def on_lab(command: str) -> str:
+    for pattern, replacement in REPLACED.items():
+        command = re.sub(pattern, replacement, command)
+    return command
