@@ -1,4 +1,4 @@
-"""Measures the CPU time of the command `shoal`, beside `docker`: `python -m bench.command`.
+"""Measures the CPU time of the command `shoal`, compared with `docker`: `python -m bench.command`.
 
 Installs this checkout with pip in a new virtual environment, because an editable installation
 starts differently. Needs root, for a lab of one machine. The commands take turns, so that other

@@ -41,10 +41,7 @@ SHIM = "runtime/shim/run.py"
 
 
 class Held(msgspec.Struct, frozen=True, kw_only=True):
-    """The resources that one machine and its daemon use while there is no container.
-
-    The shim is the process that starts containers and outlives the daemon.
-    """
+    """The resources that one machine and its daemon use while there is no container."""
 
     daemon_kb: int  # private memory of the daemon
     shim_kb: int
@@ -132,7 +129,7 @@ def _private_kb(pid: int) -> int:
 
 
 def _files(directory: Path) -> list[int]:
-    """Return the size of each file and directory below `directory`."""
+    """Return the size of each file and directory under `directory`."""
     sizes = []
     for path in directory.rglob("*"):
         try:

@@ -1,6 +1,6 @@
 """Measures routes on three lab machines: `python -m bench.routes [PART]...`.
 
-speed    requests a second of a route, beside the same HAProxy configured by hand; needs wrk
+speed    requests a second of a route, compared with the same HAProxy configured by hand; needs wrk
 updates  lost requests and WebSockets through updates, a renewal and a change of leader
 many     the time until one of 1,000 routes has changed, and the proxy's memory
 idle     the memory that the code for routes costs a node without routes

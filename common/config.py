@@ -124,7 +124,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     node_generic_resources: tuple[str, ...] = ()
     # Access to generic resources, for all of one kind ("gpu") or for a single one ("gpu=GPU-1")
     resource_access: dict[str, ResourceAccess] = {}
-    # Rights that services may have on this node: "devices", "privileged"
+    # Privileges that services may have on this node: "devices", "privileged"
     service_rights: tuple[str, ...] = ()
     # Mount point of cgroup2, or the directory with the hierarchies of cgroup version 1
     cgroup_root: Path = Path("/sys/fs/cgroup")
@@ -345,9 +345,9 @@ def _path(kind: type, value: object) -> object:
     raise TypeError(f"expected {kind.__name__}, got {value!r}")
 
 
-# Directory below the state directory with the cluster's backups; kept when the node leaves the
+# Directory under the state directory with the cluster's backups; kept when the node leaves the
 # cluster
 BACKUPS_DIRECTORY = "backups"
 SWARM_DIRECTORY = (
-    "swarm"  # directory below the state directory with the files of the cluster membership
+    "swarm"  # directory under the state directory with the files of the cluster membership
 )

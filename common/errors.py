@@ -27,7 +27,7 @@ from typing import ClassVar
 
 from common.printable import printable
 
-# Numbers of OSErrors that mean that a disk is full, read-only or damaged.
+# Numbers of OSErrors that mean that a disk is full, read-only or corrupt.
 DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 # These, and the errors that mean that no descriptors or memory are left, are no faults of Shoal.
 MACHINE_ERRORS = (*DISK_ERRORS, errno.EMFILE, errno.ENFILE, errno.ENOMEM)

@@ -7,5 +7,5 @@ INSTALL = "install HAProxy 2.6 or later: apt install haproxy"
 
 
 def find() -> str:
-    """Return the program's path, or "". The proxy's container sees only what is below /usr."""
+    """Return the program's path, or "". The proxy's container sees only what is under /usr."""
     return shutil.which("haproxy", path="/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin") or ""

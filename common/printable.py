@@ -27,8 +27,8 @@ _SECRETS = re.compile(
 def printable(value: object) -> str:
     """Return `value`, such as a URL or a library's error, as text without credentials.
 
-    These are the logins and query values of URLs, passwords in mount options, and the cluster's
-    tokens and keys. In a malformed URL, more than the password may be hidden.
+    These are the credentials and query values of URLs, passwords in mount options, and the
+    cluster's tokens and keys. In a malformed URL, more than the password may be hidden.
     """
     text = _URL.sub(_printable_url, str(value))
     return _SECRETS.sub(lambda found: (found[1] or found[2] or found[3]) + HIDDEN, text)

@@ -16,7 +16,7 @@ def hierarchies() -> list[Path]:
 
 
 def present(name: str) -> list[Path]:
-    """Return the cgroup `name` and all cgroups below it in every hierarchy, children first."""
+    """Return the cgroup `name` and all cgroups under it in every hierarchy, children first."""
     found: list[Path] = []
     for hierarchy in hierarchies():
         for directory, _, _ in os.walk(hierarchy / name, topdown=False):
@@ -25,7 +25,7 @@ def present(name: str) -> list[Path]:
 
 
 def thaw(name: str) -> None:
-    """Unfreeze the processes in the cgroup `name` and in all cgroups below it.
+    """Unfreeze the processes in the cgroup `name` and in all cgroups under it.
 
     This is only needed in version 1 of cgroups, where frozen processes cannot be killed.
     """
@@ -37,7 +37,7 @@ def thaw(name: str) -> None:
 
 
 def remove(name: str, deadline_s: float = 10) -> list[Path]:
-    """Remove the cgroup `name` and all cgroups below it, and kill their processes.
+    """Remove the cgroup `name` and all cgroups under it, and kill their processes.
 
     Return the cgroups that still exist after `deadline_s` seconds. Raises ValueError if `name` is
     not below the hierarchies, such as "".

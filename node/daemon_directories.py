@@ -45,7 +45,7 @@ def make_directories(config: DaemonConfig) -> None:
 
 
 def _close(directory: Path, *, create: bool = False) -> None:
-    """Take all rights to `directory` from other users, if it exists."""
+    """Take all permissions to `directory` from other users, if it exists."""
     try:
         if create:
             directory.mkdir(mode=0o700, exist_ok=True)

@@ -167,7 +167,7 @@ async def _serve(
     )
 
     def stop() -> None:
-        """Stop the daemon for good, even if it is just stopping to reload its settings."""
+        """Stop the daemon without a restart, even if it is just stopping to reload its settings."""
         nonlocal is_reload
         is_reload = False
         daemon.drop_kept_sockets()

@@ -1,4 +1,4 @@
-"""Measures the start, exec and memory of containers, beside other engines and runtimes.
+"""Measures the start, exec and memory of containers, compared with other engines and runtimes.
 
 Start with `__main__.py`. `http.py` drives engines by Docker's API, `oci.py` runtimes by their
 command line.

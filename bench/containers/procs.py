@@ -83,7 +83,7 @@ def mounts(pid: int) -> int:
 
 
 def cgroups(parent: str) -> int:
-    """Return the number of cgroups directly below `parent`, with cgroup v1 in all hierarchies."""
+    """Return the number of cgroups directly under `parent`, with cgroup v1 in all hierarchies."""
     directories = (_CGROUPS / parent, *_CGROUPS.glob(f"*/{parent}"))
     return sum(path.is_dir() for directory in directories for path in directory.glob("*"))
 

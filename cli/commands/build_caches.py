@@ -79,7 +79,7 @@ def loaded(client: Client, caches: Sequence[Cache]) -> Iterator[list[str]]:
 def _load(client: Client, archive: Path) -> list[str]:
     """Load the images in `archive`, if it exists, into the daemon. Return their names.
 
-    If the archive is damaged, print a warning. Raises CliError if the file cannot be read.
+    If the archive is corrupt, print a warning. Raises CliError if the file cannot be read.
     """
     try:
         file = archive.open("rb")

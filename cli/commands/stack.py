@@ -386,7 +386,7 @@ def _working_directory() -> Path:
 
 
 def _logins(services: list[dict[str, Any]]) -> dict[str, dict[str, str]]:
-    """Return the user's logins for the services' images, by the services' names."""
+    """Return the user's credentials for the services' images, by the services' names."""
     from cli.daemon.credentials import kept_login
 
     images = {each["Name"]: each["TaskTemplate"]["ContainerSpec"]["Image"] for each in services}

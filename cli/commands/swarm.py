@@ -107,7 +107,7 @@ def init(
         raise click.UsageError("--dry-run needs --force-new-cluster, too")
     # If this node has no cluster to continue, the API would create a new one, as in Docker. So make
     # a dry run first, which fails in this case. The dry run also fails with a conflict, for example
-    # if the Raft log is damaged. Ignore conflicts, because the real request can still succeed.
+    # if the Raft log is corrupt. Ignore conflicts, because the real request can still succeed.
     if force_new_cluster:
         try:
             found = client.post("/swarm/init", {"ForceNewCluster": True}, dryRun=True)

@@ -29,7 +29,7 @@ from common.errors import Invalid
 _PYTHON = (sys.executable, "-P", "-m")  # -P: do not import modules from the current directory
 _CODE = str(Path(__file__).resolve().parents[2])  # in a wheel, Python does not search there
 _CONFIG = Path("/etc/shoal/shoald.toml")
-# Seconds to wait until the shim process has ended. It starts containers, and ends after them.
+# Seconds to wait until the shim has ended. It ends after the last container.
 _SHIM_END_S = 3.0
 
 
@@ -131,8 +131,8 @@ def _without_daemon(settings: DaemonConfig) -> Iterator[None]:
 def _has_containers(settings: DaemonConfig) -> bool:
     """Whether containers still run.
 
-    As long as they do, the shim process holds a lock. The shim process ends a moment after the
-    last container, so this function waits up to `_SHIM_END_S` for the lock.
+    As long as they do, the shim holds a lock. The shim ends a moment after the last container, so
+    this function waits up to `_SHIM_END_S` for the lock.
     """
     ends = time.monotonic() + _SHIM_END_S
     while time.monotonic() < ends:

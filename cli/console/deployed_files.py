@@ -98,7 +98,7 @@ def _name(line: str) -> str:
 
 
 def _entries(tree: Tree, kind: str) -> dict[str, dict[str, Any]]:
-    """Return the mappings below `kind`. Converting the stack reports whatever else is there."""
+    """Return the mappings under `kind`. Converting the stack reports whatever else is there."""
     found = tree.get(kind)
     items = found.items() if isinstance(found, dict) else ()
     return {key: entry for key, entry in items if isinstance(entry, dict)}

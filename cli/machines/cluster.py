@@ -51,7 +51,7 @@ def has_vote(node: Mapping[str, Any]) -> bool:
 
 
 def listeners(found: Mapping[str, Any]) -> list[str]:
-    """Return HOST:PORT of the managers that work, the leader first."""
+    """Return HOST:PORT of the reachable managers, the leader first."""
     managers = [node["ManagerStatus"] for node in found.values() if has_vote(node)]
     return [one["Addr"] for one in sorted(managers, key=lambda one: not one.get("Leader"))]
 

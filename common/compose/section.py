@@ -170,7 +170,7 @@ class Section:
         return Section(self.raw(name), (*self.keys, name), self.problems)
 
     def sections(self, name: str) -> dict[str, "Section"]:
-        """Return the section below each key of `name`, such as each service below `services`."""
+        """Return the section below each key of `name`, such as each service under `services`."""
         outer = self.section(name)
         return {each: outer.section(each) for each in outer.names()}
 
@@ -269,8 +269,8 @@ def _mode(text: str) -> int:
 def _is_usual(mode: int) -> bool:
     """Whether `mode` is plausible as file permissions.
 
-    In plausible permissions, other users have at most the group's rights, and the group has at most
-    the owner's. If the group has any rights, it can read.
+    In plausible permissions, other users have at most the group's permissions, and the group has at
+    most the owner's. If the group has any permissions, it can read.
     """
     owner, group, others = mode >> 6, mode >> 3 & 7, mode & 7
     return owner | group == owner <= 7 and group | others == group and not {1, 2, 3} & {group}

@@ -1,6 +1,6 @@
 """Converts a service of a compose file to the ServiceSpec of Docker's API. Does no I/O.
 
-The settings below `deploy` are for Swarm. The other settings are for the compose command. Shoal
+The settings under `deploy` are for Swarm. The other settings are for the compose command. Shoal
 applies them if they make sense in a cluster. It ignores those in `_LEFT_OUT` with a note, as
 `docker stack deploy` does. It refuses those in `_REFUSED`, and the error says what to use instead.
 """

@@ -148,7 +148,7 @@ class _Stack:
         """Return the name of an object in the cluster."""
         named = section.text("name")
         external = section.raw("external")
-        if isinstance(external, dict):  # older compose files write the name below `external`
+        if isinstance(external, dict):  # older compose files write the name under `external`
             return str(external.get("name") or key)
         return named or (key if _is_external(section) else f"{self._name}_{key}")
 

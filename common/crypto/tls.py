@@ -146,7 +146,7 @@ def inspect(credentials: Credentials, *, timeless: bool = False) -> Certificate:
     """Check that key, certificate and root fit together, and return the certificate's content.
 
     The check is a TLS handshake of this node with itself. Raises Expired if the certificate has
-    expired, and Invalid if it is damaged, not valid yet, or from another cluster. With `timeless`,
+    expired, and Invalid if it is corrupt, not valid yet, or from another cluster. With `timeless`,
     certificates that have expired or are not valid yet are accepted, too.
     """
     try:
@@ -253,7 +253,7 @@ def require(identity: Identity | None, cluster_id: str, *roles: str) -> Identity
 def root_digest(root: bytes) -> bytes:
     """Return the SHA-256 digest of a root certificate (PEM). Raises Invalid for other text.
 
-    The certificate can be damaged. Check this with `is_certificate`.
+    The certificate can be corrupt. Check this with `is_certificate`.
     """
     try:
         return hashlib.sha256(from_pem(root)).digest()

@@ -19,7 +19,7 @@ _SMALL = 50_000_000  # messages do not mention kinds of files that use fewer byt
 
 
 class _Kind(NamedTuple):
-    """A kind of files that Shoal stores in one directory below the state directory."""
+    """A kind of files that Shoal stores in one directory under the state directory."""
 
     name: str
     command: str = ""  # command that removes or lists unused files of this kind

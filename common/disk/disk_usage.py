@@ -12,7 +12,7 @@ OPEN_MAX = (
 
 
 def disk_usage(directory: Path, *, holes: bool = True) -> int:
-    """Return the total size in bytes of all files below `directory`, or 0 if it is missing.
+    """Return the total size in bytes of all files under `directory`, or 0 if it is missing.
 
     A file with several hard links counts once. If `holes` is false, the unallocated parts of sparse
     files do not count.
@@ -27,7 +27,7 @@ def disk_usage(directory: Path, *, holes: bool = True) -> int:
 
 
 def _files(top: Path) -> Iterator[os.stat_result]:
-    """Yield the status of everything below `top` except directories.
+    """Yield the status of everything under `top` except directories.
 
     This does not recurse, because containers can nest more directories than Python's recursion
     allows.

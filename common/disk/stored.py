@@ -1,10 +1,10 @@
-"""Reads and writes small state files. Most have a copy, from which a damaged file is restored.
+"""Reads and writes small state files. Most have a copy, from which a corrupt file is restored.
 
     NAME              JSON; the last field, `crc32`, is a checksum of the text before this field
-    NAME.copy         the same content; used if the file is damaged or missing
-    NAME.damaged      a damaged file that was renamed; the next ones are `.damaged-2`, …
+    NAME.copy         the same content; used if the file is corrupt or missing
+    NAME.damaged      a corrupt file that was renamed; the next ones are `.damaged-2`, …
 
-Releases before 0.2.0 wrote neither checksum nor copy, and ignore both. Damaged files are renamed,
+Releases before 0.2.0 wrote neither checksum nor copy, and ignore both. Corrupt files are renamed,
 so that they can be repaired by hand. Call these functions in a thread: they block.
 """
 
@@ -89,12 +89,12 @@ def replace(path: Path, data: bytes, *, sync: bool = True) -> None:
 def read(path: Path, parse: Callable[[bytes], T], *, has_copy: bool = True) -> T:
     """Read a file, and return the value that `parse` returns for its content.
 
-    `parse` must raise Damaged for invalid content. With `has_copy`, a damaged or missing file is
-    restored from its copy, and the damaged file is renamed, unless it is empty. If the file is
+    `parse` must raise Damaged for invalid content. With `has_copy`, a corrupt or missing file is
+    restored from its copy, and the corrupt file is renamed, unless it is empty. If the file is
     good, but its copy differs, the copy is written again.
 
     If there is no good copy either, nothing is changed. Then this function raises Damaged for a
-    damaged file, and FileNotFoundError for a missing one. Raises OSError if the disk cannot be read
+    corrupt file, and FileNotFoundError for a missing one. Raises OSError if the disk cannot be read
     or written.
     """
     try:
@@ -117,7 +117,7 @@ def remove(path: Path) -> None:
 
 
 def put_aside(path: Path, why: object, remedy: str) -> Path:
-    """Rename a damaged file, log an error, and return the new path.
+    """Rename a corrupt file, log an error, and return the new path.
 
     `remedy` is a sentence for the log. It says what is missing now, and what the user should do.
     """
@@ -128,7 +128,7 @@ def put_aside(path: Path, why: object, remedy: str) -> Path:
 
 
 def damaged_files(directory: Path, patterns: Iterable[str]) -> list[Path]:
-    """Return the damaged files in `directory` that `put_aside` has renamed.
+    """Return the corrupt files in `directory` that `put_aside` has renamed.
 
     `patterns` are glob patterns for the paths that the files had before.
     """
@@ -145,7 +145,7 @@ def damaged_files(directory: Path, patterns: Iterable[str]) -> list[Path]:
 def _restore(path: Path, parse: Callable[[bytes], T], error: Exception) -> tuple[T] | None:
     """Restore the file from its copy, and return its value in a tuple.
 
-    Return None if the copy is damaged or missing too.
+    Return None if the copy is corrupt or missing too.
     """
     try:
         data = _copy_of(path).read_bytes()
@@ -174,7 +174,7 @@ def _renew_copy(path: Path, data: bytes, parse: Callable[[bytes], T]) -> None:
         log.warning("%s was empty; it was written again", copy)
     else:
         try:
-            # If the copy is not damaged, it is only outdated, for example after a crash
+            # If the copy is not corrupt, it is only outdated, for example after a crash
             parse(old)
         except Damaged as error:
             put_aside(copy, error, "It is the copy of a good file, and was written again.")
@@ -193,7 +193,7 @@ def _copy_of(path: Path) -> Path:
 
 
 def _unused(path: Path) -> Path:
-    """Return an unused name for a damaged file."""
+    """Return an unused name for a corrupt file."""
     aside = path.with_name(f"{path.name}{DAMAGED}")
     number = 1
     while os.path.lexists(aside):

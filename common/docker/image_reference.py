@@ -134,8 +134,8 @@ def with_tag(repository: str, tag: str = "") -> Reference:
 def registry_of(address: str) -> str:
     """Return the host in the address of a registry. For Docker Hub, this is docker.io.
 
-    `address` can also be a URL, or "" for Docker Hub. The result is used to find the login to a
-    registry.
+    `address` can also be a URL, or "" for Docker Hub. The result is used to find the credentials to
+    a registry.
     """
     host = address.partition("://")[2] or address
     host = host.partition("/")[0]
@@ -144,14 +144,14 @@ def registry_of(address: str) -> str:
 
 
 def server_key(host: str) -> str:
-    """Return the key under which the docker command stores and sends the login to `host`."""
+    """Return the key under which the docker command stores and sends the credentials to `host`."""
     return "https://index.docker.io/v1/" if host == DEFAULT_HOST else host
 
 
 def login_keys(keys: Iterable[str], host: str) -> list[str]:
-    """Return those `keys` of logins that name the registry `host`, the preferred key first.
+    """Return those `keys` of credentials that name the registry `host`, the preferred key first.
 
-    Older docker commands also stored logins under https://HOST/v1/. A login by browser stores
+    Older docker commands also stored credentials under https://HOST/v1/. A login by browser stores
     tokens, which are no passwords, under further paths of Docker Hub.
     """
     found = [key for key in keys if registry_of(key) == host]

@@ -46,7 +46,7 @@ class Caller(Model, frozen=True, kw_only=True):
 
 
 class Access(Object, frozen=True, kw_only=True):
-    """The rights of one client certificate. The cluster does not keep the certificate's key."""
+    """The privileges of one client certificate. The cluster does not keep the certificate's key."""
 
     name: str
     role: AccessRole

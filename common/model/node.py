@@ -81,7 +81,7 @@ class NodeDescription(Model, frozen=True, kw_only=True):
     routes: tuple[str, ...] = ()  # address ranges to which the node has a route
     addresses6: tuple[str, ...] = ()  # IPv6 addresses of the node
     warnings: tuple[str, ...] = ()  # problems of the node, one sentence each
-    # Rights that the node grants to tasks: devices, privileged
+    # Privileges that the node grants to tasks: devices, privileged
     service_rights: tuple[str, ...] = ()
     network_configs: tuple[str, ...] = ()  # names of the node's config-only networks
     # Public WireGuard key, for encrypted networks; "" if the node does not support them

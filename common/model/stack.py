@@ -16,9 +16,10 @@ from common.model.service import ServiceSpec
 class StackSpec(Annotations, frozen=True, kw_only=True):
     """All objects that a stack should have.
 
-    `source` is the compose file. `credentials` has the login for pulling the image of each service,
-    by the service's name. Services refer to networks, secrets and configs by name. The secrets and
-    configs in `kept_secrets` and `kept_configs` come without data, and keep the deployed data.
+    `source` is the compose file. `credentials` are for pulling the image of each
+    service, by the service's name. Services refer to networks, secrets and configs by name. The
+    secrets and configs in `kept_secrets` and `kept_configs` come without data, and keep the
+    deployed data.
     """
 
     services: tuple[ServiceSpec, ...] = ()

@@ -90,7 +90,7 @@ class FileTarget(Model, frozen=True, kw_only=True):
     mode: int = msgspec.field(default_factory=lambda: 0o444)
 
     def path(self, directory: str) -> str:
-        """Return the full path. A relative path is below `directory`."""
+        """Return the full path. A relative path is under `directory`."""
         return posixpath.normpath(posixpath.join(directory, self.name))
 
 
@@ -154,7 +154,7 @@ class ContainerSpec(Model, frozen=True, kw_only=True):
 
     @property
     def rights(self) -> frozenset[str]:
-        """Return the rights that the task's node must grant (`NodeDescription.service_rights`)."""
+        """Return the privileges that the task's node must grant (its `service_rights`)."""
         wanted = {"devices": bool(self.devices), "privileged": self.privileged}
         return frozenset(right for right, is_wanted in wanted.items() if is_wanted)
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-# What msgspec's decoders raise for damaged data. Its own class does not cover the other two.
+# What msgspec's decoders raise for corrupt data. Its own class does not cover the other two.
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 

@@ -111,7 +111,7 @@ def in_networks(host: str, networks: Sequence[str]) -> bool:
 
 
 def _name(host: str) -> str:
-    """Return `host` without login and port. An IPv6 address can be with or without brackets."""
+    """Return `host` without credentials and port. An IPv6 address can have brackets."""
     host = host.rpartition("@")[2]
     if host.startswith("["):
         return host[1:].partition("]")[0]

@@ -87,7 +87,7 @@ def check(authorities: Iterable[ExternalCA]) -> None:
             is_right = False
         if not is_right:
             raise Invalid(f"external authority {one.url!r}: write https://HOST[:PORT]/PATH")
-        # With a damaged certificate, the authority would never be asked.
+        # With a corrupt certificate, the authority would never be asked.
         if one.ca_cert and not is_certificate(one.ca_cert.encode()):
             raise Invalid(f"external authority {one.url}: its root certificate is damaged")
 

@@ -1,7 +1,7 @@
 """Speaks ACME with the library `acme`.
 
-The library blocks, and would cost each manager tens of megabytes for good. So each request runs in
-a child process, and only there are the library and `cryptography` imported.
+The library blocks, and would cost each manager tens of megabytes permanently. So each request runs
+in a child process, and only there are the library and `cryptography` imported.
 """
 
 from collections.abc import Awaitable

@@ -21,7 +21,7 @@ SECOND = dt.timedelta(seconds=1)
 # failed ones for a name in an hour.
 FIRST_PAUSE = 15 * SECOND
 LONGEST_PAUSE = dt.timedelta(hours=6)
-LONGEST_LIMIT_S = 7 * 86400  # the longest window of Let's Encrypt; more is taken for a mistake
+LONGEST_LIMIT_S = 7 * 86400  # the longest window of Let's Encrypt; more counts as a mistake
 # Most limits count for one name, so a 429 stops the other names only for this time.
 OTHERS_PAUSE = 60 * SECOND
 ORDER_LIFETIME = dt.timedelta(hours=1)

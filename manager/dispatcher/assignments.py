@@ -453,7 +453,7 @@ class Assignments:
         return needs_files(task, self._boots.get(task.node_id, ""))
 
     def _credentials(self, tasks: Iterable[Task]) -> dict[str, RegistryAuth]:
-        """Return task id -> registry login, for tasks that still have to pull their image."""
+        """Return task id -> registry credentials, for tasks that still have to pull their image."""
         found = {}
         for task in tasks:
             service = self._services.get(task.service_id)

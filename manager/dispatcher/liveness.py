@@ -95,7 +95,7 @@ class Liveness:
         self._set(node_id, now + self.grace_s)
 
     def to_ask(self, now: float) -> list[str]:
-        """Return the silent nodes that will soon count as lost, to check their listeners.
+        """Return the silent nodes that will soon be marked down, to check their listeners.
 
         If no node is silent, this also resets the count of lost nodes in `loss_limit.py`.
         """

@@ -131,9 +131,9 @@ def check_failures(
 ) -> Service:
     """Return the service, with its update paused or rolled back if too many tasks failed.
 
-    The service's settings can also say that the update continues. A failed rebalancing ends, and
-    the remaining tasks stay on their nodes. `check` raises ShoalError if the previous spec cannot
-    run any more. In this case, the update is paused instead of rolled back.
+    The update policy can also say that the update continues. A failed rebalancing ends, and the
+    remaining tasks stay on their nodes. `check` raises ShoalError if the previous spec cannot run
+    any more. In this case, the update is paused instead of rolled back.
     """
     service = context.service
     if not is_under_way(service):

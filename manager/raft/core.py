@@ -268,7 +268,7 @@ class Raft:
             progress.probe()
 
     def snapshot_damaged(self, meta: SnapshotMeta) -> None:
-        """Stop using the snapshot `meta`, which is damaged on disk.
+        """Stop using the snapshot `meta`, which is corrupt on disk.
 
         Followers that need it get another snapshot, as soon as there is one.
         """

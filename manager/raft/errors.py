@@ -13,7 +13,7 @@ _COPY = (
 
 
 class LogCorrupted(ShoalError):
-    """The files of the Raft log are damaged.
+    """The files of the Raft log are corrupt.
 
     The message contains the file, the offset, and what the user can do.
     """
@@ -27,7 +27,7 @@ class LogCorrupted(ShoalError):
 
 
 class KeyMissing(ShoalError):
-    """A file is encrypted with a key that is not in the keyring. The file itself is not damaged."""
+    """A file is encrypted with a key that is not in the keyring. The file itself is not corrupt."""
 
     def __init__(self, path: object, key_id: str, keyring: object) -> None:
         super().__init__(
@@ -52,7 +52,7 @@ class AuthenticationFailed(ShoalError):
 
 
 class NewerFormat(ShoalError):
-    """A later release wrote the file in a newer format. The file is not damaged."""
+    """A later release wrote the file in a newer format. The file is not corrupt."""
 
     def __init__(self, path: object, found: int, known: int) -> None:
         super().__init__(

@@ -1,4 +1,4 @@
-"""Stores small files with keys. If a file is damaged, it is restored from its copy.
+"""Stores small files with keys. If a file is corrupt, it is restored from its copy.
 
 `common/disk/stored.py` explains the file names. All files are readable only by their owner. No file
 contains an old key after `remove`, or after `replace` together with `forget_damaged`. Call these
@@ -38,7 +38,7 @@ def replace(path: Path, data: bytes) -> None:
 def read(path: Path, parse: Callable[[bytes], T]) -> T:
     """Read a file, and return the result of `parse` for its content.
 
-    If the file is damaged or missing, it is restored from its copy. If there is no good copy, this
+    If the file is corrupt or missing, it is restored from its copy. If there is no good copy, this
     raises Damaged or FileNotFoundError (see `stored.read`).
     """
     try:
@@ -53,13 +53,13 @@ def read(path: Path, parse: Callable[[bytes], T]) -> T:
 
 
 def remove(path: Path) -> None:
-    """Remove a file, its copy, and damaged versions of both."""
+    """Remove a file, its copy, and corrupt versions of both."""
     forget_damaged(path)
     stored.remove(path)
 
 
 def forget_damaged(path: Path) -> None:
-    """Remove the damaged versions of a file, and those of its copy.
+    """Remove the corrupt versions of a file, and those of its copy.
 
     Damaged files are kept under another name, and may contain an old key, or a key that is not
     encrypted. Call this only when the file itself is removed or replaced.

@@ -200,7 +200,7 @@ class Keyring:
         """Read the keys, if the file exists.
 
         Raises Locked if the file needs an unlock key and none is set, Unauthorized if the unlock
-        key is wrong, LogCorrupted if the file is damaged and has no good copy, and NewerFormat.
+        key is wrong, LogCorrupted if the file is corrupt and has no good copy, and NewerFormat.
         """
         with self._lock:
             found = read(self.path)
@@ -325,7 +325,7 @@ class Keyring:
         wrapped = guard.wrap(msgspec.msgpack.encode(_Keys(keys)))
         body = msgspec.msgpack.encode(_File(guard.name, version, wrapped))
         if guard != self._guard:
-            # Remove damaged old versions of the keyring file: the new guard does not protect them.
+            # Remove corrupt old versions of the keyring file: the new guard does not protect them.
             key_files.forget_damaged(self.path)
         key_files.replace(self.path, _MAGIC + _CRC.pack(zlib.crc32(body)) + body)
         self._keys, self._guard, self._version = keys, guard, version
@@ -334,8 +334,8 @@ class Keyring:
 def read(path: Path) -> _File | None:
     """Return the content of the keyring file, or None if there is no file.
 
-    The keys in the result are not decrypted yet. A damaged or missing file is restored from its
-    copy. Raises NewerFormat, and LogCorrupted if the file is damaged and has no good copy.
+    The keys in the result are not decrypted yet. A corrupt or missing file is restored from its
+    copy. Raises NewerFormat, and LogCorrupted if the file is corrupt and has no good copy.
     """
     try:
         return key_files.read(path, lambda data: _decode(path, data))

@@ -27,7 +27,7 @@ from manager.raft.message import Configuration, Entry, EntryKind, HardState, Mem
 from manager.raft.state_machine import StateMachine
 from manager.raft.storage import FileDisk, PersistedState, Storage
 
-# Number of log indexes that `rescue` skips, because the last entries of a damaged log may be
+# Number of log indexes that `rescue` skips, because the last entries of a corrupt log may be
 # missing. Clients may have seen these indexes as version numbers, so they must not be used again.
 _SKIPPED = 1 << 20
 
@@ -111,7 +111,7 @@ async def rescue(damaged: FileDisk, fresh: Storage, survivor: Member, machine: S
     """Copy the readable part of a `damaged` log to the empty disk `fresh`.
 
     The new cluster has `survivor` as its only member. Return the index of the last copied entry.
-    The damaged log is not changed. Raises ShoalError.
+    The corrupt log is not changed. Raises ShoalError.
     """
     stored = await damaged.load_rest()
     log = _log(stored)

@@ -32,10 +32,10 @@ class SnapshotStore:
         self._receiving: SnapshotWriter | None = None
 
     def newest(self) -> tuple[SnapshotMeta | None, dict[Path, LogCorrupted]]:
-        """Return the newest undamaged snapshot, and all damaged ones that are newer.
+        """Return the newest undamaged snapshot, and all corrupt ones that are newer.
 
         This also tells the keyring which data keys the snapshots need. Raises NewerFormat,
-        KeyMissing, AuthenticationFailed or OSError if a snapshot is not damaged, but cannot be read
+        KeyMissing, AuthenticationFailed or OSError if a snapshot is not corrupt, but cannot be read
         for another reason. After an undamaged snapshot was found, errors in older ones are ignored.
         """
         damaged: dict[Path, LogCorrupted] = {}
@@ -54,7 +54,7 @@ class SnapshotStore:
     def _check(self, path: Path) -> SnapshotMeta:
         """Check a snapshot, record its key, and return its description.
 
-        Raises LogCorrupted if it is damaged, and the other errors of `SnapshotReader`.
+        Raises LogCorrupted if it is corrupt, and the other errors of `SnapshotReader`.
         """
         with SnapshotReader(path, self._keyring) as reader:
             self._keyring.found(path.name, reader.key_id)
@@ -75,7 +75,7 @@ class SnapshotStore:
                 self._keyring.found(path.name, reader.key_id)
 
     def put_aside(self, path: Path, error: LogCorrupted) -> None:
-        """Move a damaged snapshot out of this directory.
+        """Move a corrupt snapshot out of this directory.
 
         Otherwise, releases before 0.2.0 would read it.
         """

@@ -169,7 +169,7 @@ class FileDisk:
         return await self._run(self._log_thread, self._load)
 
     async def load_rest(self) -> PersistedState:
-        """Return the readable part of a damaged log: everything before the damage.
+        """Return the readable part of a corrupt log: everything before the damage.
 
         The log is not changed on disk. Only `feed_snapshot` and `close` may be called afterwards.
         """
@@ -275,10 +275,10 @@ class FileDisk:
         try:
             stored = self._load_after(snapshot, max(map(index_of, damaged), default=0))
         except LogCorrupted:
-            if damaged:  # the log is incomplete because a snapshot is damaged
+            if damaged:  # the log is incomplete because a snapshot is corrupt
                 raise next(iter(damaged.values())) from None
             raise
-        # The log still contains all entries of the damaged snapshots
+        # The log still contains all entries of the corrupt snapshots
         for path, why in damaged.items():
             self._snapshots.put_aside(path, why)
         return stored

@@ -7,7 +7,7 @@ fields before the payload always have HEAD.size bytes.
 `check` consists of two CRC-32. The first covers the fields before the payload. The second covers
 these fields and the payload. The first CRC also covers the CRC of the previous record, so records
 cannot be swapped or left out. It also shows whether the length of the payload is right, even if the
-payload is damaged. Both CRCs are calculated after the encryption. So damage can be detected without
+payload is corrupt. Both CRCs are calculated after the encryption. So damage can be detected without
 a key, and a wrong key does not look like damage.
 
 All records except the first are encrypted (common/crypto/encryption.py). The encryption key belongs
@@ -17,13 +17,13 @@ secret, but they must not be forged. Each segment has a STATE record after its h
 key is noticed there. Segments of version 1 are not encrypted. They can be read, but are not written
 any more.
 
-A bad record has one of two causes: a crash interrupted its write (a torn write), or it was damaged
+A bad record has one of two causes: a crash interrupted its write (a torn write), or it was corrupt
 later. After a torn write, the log ends before the bad record. After damage, the log is refused.
 
 After a crash, whole sectors of the last, unconfirmed write can be missing. They contain only zeros.
 Complete records never look like this: they are encoded so that each sector has at least two bytes
 that are not zero. So if a bad record lacks a whole sector, its write was torn. If no sector is
-missing, the record was complete once, and was damaged later. A single changed byte never looks like
+missing, the record was complete once, and was corrupt later. A single changed byte never looks like
 a torn write. This encoding comes after the encryption, because encrypted data can also contain
 zeros.
 
@@ -194,7 +194,7 @@ def _read(data: bytes, begin: int, chain: int) -> tuple[Record, int, int] | None
 
 
 def _read_head(data: bytes, begin: int, chain: int) -> tuple[int, int, int, int, int, int] | None:
-    """Return kind, term, index, size and both CRCs, or None if these fields are damaged."""
+    """Return kind, term, index, size and both CRCs, or None if these fields are corrupt."""
     if begin + HEAD.size > len(data):
         return None
     a, b, head_crc, record_crc, kind, c, term, d, index, e, size = HEAD.unpack_from(data, begin)
@@ -252,7 +252,7 @@ def any_set(data: bytes, begin: int, end: int) -> bool:
 def _gap(position: int) -> int:
     """Return the number of bytes to skip, so that no record begins at a sector's last byte.
 
-    If this single byte were damaged, the sector would look empty.
+    If this single byte were corrupt, the sector would look empty.
     """
     return 1 if position % SECTOR == SECTOR - 1 else 0
 

@@ -2,7 +2,7 @@
 
 A segment is filled with zeros and synced before its first log entry is written. So later syncs
 write only data, and the size of the file never changes. If a file is shorter than its header says,
-it is damaged. The next segment is usually prepared in advance, and old files can be used again
+it is corrupt. The next segment is usually prepared in advance, and old files can be used again
 (file_pipeline.py).
 
 All methods block, and their calls must not overlap. After a failed write, no more records are
@@ -297,7 +297,7 @@ class Segments:
     def _check_header(self, path: Path, found: Scan, chain: int) -> Header:
         """Return the header of the segment `path`.
 
-        Raises NewerFormat, and LogCorrupted if this segment is damaged or does not belong here.
+        Raises NewerFormat, and LogCorrupted if this segment is corrupt or does not belong here.
         """
         if not found.records:
             raise LogCorrupted(path, 0, "the header of the file cannot be read")

@@ -75,7 +75,7 @@ def restore_job(
 
     `volumes` maps each volume that will be replaced to the name of the new, empty volume.
     """
-    # The image may have files below /volumes. They must not be copied to the new volumes.
+    # The image may have files under /volumes. They must not be copied to the new volumes.
     options = VolumeOptions(no_copy=True)
     mounts = [
         Mount(type="volume", source=new, target=f"{VOLUMES}/{name}", volume_options=options)

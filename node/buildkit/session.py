@@ -1,4 +1,4 @@
-"""Calls the services that clients offer during a build: their files, logins and secrets."""
+"""Calls the services that clients offer during a build: their files, credentials and secrets."""
 
 import asyncio
 import contextlib
@@ -94,7 +94,7 @@ class Session:
                 raise Invalid(f"the client refuses: {error.message}") from error
 
     async def credentials(self, reference: Reference) -> RegistryAuth | None:
-        """Return the client's login for the registry of an image, or None.
+        """Return the client's credentials for the registry of an image, or None.
 
         Raises Unavailable, Invalid.
         """

@@ -1,10 +1,10 @@
-"""Finds the files that this node has put aside because they were damaged."""
+"""Finds the files that this node has put aside because they were corrupt."""
 
 from pathlib import Path
 
 from common.disk import stored
 
-# Directories with Shoal's small files, below the state directory. Directories with users' data are
+# Directories with Shoal's small files, under the state directory. Directories with users' data are
 # not searched.
 _PLACES = (
     "agent/*",
@@ -22,7 +22,7 @@ _SHOWN_MAX = 10
 
 
 def warnings(state_dir: Path) -> list[str]:
-    """Return warnings about the damaged files below `state_dir`, for `shoal info`.
+    """Return warnings about the corrupt files under `state_dir`, for `shoal info`.
 
     Call it in a thread: it blocks.
     """

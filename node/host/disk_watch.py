@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 class DiskWatch:
     """Checks the free space on the disks that hold `state_dir` and its directories.
 
-    A directory below `state_dir` may be on a disk of its own.
+    A directory under `state_dir` may be on a disk of its own.
     """
 
     def __init__(self, state_dir: Path) -> None:

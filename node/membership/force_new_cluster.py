@@ -95,10 +95,10 @@ async def continue_alone(files: IdentityFiles, state: NodeIdentity, clock: Clock
 
 
 async def continue_with_rest(files: IdentityFiles, state: NodeIdentity, clock: Clock) -> int:
-    """Replace the damaged log of the only manager with a new log of everything before the damage.
+    """Replace the corrupt log of the only manager with a new log of everything before the damage.
 
-    Return the index of the last entry before the damage. The damaged log is kept under another
-    name. If this raises a ShoalError, the damaged log is unchanged.
+    Return the index of the last entry before the damage. The corrupt log is kept under another
+    name. If this raises a ShoalError, the corrupt log is unchanged.
     """
     directory = files.raft_directory
     new = directory.with_name("raft.new")

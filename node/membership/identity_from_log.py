@@ -20,7 +20,7 @@ from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 async def rebuild_identity(files: IdentityFiles, clock: Clock, trouble: Invalid) -> NodeIdentity:
     """Return the identity of this manager, with the addresses in its Raft log.
 
-    `trouble` is the error about `state.json`. It is raised if the log is damaged, cannot be
+    `trouble` is the error about `state.json`. It is raised if the log is corrupt, cannot be
     decrypted, or does not contain this manager. Raises another ShoalError, such as Locked, if the
     log cannot be read now.
     """

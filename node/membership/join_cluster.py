@@ -150,7 +150,7 @@ async def _abandon(state: NodeIdentity, credentials: Credentials, *, is_manager:
     A manager may already be in the Raft group. It has to leave the group, because the leader would
     refuse another manager with the same address.
     """
-    with contextlib.suppress(ShoalError, OSError):  # OSError: the certificate is damaged
+    with contextlib.suppress(ShoalError, OSError):  # OSError: the certificate is corrupt
         client = rpc.Client(tls.client_context(credentials.root, credentials))
         manager = state.managers[0].address
         try:

@@ -24,7 +24,7 @@ class LocalNodeState:
 
     @property
     def error(self) -> str:
-        """Why this node cannot take part in its cluster, for good or for now; "" if it can."""
+        """Why this node cannot take part in its cluster, permanently or for now; "" if it can."""
         return self._error or (self._member.obstacle if self._member else "")
 
     @error.setter

@@ -233,7 +233,7 @@ class ClusterMembership:
         """Run the node in the cluster until cancelled.
 
         Raises an exception group with a ShoalError if the node cannot continue, for example because
-        its Raft log is damaged.
+        its Raft log is corrupt.
         """
         try:
             try:

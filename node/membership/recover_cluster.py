@@ -1,4 +1,4 @@
-"""Continues a cluster that has lost its managers for good.
+"""Continues a cluster that has lost its managers permanently.
 
 If all are lost, `restore_cluster` starts from a backup. If this manager is left without a quorum,
 `force_new_cluster` starts from its Raft log. Either way, this node becomes the only manager.
@@ -72,7 +72,7 @@ async def restore_cluster(swarm: Swarm, backup: Backup, asked: InitRequest) -> R
 async def force_prospect(swarm: Swarm) -> Prospect:
     """Return what `force_new_cluster` would keep and what it would lose.
 
-    Raises ShoalError if `force_new_cluster` would be refused, or if the Raft log is damaged.
+    Raises ShoalError if `force_new_cluster` would be refused, or if the Raft log is corrupt.
     """
     if swarm.damage is not None:
         raise Conflict(
@@ -118,7 +118,7 @@ async def force_new_cluster(swarm: Swarm, asked: InitRequest) -> str:
 
 
 async def _continue_with_rest(swarm: Swarm, asked: InitRequest, damage: LogCorrupted) -> str:
-    """Continue with the readable part of a damaged log.
+    """Continue with the readable part of a corrupt log.
 
     Raises Conflict if there are other managers, because they may have the complete log.
     """

@@ -5,7 +5,7 @@
   error: the node is in a cluster but cannot take part; `error` holds the reason
   locked: a manager with autolock after a restart; unlock makes it active
 
-A membership can fail at any time: the disk is full, the clock is wrong, the Raft log is damaged.
+A membership can fail at any time: the disk is full, the clock is wrong, the Raft log is corrupt.
 The containers and the API must go on, and a command that waits for the membership must not hang. So
 `Swarm` runs the membership in an asyncio task of its own, keeps the reason for its end, and lets
 one command at a time change it. The commands are in `create_cluster`, `join_cluster`,
@@ -74,7 +74,7 @@ class Swarm(LocalNodeState):
         self._retrying: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
         self._is_early = False  # whether the last start found a certificate that is not valid yet
-        # Set if this node's cluster membership ended because its Raft log is damaged.
+        # Set if this node's cluster membership ended because its Raft log is corrupt.
         self.damage: LogCorrupted | None = None
 
     # --- start and end of the daemon

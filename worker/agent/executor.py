@@ -105,7 +105,7 @@ class Executor(Protocol):
     async def remove(self, task_id: str) -> None:
         """Remove the container, its log and its anonymous volumes. Kill it first if it runs.
 
-        A container with damaged files is kept for the user, but no longer belongs to the task. Does
+        A container with corrupt files is kept for the user, but no longer belongs to the task. Does
         nothing if there is no container.
         """
         ...
@@ -398,7 +398,7 @@ def task_usage(task_id: str, sample: Mapping[str, Any]) -> TaskUsage:
 
 
 def _seen(container: "Container") -> ObservedContainer:
-    # If a container with damaged files has run, report how it ended. Otherwise, report the damage.
+    # If a container with corrupt files has run, report how it ended. Otherwise, report the damage.
     has_run = container.current.status != "created"
     return ObservedContainer(
         id=container.id,

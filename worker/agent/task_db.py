@@ -61,7 +61,7 @@ class TaskDatabase:
     async def open(self) -> tuple[list[Entry], dict[str, str]]:
         """Return all stored tasks and facts, such as the machine's boot id.
 
-        If the file is damaged, or has the format of another release, it is renamed and replaced by
+        If the file is corrupt, or has the format of another release, it is renamed and replaced by
         a new one. If it cannot be read now, it is kept. In all these cases, the result is empty.
         This does little harm: the manager sends the tasks again, and the engine still has their
         containers.
@@ -147,7 +147,7 @@ class TaskDatabase:
         return entries, dict(db.execute("SELECT name, value FROM facts"))
 
     def _put_aside(self, error: Exception) -> None:
-        """Rename the damaged database, and the write-ahead log with its newest changes."""
+        """Rename the corrupt database, and the write-ahead log with its newest changes."""
         wal, index = (self._path.with_name(self._path.name + end) for end in ("-wal", "-shm"))
         aside = stored.put_aside(
             self._path,

@@ -65,7 +65,7 @@ class TaskImages:
             log.warning("using this node's image %s, which may be outdated: %s", name, error)
 
     async def ensure_empty(self, name: str) -> None:
-        """Create an image without files under this name, unless the node has it."""
+        """Create an empty image under this name, unless the node has it."""
         try:
             self._images.on_use(self._images.get(name).id)
         except NotFound:

@@ -1,4 +1,4 @@
-"""Keeps the secrets, configs and registry logins of this node's tasks, in memory only.
+"""Keeps the secrets, configs and registry credentials of this node's tasks, in memory only.
 
 Managers send them with the tasks. When no task needs a secret, config or login any more, it is
 deleted.
@@ -47,18 +47,18 @@ def wanted(task: Task) -> list[Wanted]:
 
 
 class TaskFiles:
-    """The secrets, configs and registry logins that the managers have sent."""
+    """The secrets, configs and registry credentials that the managers have sent."""
 
     def __init__(self) -> None:
         self._found: dict[str, Secret | Config] = {}
         self._missing: dict[str, str] = {}  # secrets that the managers cannot get, and the reasons
-        self._credentials: dict[str, RegistryAuth] = {}  # logins, by task id
+        self._credentials: dict[str, RegistryAuth] = {}  # by task id
         # Set and replaced whenever secrets or configs arrive, or the managers cannot get one.
         self._news = asyncio.Event()
         self._told = asyncio.Event()  # set when a manager has sent the node's tasks
 
     def take(self, assign: Assign, tasks: Iterable[Task]) -> None:
-        """Store the secrets, configs and logins in `assign`. Delete those that no task needs.
+        """Store the secrets, configs and credentials in `assign`. Delete those that no task needs.
 
         `tasks` are all tasks of this node.
         """
@@ -86,7 +86,7 @@ class TaskFiles:
             news.set()
 
     def credentials(self, task: Task) -> RegistryAuth | None:
-        """Return the login for pulling the image of `task`, or None."""
+        """Return the credentials for pulling the image of `task`, or None."""
         return self._credentials.get(task.id)
 
     async def ready(self, task: Task) -> None:

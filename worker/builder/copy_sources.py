@@ -22,7 +22,7 @@ from worker.dockerfile.instructions import Copy
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
-    """A file or directory to copy: `path` below the directory with descriptor `root`.
+    """A file or directory to copy: `path` under the directory with descriptor `root`.
 
     `only`: the pattern for the files to copy from a directory; "" for all. `packed`: whether to
     unpack the file if it is an archive.
@@ -144,7 +144,7 @@ def entries(source: Source, top: Entry, do: Copy) -> Iterator[Entry]:
 
 
 def _candidates(source: Source, top: Entry, visit: Callable[[str], bool]) -> Iterator[Entry]:
-    """Yield the entries below `top`. Links are followed in the directory that the pattern names."""
+    """Yield the entries under `top`. Links are followed in the directory that the pattern names."""
     with contextlib.ExitStack() as stack:
         for name in filter(None, fixed_directory(source.only).split("/")):
             path = clean(f"{top.path}/{name}")

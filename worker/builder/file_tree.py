@@ -88,7 +88,7 @@ def _names(root: int, directory: str) -> list[str]:
 
 @contextlib.contextmanager
 def opened(root: int, path: str) -> Iterator[Entry]:
-    """Open a path below `root`. Symbolic links cannot lead out of `root`.
+    """Open a path under `root`. Symbolic links cannot lead out of `root`.
 
     Raises FileNotFoundError, also if a part of the path is a file, or if links form a circle.
     """
@@ -110,10 +110,10 @@ def inner_path(root: int, fd: int) -> str:
 
 
 def walk(top: Entry, visit: Callable[[str], bool] = lambda path: True) -> Iterator[Entry]:
-    """Yield `top` and everything below it, directories before their content.
+    """Yield `top` and everything under it, directories before their content.
 
     Whiteouts are left out, and so are the paths that `visit` refuses, with their content. The
-    descriptor of an entry is only valid until an entry that is not below it is requested.
+    descriptor of an entry is only valid until an entry that is not under it is requested.
     """
     yield top
     if top.is_directory:

@@ -168,8 +168,8 @@ async def check_out(
 async def environment(wanted: Repository, client: BuildSession) -> dict[str, str]:
     """Return the environment variables for git.
 
-    They contain a login for the repository if the client has one. With these variables, git ignores
-    the configuration files of this machine, and never asks for a password.
+    They contain credentials for the repository if the client has any. With these variables, git
+    ignores the configuration files of this machine, and never asks for a password.
     """
     env = os.environ | {
         "GIT_ALLOW_PROTOCOL": "git:http:https",
@@ -185,7 +185,7 @@ async def environment(wanted: Repository, client: BuildSession) -> dict[str, str
         "LC_ALL": "C",
     }
     if login := await git_login(wanted.url, client):
-        env |= {  # not in the command line, because other users could read the login there
+        env |= {  # not in the command line, because other users could read the credentials there
             "GIT_CONFIG_COUNT": "1",
             "GIT_CONFIG_KEY_0": f"http.{wanted.url}.extraHeader",
             "GIT_CONFIG_VALUE_0": f"Authorization: {login}",

@@ -80,7 +80,7 @@ def of_image(images: Images, ref: str) -> State:
 
 
 def scratch(platform: Platform) -> State:
-    """Return an image without files."""
+    """Return an empty image."""
     named = {name: value for name, value in msgspec.to_builtins(platform).items() if value}
     settings = {"Env": [DEFAULT_PATH], "WorkingDir": "/"}
     config = {**named, "config": settings, "rootfs": {"type": "layers", "diff_ids": []}}
@@ -191,7 +191,7 @@ def moment(now: dt.datetime) -> str:
 
 
 def _layers(state: State) -> list[str]:
-    """Return the diff ids of the layers. Images without files may have no such list."""
+    """Return the diff ids of the layers. Empty images may have no such list."""
     return state.config["rootfs"].get("diff_ids") or []
 
 

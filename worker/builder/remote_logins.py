@@ -1,4 +1,4 @@
-"""Finds logins for web servers and git repositories among the client's secrets.
+"""Finds credentials for web servers and git repositories among the client's secrets.
 
 The secrets have BuildKit's names, such as HTTP_AUTH_TOKEN_example.com for a web server, and
 GIT_AUTH_TOKEN.example.com or GIT_AUTH_TOKEN for git.

@@ -14,10 +14,10 @@ HOST_NETWORK = "network.host"  # the entitlement for RUN --network=host
 
 
 class BuildSession(Protocol):
-    """The client of a build, which can be asked for logins and secrets while the build runs."""
+    """The client of a build, which can be asked for credentials and secrets during it."""
 
     async def credentials(self, reference: Reference) -> RegistryAuth | None:
-        """Return the login for the registry of an image, or None."""
+        """Return the credentials for the registry of an image, or None."""
         ...
 
     async def secret(self, id: str) -> bytes | None:
@@ -36,7 +36,7 @@ class BuildSession(Protocol):
 
 
 class ClientWithLogins:
-    """A client that sends its registry logins with the request.
+    """A client that sends its registry credentials with the request.
 
     Secrets and SSH agents come from its `session`, if it has one.
     """
@@ -46,7 +46,7 @@ class ClientWithLogins:
         auth: Mapping[str, RegistryAuth] | None = None,
         session: BuildSession | None = None,
     ) -> None:
-        """Create a client with the logins `auth`, by registry."""
+        """Create a client with the credentials `auth`, by registry."""
         self._auth = auth or {}
         self._session = session
 

@@ -120,7 +120,7 @@ class Bundles:
         return container.id
 
     def cgroup(self, container: Container) -> str:
-        """Return the container's cgroup, as a path below the root of each cgroup hierarchy."""
+        """Return the container's cgroup, as a path under the root of each cgroup hierarchy."""
         own = container.host_config.cgroup_parent.strip("/")
         return f"{own or self.parent}/{container.id}"
 

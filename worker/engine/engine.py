@@ -203,8 +203,8 @@ class Engine:
         stopped, its end is recorded, and its restart policy or `--rm` is applied. Secrets and
         configs that belong to no container are deleted.
 
-        Raises Unavailable if the shim (the process that starts containers and outlives the
-        daemon) does not answer, Invalid if `userns_remap` does not work here, and OSError.
+        Raises Unavailable if the shim does not answer, Invalid if `userns_remap` does not work
+        here, and OSError.
         """
         await asyncio.to_thread(self._bundles.apparmor.load)
         if self._shared.users.ranges[0]:
@@ -273,7 +273,7 @@ class Engine:
 
     @property
     def shim_pid(self) -> int:
-        """The process id of the shim, which is the parent process of all containers."""
+        """The process id of the shim."""
         return self._shared.shim.shim_pid
 
     # --- find containers
@@ -543,7 +543,7 @@ class Engine:
 
         `by_user`: whether a user has asked for the removal, and not the cluster or a build. For a
         user, a container continues to run if the disk is read-only, and so cannot be removed. For
-        the others, a damaged container is only killed, and stays in the list with its files.
+        the others, a corrupt container is only killed, and stays in the list with its files.
         """
         container = self.find(ref)
         if container.damaged and not by_user:
@@ -594,7 +594,7 @@ class Engine:
         """How many health checks have ended and how many have failed since this daemon started."""
         return self._monitors.counts
 
-    # --- messages of the shim process
+    # --- messages of the shim
 
     def _on_event(self, event: dict[str, Any]) -> None:
         container_id = event["container"]
@@ -617,14 +617,14 @@ class Engine:
 
     async def _follow(self, container: Container, on: bool) -> None:
         if not container.removed and not self._closing:
-            # If the shim process is lost, `Recovery` repeats this request to the next one.
+            # If the shim is lost, `Recovery` repeats this request to the next one.
             with contextlib.suppress(Unavailable):
                 await self._shared.shim.request("follow", container=container.id, on=on)
 
     def _on_started(self, container: Container) -> None:
         self._monitors.begin(container)
         self._forwarding.begin(container)
-        # If a client already followed the log before this start, tell the shim process.
+        # If a client already followed the log before this start, tell the shim.
         if container.id in self._logs.followed():
             work = self._logs.follow_again(container)
             self._shared.background.start(work, f"follow {container.name}")

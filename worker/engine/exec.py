@@ -177,8 +177,7 @@ class Execs:
     async def _start_terminal(self, entry: Exec) -> Pipes:
         """Start the process on a terminal, and return the terminal.
 
-        The shim process, which started the container, opens a terminal in the container's own
-        /dev/pts, and sends back the master end.
+        The shim opens a terminal in the container's own /dev/pts, and sends back the master end.
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours:
@@ -243,7 +242,7 @@ class Execs:
         return [entry for entry in self._execs.values() if entry.running and entry.pid]
 
     async def watch_orphan(self, entry: Exec) -> None:
-        """Record the end of a process whose parent, the shim process, has died."""
+        """Record the end of a process whose parent, the shim, has died."""
         status = None
         with contextlib.suppress(ProcessLookupError):
             pidfd = syscalls.pidfd_open(entry.pid)

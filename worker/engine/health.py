@@ -203,7 +203,7 @@ class Monitors:
         begin = self._clock.now()
         try:
             code, output = await self._execs.run(container, line, timeout_s, _OUTPUT)
-        except (Unavailable, OSError) as error:  # no shim process or no descriptors, for example
+        except (Unavailable, OSError) as error:  # no shim or no descriptors, for example
             if container.state == "running":
                 _log.warning("cannot check the health of %s: %s", container.name, error)
             return None

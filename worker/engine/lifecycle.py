@@ -33,9 +33,8 @@ from worker.engine.shared import Shared
 from worker.network.model import Sandbox, SandboxSpec
 from worker.runtime.shim_client import ShimError
 
-# The shim (the process that starts containers and outlives the daemon) may take this many seconds
-# for a start. A shorter timeout would make a busy machine even busier, because the container would
-# be killed and started again.
+# The shim may take this many seconds for a start. A shorter timeout would make a busy machine even
+# busier, because the container would be killed and started again.
 _START_S = 60.0
 _KILL_S = 10.0  # seconds that the kernel may take to end a process after SIGKILL
 _KILL_CHECK_S = 0.1
@@ -78,7 +77,7 @@ class Lifecycle:
         """Start a container, and return when its process runs.
 
         At this moment, the container's new state is perhaps not on disk yet. After a crash of the
-        daemon, the shim process reports the state again.
+        daemon, the shim reports the state again.
 
         Raises ShoalError. If the command cannot be executed, the error is Invalid, and the
         container's `exit_code` is 127 or 126. If a later start may succeed, it is Unavailable.
@@ -135,7 +134,7 @@ class Lifecycle:
             await trial_start.try_process(configuration, unknown)
 
     def check_undamaged(self, container: Container) -> None:
-        """Raise Conflict if the container is damaged."""
+        """Raise Conflict if the container is corrupt."""
         if container.damaged:
             raise Conflict(f"container {container.name}: {container.error}")
 
@@ -169,7 +168,7 @@ class Lifecycle:
         waiting: int = -1,
         asked: Callable[[], None] = lambda: None,
     ) -> dict[str, Any]:
-        """Ask the shim process to start the container, and return the answer.
+        """Ask the shim to start the container, and return the answer.
 
         `asked` is called just before the request is sent. If the network is still being connected,
         the new process waits at the pipe `waiting`.
@@ -182,7 +181,7 @@ class Lifecycle:
         return await self._shared.shim.request("start", fds, _START_S, container=container.id)
 
     async def _start_failed(self, container: Container, error: Exception) -> None:
-        # An error without an exit code means that the shim process has refused the request. The
+        # An error without an exit code means that the shim has refused the request. The
         # container may still run from an earlier start.
         refused = isinstance(error, ShimError) and not error.code
         if (refused or isinstance(error, Unavailable)) and self._shared.shim.connected:
@@ -208,19 +207,19 @@ class Lifecycle:
             raise kind(f"failed to start container {container.name}: {error}") from error
 
     async def end_late_start(self, container: Container) -> None:
-        """End a container that the shim process may have started, although the start has failed.
+        """End a container that the shim may have started, although the start has failed.
 
         Wait until the container's process has ended, because another start would fail until then.
         But wait at most `_KILL_S` seconds.
         """
-        # After an error, the container does not run any more, or the shim process is lost.
+        # After an error, the container does not run any more, or the shim is lost.
         with contextlib.suppress(ShimError, Unavailable):
             for _ in range(round(_KILL_S / _KILL_CHECK_S)):
                 await self._shared.shim.request("signal", container=container.id, signal=9)
                 await asyncio.sleep(_KILL_CHECK_S)
 
     def record_start(self, container: Container, answer: dict[str, Any]) -> None:
-        """Record that a container runs, as the shim process has reported."""
+        """Record that a container runs, as the shim has reported."""
         current = container.current
         current.status, current.pid = "running", answer["pid"]
         current.started_at = moment(answer["started_ns"]) or self._shared.clock.now()
@@ -230,7 +229,7 @@ class Lifecycle:
     # --- handling the end
 
     def ended(self, container: Container, event: dict[str, Any]) -> None:
-        """Handle the end of a container's first process, as reported by the shim process."""
+        """Handle the end of a container's first process, as reported by the shim."""
         self._shared.background.start(self._ended(container, event), f"end of {container.name}")
 
     async def _ended(self, container: Container, event: dict[str, Any]) -> None:
@@ -466,7 +465,7 @@ class Lifecycle:
     # --- removal
 
     async def begin_removal(self, container: Container) -> None:
-        """Tell the shim process that a container is being removed, and close its network.
+        """Tell the shim that a container is being removed, and close its network.
 
         The caller holds the container's lock.
         """

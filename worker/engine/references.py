@@ -26,7 +26,7 @@ class References:
         """Return the ids of the containers that use an image, running containers first.
 
         Containers that only mount the image, or that are just being created, also count. So do
-        damaged containers that may need the image.
+        corrupt containers that may need the image.
         """
         found = [c for c in self._shared.containers.values() if self._may_use(c, image_id)]
         made = [c.id for c in sorted(found, key=lambda c: not c.live)]
@@ -35,7 +35,7 @@ class References:
     def _may_use(self, container: Container, image_id: str) -> bool:
         """Whether the container may need the image.
 
-        If the container is damaged and its own image is missing, it may need any image.
+        If the container is corrupt and its own image is missing, it may need any image.
         """
         if image_id in images_of(container.record) or not container.damaged:
             return image_id in images_of(container.record)

@@ -45,7 +45,7 @@ class Removal:
         self._recovery = recovery
 
     async def kill_damaged(self, container: Container, force: bool) -> None:
-        """Kill a damaged container that is no longer needed, and separate it from its task.
+        """Kill a corrupt container that is no longer needed, and separate it from its task.
 
         Its files are kept for the user. Raises Conflict without `force`.
         """

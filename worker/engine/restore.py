@@ -1,7 +1,5 @@
 """Restores the containers after a restart of the daemon or the shim.
 
-The shim is the process that starts containers. It outlives the daemon.
-
 Running containers continue. If a container has ended meanwhile, its end is recorded.
 """
 
@@ -30,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class Recovery:
-    """Makes the engine's list of containers match the list of the shim process."""
+    """Makes the engine's list of containers match the list of the shim."""
 
     def __init__(
         self,
@@ -51,9 +49,9 @@ class Recovery:
         self._logs = logs
         self._add_lost = add_lost
         self._found: dict[str, dict[str, Any]] = {}
-        # Ids of containers whose end was reported after the shim process was asked for its list.
+        # Ids of containers whose end was reported after the shim was asked for its list.
         self._ended: set[str] = set()
-        # Ids of containers whose removal has begun since the shim process last sent its list.
+        # Ids of containers whose removal has begun since the shim last sent its list.
         self._removed: set[str] = set()
         self._recovering = False
         # Limits simultaneous starts, because hundreds of containers may start after a power cut.
@@ -62,15 +60,15 @@ class Recovery:
         self._starting: dict[str, asyncio.Task[None]] = {}
 
     def ended(self, container_id: str) -> None:
-        """Record that a container has ended. The shim process may still list it as running."""
+        """Record that a container has ended. The shim may still list it as running."""
         self._ended.add(container_id)
 
     def removed(self, container_id: str) -> None:
-        """Record that a container is being removed. The shim process may still list it."""
+        """Record that a container is being removed. The shim may still list it."""
         self._removed.add(container_id)
 
     def found(self, event: dict[str, Any]) -> None:
-        """Store one entry of the list of containers that the shim process sends."""
+        """Store one entry of the list of containers that the shim sends."""
         self._found[event["container"]] = event
 
     async def at_start(self) -> list[Container]:
@@ -122,9 +120,9 @@ class Recovery:
             await self._lifecycle.start_at_boot(container)
 
     async def after_loss(self) -> None:
-        """Start a new shim process after the old one has died, and update all containers."""
+        """Start a new shim after the old one has died, and update all containers."""
         if self._recovering:
-            return  # the new shim process was lost, too; the running recovery tries again
+            return  # the new shim was lost, too; the running recovery tries again
         self._recovering = True
         try:
             await self._recover()
@@ -141,7 +139,7 @@ class Recovery:
                 _log.error("%s", error)
                 await asyncio.sleep(_RETRY_S)
             else:
-                # The shim process may have been lost since its last answer.
+                # The shim may have been lost since its last answer.
                 if self._shared.shim.connected:
                     break
         for container in self._shared.containers.values():
@@ -178,7 +176,7 @@ class Recovery:
                 report = found.get(container.id)
                 is_known = self._recovering and container.id in pids
                 if is_known and not container.live and report is not None and report["running"]:
-                    # The start has failed, because the old shim process died during it. So the
+                    # The start has failed, because the old shim died during it. So the
                     # container's network and volumes are already released.
                     await self._lifecycle.end_late_start(container)
                     continue
@@ -209,7 +207,7 @@ class Recovery:
             self._monitors.begin(container)
 
     async def _forget(self, container_id: str, report: dict[str, Any]) -> None:
-        """Make the shim process forget a removed container. If it still runs, kill it first."""
+        """Make the shim forget a removed container. If it still runs, kill it first."""
         with contextlib.suppress(ShimError):
             if report["running"]:
                 _log.warning("container %s was being removed; ending it", container_id[:12])

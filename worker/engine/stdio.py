@@ -161,7 +161,7 @@ def _waiting_in(fd: int) -> int:
 
 
 class Attachment:
-    """A connection to the shim, the process that started the container and holds its stdio."""
+    """A connection to the shim, which holds the container's stdio."""
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ class Attachment:
         before: tuple[tuple[int, bytes], ...],
         ended: Callable[[], Awaitable[None]],
     ) -> None:
-        """Take over `connection`, a socket to the shim process.
+        """Take over `connection`, a socket to the shim.
 
         `before` is output from the log, which `read` returns first. At the end of the output,
         `read` awaits `ended`, and then returns None.

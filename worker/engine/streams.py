@@ -84,7 +84,7 @@ class Streams:
         """Wait until the end of a container is recorded, and its networks can be removed.
 
         This is for clients that ask for the exit code right after the output has ended. The output
-        also ends if the shim process is lost. So wait for `_END_S` seconds at most.
+        also ends if the shim is lost. So wait for `_END_S` seconds at most.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_END_S):

@@ -12,7 +12,7 @@ _SINCE = (5, 19)  # first Linux version in which overlayfs accepts layers with m
 
 
 def check(directory: str, uids: Ids, gids: Ids) -> None:
-    """Mount an overlay below `directory` with mapped ids, as a test. Needs its own process.
+    """Mount an overlay under `directory` with mapped ids, as a test. Needs its own process.
 
     If the mount fails, raises Invalid with the reason.
     """

@@ -120,7 +120,7 @@ class Images:
 
         The result of a build step can be found by its id, too.
 
-        Raises NotFound if there is no such image. If `ref` is the name of a damaged image, raises
+        Raises NotFound if there is no such image. If `ref` is the name of a corrupt image, raises
         NotFound, too, so that clients pull the image again. Raises Invalid if the ids of several
         images begin with `ref`.
         """
@@ -299,7 +299,7 @@ class Images:
             self._tell("push", reference.familiar, {"name": reference.familiar_repository})
 
     async def login(self, auth: RegistryAuth) -> str:
-        """Check a login at its registry. Return a token that replaces the password, or "".
+        """Check credentials at their registry. Return a token that replaces the password, or "".
 
         Raises Unauthorized, Forbidden, Unavailable, Invalid.
         """

@@ -28,7 +28,7 @@ _REASONS_MAX = 3  # number of nodes whose failure an error names
 class SharedSource:
     """An `ImageSource` that takes each file from this node, or from the first node that has it.
 
-    Every file is checked by its digest, so a node with a damaged copy is passed over.
+    Every file is checked by its digest, so a node with a corrupt copy is passed over.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class SharedSource:
                         await receive(response, growing, "it", report)
                 _check(growing.digest, descriptor.digest)
             except BaseException:
-                # The next node must not continue what a node with a damaged copy has begun.
+                # The next node must not continue what a node with a corrupt copy has begun.
                 await asyncio.to_thread(path.unlink, missing_ok=True)
                 raise
             finally:

@@ -62,7 +62,7 @@ class SharedStore:
         return next((path for path in paths if self._is_sound(path, digest)), None)
 
     async def hold(self, name: Reference, source: ImageSource, now: float) -> int:
-        """Fetch what is missing or damaged of an image, sync it, and return its size in bytes.
+        """Fetch what is missing or corrupt of an image, sync it, and return its size in bytes.
 
         Raises DiskFull, Invalid, NotFound, Unavailable, OSError.
         """

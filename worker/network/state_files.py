@@ -6,7 +6,7 @@ disk. Only what a user created is synced (`sync`).
 
     ID.json, ID.json.copy     a record, in the format of `common/disk/stored.py`
     ID.json.damaged           a record that cannot be read; an admin can repair it
-    ID.json.lost              empty; says that the kernel state of a damaged record must stay
+    ID.json.lost              empty; says that the kernel state of a corrupt record must stay
 """
 
 import logging
@@ -105,7 +105,7 @@ class Journal:
     def get(self, kind: str, name: str, of: type[T]) -> T | None:
         """Return a record, or None if neither the record nor its copy can be used.
 
-        If the record is damaged, and there is no good copy, the files are renamed, and ID.json.lost
+        If the record is corrupt, and there is no good copy, the files are renamed, and ID.json.lost
         is created. Raises OSError if the disk cannot be read.
         """
         place = self._place(kind, name)
@@ -143,7 +143,7 @@ class Journal:
         """Return the ids of records that cannot be read. `found` has the ids that `load` returned.
 
         The kernel state of these records must stay until `remove` is called, or until a user moves
-        the damaged file away. If a user has moved it away, this call removes the file ID.json.lost.
+        the corrupt file away. If a user has moved it away, this call removes the file ID.json.lost.
         """
         damaged = {found[1] for found in map(_DAMAGED.fullmatch, self._files(kind)) if found}
         marked = self._names(kind, (_LOST,))

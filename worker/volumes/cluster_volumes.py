@@ -335,7 +335,7 @@ def _volume(id: str, meta: _Meta) -> NodeVolume:
 def _leftovers(directory: Path) -> dict[str, _Meta]:
     """Return the volumes that an earlier daemon may have mounted, by id.
 
-    A damaged record is renamed. Its volume stays mounted until a manager's list contains it.
+    A corrupt record is renamed. Its volume stays mounted until a manager's list contains it.
     """
     found = {}
     for each in _inside(directory):
@@ -401,5 +401,5 @@ def _clear(directory: Path) -> None:
     except FileNotFoundError:
         return
     except OSError as error:
-        if error.errno != errno.ENOTEMPTY:  # a renamed damaged record may remain
+        if error.errno != errno.ENOTEMPTY:  # a renamed corrupt record may remain
             raise

@@ -6,7 +6,7 @@ import msgspec
 
 
 class Lost(enum.StrEnum):
-    """The part of a volume's record that is lost, because the record was damaged."""
+    """The part of a volume's record that is lost, because the record was corrupt."""
 
     NOTHING = ""
     LABELS = "labels"  # the volume's data exists, so containers can use it
@@ -19,7 +19,7 @@ class Lost(enum.StrEnum):
 class Traces(msgspec.Struct, frozen=True, kw_only=True):
     """The files and mounts that exist for a volume without a readable record."""
 
-    has_record: bool  # a damaged record or its copy exists, perhaps renamed
+    has_record: bool  # a corrupt record or its copy exists, perhaps renamed
     has_data: bool  # the directory `_data` itself contains files
     has_others: bool  # next to `_data`, there are files that Shoal has not created
     has_mount: bool  # something is mounted in the volume's directory

@@ -9,7 +9,7 @@ volumes/.N.removing       files that are being removed
 volumes/.MOVE.incoming    a volume that is being copied from another node (`incoming.py`)
 volumes/NAME/moved-by     the id of the `volume move` that brought the volume here, if any
 
-A volume with a damaged or missing record is kept, unless its creation did not finish.
+A volume with a corrupt or missing record is kept, unless its creation did not finish.
 `damaged_record.py` decides how it can be used.
 """
 

@@ -2,7 +2,7 @@
 
 Its functions block: call them in a thread.
 
-Mounts below the state directory are dangerous. If a user deletes that directory with `rm -rf`, this
+Mounts under the state directory are dangerous. If a user deletes that directory with `rm -rf`, this
 also deletes the files of a bind volume at their source, and those of an NFS volume on the server.
 So volumes are mounted elsewhere:
 
@@ -177,7 +177,7 @@ def is_mounted(target: Path) -> bool:
 
 
 def holds_mounts(directory: Path) -> bool:
-    """Whether anything is mounted at `directory` or below it."""
+    """Whether anything is mounted at `directory` or under it."""
     place = _place(directory)
     return any(f == place or f.startswith(place + b"/") for f in mount_points())
 

@@ -224,7 +224,7 @@ class Drivers:
 def mounted_as(place: Path) -> str:
     """Return the stored id of the driver's mount at `place`; "" if there is none.
 
-    If the file with the id is damaged, it is renamed. This function blocks: call it in a thread.
+    If the file with the id is corrupt, it is renamed. This function blocks: call it in a thread.
     """
     mark = place.with_name(_MARK)
     try:

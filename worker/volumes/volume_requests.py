@@ -71,7 +71,7 @@ class VolumeRequestHandler:
     def inventory(self) -> VolumeInventory | None:
         """Return the names of this node's volumes, or None if there are too many to report."""
         named = [each for each in self._volumes.records() if ANONYMOUS not in each.labels]
-        # A volume whose record is damaged counts as plain: its files may be nowhere else.
+        # A volume whose record is corrupt counts as plain: its files may be nowhere else.
         found = VolumeInventory(
             plain=tuple(v.name for v in named if v.driver == LOCAL and not v.options),
             mounted=tuple(v.name for v in named if v.driver != LOCAL or v.options),

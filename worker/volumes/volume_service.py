@@ -165,7 +165,7 @@ class Volumes:
     async def list_all(self, filters: Filters) -> tuple[Rows, tuple[str, ...]]:
         """Return all volumes that match `filters`, including volumes of drivers, and warnings.
 
-        There is a warning for each damaged volume, and for each driver that cannot list volumes.
+        There is a warning for each corrupt volume, and for each driver that cannot list volumes.
         """
         others, troubles = await self._plugged.volumes(self._volumes)
         found = passing([*self.list(), *others], filters, self._in_use)
@@ -558,7 +558,7 @@ class Volumes:
     async def _remove_at_driver(self, driver: str, name: str, force: bool) -> None:
         try:
             known = self._volumes.get(name)
-            # Complete a damaged record, because the driver has just said that it has the volume.
+            # Complete a corrupt record, because the driver has just said that it has the volume.
             if known is not None and not known.usable:
                 found = msgspec.structs.replace(known, driver=driver, lost=Lost.NOTHING)
                 self._volumes[name] = found

@@ -1,4 +1,4 @@
-"""Creates a new certificate for a manager whose old one has expired or is damaged.
+"""Creates a new certificate for a manager whose old one has expired or is corrupt.
 
 The manager's Raft log contains the cluster's CA key, so the manager can sign its certificate
 itself. Otherwise, a cluster could never start again after it was off for longer than the lifetime
@@ -64,7 +64,7 @@ def is_early(error: BaseException) -> bool:
 async def replace_credentials(
     files: IdentityFiles, state: NodeIdentity, clock: Clock, trouble: Invalid
 ) -> Credentials:
-    """Create new credentials for this manager, because its old ones have expired or are damaged.
+    """Create new credentials for this manager, because its old ones have expired or are corrupt.
 
     `trouble` is the error about the old credentials.
 

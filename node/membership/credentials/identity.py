@@ -7,7 +7,7 @@ STATE_DIR/swarm/            0700
   keyring                   a manager's data keys (manager/raft/keyring.py): they encrypt the
                             Raft log and the key in node.pem, so autolock protects both
   state.json                the node's id, its addresses, its managers, and revoked certificates
-  *.copy                    a copy of each file above, used if that file is damaged or missing
+  *.copy                    a copy of each file above, used if that file is corrupt or missing
   raft/                     a manager's Raft log (manager/raft/storage.py), and in `timeline` the
                             history of the cluster
   unfinished                the node is joining or leaving: without state.json, all files here
@@ -81,7 +81,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NoState(Invalid):
-    """state.json is damaged or missing, but the Raft log of this node may contain the same data."""
+    """state.json is corrupt or missing, but the Raft log of this node may contain the same data."""
 
 
 class NoCredentials(Invalid):
@@ -110,7 +110,7 @@ class IdentityFiles:
 
         `guard` opens the keyring of a locked manager.
 
-        Raises Invalid if files are damaged or missing; NoState and NoCredentials are special cases
+        Raises Invalid if files are corrupt or missing; NoState and NoCredentials are special cases
         of this error. Raises Unavailable if the files cannot be read now, Locked if an unlock key
         is needed, Unauthorized if the unlock key in `guard` is wrong, and NewerFormat if a later
         release wrote the keyring.
@@ -134,7 +134,7 @@ class IdentityFiles:
         )
 
     def _is_member(self) -> bool:
-        """Whether this node is in a cluster, even if some of its files are damaged or missing."""
+        """Whether this node is in a cluster, even if some of its files are corrupt or missing."""
         try:
             names = set(os.listdir(self.directory))
         except FileNotFoundError:
@@ -145,7 +145,7 @@ class IdentityFiles:
     def _read(self, path: Path, parse: Callable[[bytes], T]) -> T:
         """Read the file at `path`, and return the result of `parse` for its content.
 
-        Raises Invalid, with a remedy, if the file is damaged or missing, and OSError or Unavailable
+        Raises Invalid, with a remedy, if the file is corrupt or missing, and OSError or Unavailable
         if the disk cannot be read now.
         """
         try:
@@ -215,7 +215,7 @@ class IdentityFiles:
         key_files.replace(path, pem_files.encode(credentials.certificate + key))
         if sealed:
             self.keyring.sealed(CREDENTIALS)
-            key_files.forget_damaged(path)  # a damaged copy may contain the key as plain text
+            key_files.forget_damaged(path)  # a corrupt copy may contain the key as plain text
         else:
             self.keyring.forget(CREDENTIALS)
 
@@ -238,7 +238,7 @@ class IdentityFiles:
         self._unfinished.unlink(missing_ok=True)
 
     def put_state_aside(self, trouble: NoState) -> None:
-        """Rename a damaged state.json and its copy, so that a new one can be written."""
+        """Rename a corrupt state.json and its copy, so that a new one can be written."""
         for path in (self._state, self._state.with_name(self._state.name + stored.COPY)):
             if path.exists():
                 stored.put_aside(path, trouble.__cause__, "It was made again from the Raft log.")

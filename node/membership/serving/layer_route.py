@@ -1,7 +1,7 @@
 """Serves this node's image layers to the other nodes of the cluster, and reads theirs.
 
 A node may read a layer if it knows the layer's digest. Nodes learn digests only from the registry,
-which checks the login of the node's own task (docs/design/images.md).
+which checks the credentials of the node's own task (docs/design/images.md).
 """
 
 import asyncio

@@ -186,7 +186,7 @@ def weighs_disks(hierarchy: Hierarchy, parent: str) -> bool:
 
 
 def try_limits(hierarchy: Hierarchy, parent: str, limits: dict[str, Any]) -> None:
-    """Raise OSError if the kernel refuses `limits` for a new cgroup below `parent`.
+    """Raise OSError if the kernel refuses `limits` for a new cgroup under `parent`.
 
     The cgroup is removed again. This function blocks: call it in a thread.
     """

@@ -18,7 +18,7 @@ def attributes(event: dict[str, Any]) -> dict[str, str]:
 def reason(end: dict[str, Any]) -> str:
     """Return the `State.Error` of a container that ended because memory ran out.
 
-    `end` is the report of the shim (the process that starts containers and outlives the daemon).
+    `end` is the report of the shim.
     """
     name, pid = end.get("oom_process"), end.get("oom_pid")
     who = f"process {name} (pid {pid})" if name and pid else "one of its processes"

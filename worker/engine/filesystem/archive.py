@@ -77,9 +77,9 @@ class Files:
             return await run_in_thread(lambda: work(root))
 
     async def read(self, ref: str, path: str) -> AsyncGenerator[bytes, None]:
-        """Yield `path` and everything below it as a tar.
+        """Yield `path` and everything under it as a tar.
 
-        A tmpfs that is mounted below `path` is an empty directory in the tar.
+        A tmpfs that is mounted under `path` is an empty directory in the tar.
 
         Raises NotFound, Invalid, Conflict, Unavailable.
         """
@@ -247,7 +247,7 @@ class Files:
     def _lower(self, container: Container) -> tuple[Path, ...]:
         """Return the layers of the container's image, topmost first.
 
-        If the image of a damaged container is not found, return an empty directory instead.
+        If the image of a corrupt container is not found, return an empty directory instead.
         """
         try:
             return self._images.lower_dirs(container.image_id)

@@ -119,7 +119,7 @@ def _bind(root: int, point: MountPoint) -> None:
 
 
 def open_inside(root: int, path: str, flags: int) -> int:
-    """Open `path` below `root`, and follow links. Raises OSError, Unavailable."""
+    """Open `path` under `root`, and follow links. Raises OSError, Unavailable."""
     try:
         return sc.openat2(root, path, flags, secure_join.INSIDE)
     except BlockingIOError as error:

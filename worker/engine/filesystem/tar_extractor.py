@@ -111,12 +111,12 @@ def unpack(
     owner: Owner | None,
     ids: Mapping = NO_MAPPING,
 ) -> None:
-    """Unpack the tar `source` into the directory `path` below `root`, and close `root`.
+    """Unpack the tar `source` into the directory `path` under `root`, and close `root`.
 
     With `keep_kinds`, a directory cannot replace a file, nor a file a directory. Without `owner`,
     the files keep the owners in the tar. Raises FileMissing, Invalid, Unavailable.
 
-    `ids`: the container's id mapping, if the owners of files below `root` are ids of the machine.
+    `ids`: the container's id mapping, if the owners of files under `root` are ids of the machine.
     Then call this in a thread that ends afterwards, because it changes the thread's user.
     """
     target = _Target(root, path, keep_kinds, owner, ids)

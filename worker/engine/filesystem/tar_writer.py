@@ -87,7 +87,7 @@ def base_name(path: str) -> str:
 
 
 def find(root: int, path: str) -> int:
-    """Open `path` below `root` with O_PATH.
+    """Open `path` under `root` with O_PATH.
 
     If `path` is a link, this opens the link itself; with a slash at the end, the link's target.
 
@@ -117,7 +117,7 @@ def _is_kernels(fd: int) -> bool:
 
 
 def describe(root: int, path: str) -> PathStat:
-    """Return the properties of `path` below `root`. Raises FileMissing, Invalid, Unavailable."""
+    """Return the properties of `path` under `root`. Raises FileMissing, Invalid, Unavailable."""
     fd = find(root, path)
     try:
         info = os.fstat(fd)
@@ -164,12 +164,12 @@ def go_mode(mode: int) -> int:
 def pack(
     root: int, path: str, out: IO[bytes], volumes: frozenset[str], ids: Mapping = NO_MAPPING
 ) -> None:
-    """Write `path` and everything below it as a tar.
+    """Write `path` and everything under it as a tar.
 
     As with Docker, the names in the tar begin with the last part of `path`. Mounted directories
-    below `path` are empty in the tar, except those in `volumes`.
+    under `path` are empty in the tar, except those in `volumes`.
 
-    `ids`: the container's id mapping, if the owners of files below `root` are ids of the machine.
+    `ids`: the container's id mapping, if the owners of files under `root` are ids of the machine.
     """
     name = base_name(plain(path))
     fd = find(root, path)
@@ -181,7 +181,7 @@ def pack(
 
 
 def pack_root(root: int, out: IO[bytes]) -> None:
-    """Write everything below `root` as a tar, without the contents of mounts."""
+    """Write everything under `root` as a tar, without the contents of mounts."""
     with tar_stream(out) as tar:
         _Packer(tar, frozenset(), NO_MAPPING).add_content(root, "", "/", os.fstat(root).st_dev)
 

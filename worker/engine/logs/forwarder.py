@@ -2,7 +2,7 @@
 
 The position is saved about every second, and when the daemon stops. So a normal restart hardly
 loses or repeats any lines. After a crash, the lines since the last save are sent twice. More lines
-are sent twice if the saved position is damaged, or if a power failure cut off the end of the log.
+are sent twice if the saved position is corrupt, or if a power failure cut off the end of the log.
 """
 
 import asyncio
@@ -124,7 +124,7 @@ class Forwarder:
             self._reader.seek(Place(place.start, 0))
 
     def _read(self) -> Mark:
-        """Return the saved progress. If its file is damaged, the whole log is sent again."""
+        """Return the saved progress. If its file is corrupt, the whole log is sent again."""
         try:
             return stored.read(self._path, lambda data: stored.decode(data, Mark), has_copy=False)
         except FileNotFoundError:

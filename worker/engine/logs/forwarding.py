@@ -1,8 +1,7 @@
 """Sends the logs of containers to a log server, if their log driver is for such a server.
 
-The shim (the process that starts containers and outlives the daemon) writes these logs to files,
-like all other logs. So containers never wait for the network, and `docker logs` can work. The code
-that sends logs is imported only when a container needs it.
+The shim writes these logs to files, like all other logs. So containers never wait for the network,
+and `docker logs` can work. The code that sends logs is imported only when a container needs it.
 """
 
 import asyncio

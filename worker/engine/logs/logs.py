@@ -1,7 +1,4 @@
-"""Reads the logs of containers from the files that the shim process writes.
-
-The shim process starts the containers, and outlives the daemon.
-"""
+"""Reads the logs of containers from the files that the shim writes."""
 
 import asyncio
 import contextlib
@@ -169,7 +166,7 @@ async def each(batches: Batches) -> AsyncGenerator[LogLine, None]:
 class Logs:
     """Reads the logs of containers.
 
-    `follow(container, on)` tells the shim process whether to report that the log has grown.
+    `follow(container, on)` tells the shim whether to report that the log has grown.
     """
 
     def __init__(
@@ -249,7 +246,7 @@ class Logs:
         return True
 
     async def follow_again(self, container: Container) -> None:
-        """Ask the shim process again to report when the container's log grows.
+        """Ask the shim again to report when the container's log grows.
 
         This is necessary after each start of the container.
         """

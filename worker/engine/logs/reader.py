@@ -1,6 +1,4 @@
-"""Reads the files of a log while the shim process renames, compresses and removes them.
-
-The shim process starts the containers, and writes their logs.
+"""Reads the files of a log while the shim renames, compresses and removes them.
 
 A frame is a piece of output with a header (`logfile.py`). A file is recognized by its inode or,
 after its compression, by the header of its first frame. When a file is renamed, its number grows.
@@ -84,7 +82,7 @@ class _File:
 def _unpacked(fd: int) -> logfile.Read:
     """Return a function that reads a compressed file. Reading is slow if it is not in order.
 
-    If a part of the file is damaged, the file appears to end there.
+    If a part of the file is corrupt, the file appears to end there.
     """
     import gzip  # imported on first use, for compressed logs only
     import zlib
@@ -288,7 +286,7 @@ class Reader:
             if number == 0:
                 return False
             removed = number < 0 and not os.fstat(own.fd).st_nlink
-            # The shim process may have written to the file before renaming or removing it.
+            # The shim may have written to the file before renaming or removing it.
             if own.was_emptied() or (own.start and logfile.next_frame(own.read, own.offset)):
                 return True
             if removed:

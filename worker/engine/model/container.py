@@ -53,7 +53,7 @@ class Damage(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     error: str  # what happened and what to do; shown as State.Error
-    volumes: tuple[str, ...] = ()  # volumes in the damaged files, which the container may use
+    volumes: tuple[str, ...] = ()  # volumes in the corrupt files, which the container may use
     may_use_any: bool = False  # it is unknown which volumes the container uses
     unread: bool = False  # the old record cannot be read now, but perhaps later, so it stays
 
@@ -120,7 +120,7 @@ def volumes_of(points: tuple[MountPoint, ...]) -> tuple[str, ...]:
 def uses_volume(record: ContainerRecord, name: str) -> bool:
     """Whether a container uses the volume `name`.
 
-    If this is uncertain for a damaged container, the answer is True.
+    If this is uncertain for a corrupt container, the answer is True.
     """
     if any(point.name == name for point in record.mounts):
         return True
@@ -185,7 +185,7 @@ class Container:
 
     @property
     def state(self) -> Status:
-        """The container's status. A damaged container that does not run is "dead", as in Docker."""
+        """The container's status. A corrupt container that does not run is "dead", as in Docker."""
         at_rest = self.current.status in ("created", "exited")
         return "dead" if self.damaged and at_rest else self.current.status
 
@@ -204,7 +204,7 @@ class Container:
 
     @property
     def error(self) -> str:
-        """Why the container ended, did not start, or is damaged."""
+        """Why the container ended, did not start, or is corrupt."""
         damage = self.record.damage
         return damage.error if damage is not None else self.current.error
 

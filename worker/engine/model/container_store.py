@@ -8,7 +8,7 @@ containers/ID/forwarded.json   how much of the log was sent to a log server (log
 containers/ID/{diff,mount-id}  see docker_layout.py
 containers/.ID.removing        a container that is being removed
 
-A container with damaged files is kept: `rebuild_record.py` rebuilds its record.
+A container with corrupt files is kept: `rebuild_record.py` rebuilds its record.
 """
 
 import contextlib
@@ -80,7 +80,7 @@ class Disk:
         replace(self.directory(container_id) / STATE, stored.encode(state), sync=False)
 
     def load(self) -> list[tuple[ContainerRecord, State]]:
-        """Return all containers on disk, damaged ones last.
+        """Return all containers on disk, corrupt ones last.
 
         Delete the directories of containers whose creation or removal was interrupted.
 
@@ -176,11 +176,11 @@ def replace(path: Path, data: bytes, sync: bool) -> None:
     files.replace(path, data, sync=sync)
 
 
-# --- damaged containers
+# --- corrupt containers
 
 
 def _read_record(directory: Path) -> ContainerRecord | None:
-    """Return the container's record, rebuilt if it is damaged.
+    """Return the container's record, rebuilt if it is corrupt.
 
     Return None if the creation of the container was interrupted.
     """
@@ -228,7 +228,7 @@ def _is_unused(path: Path) -> bool:
 
 
 def _rebuild(directory: Path, why: str) -> ContainerRecord:
-    """Rename the damaged record, and write a new one with everything that can still be read."""
+    """Rename the corrupt record, and write a new one with everything that can still be read."""
     is_aside = True
     try:
         for path in (directory / RECORD, directory / COPY):
@@ -245,7 +245,7 @@ def _rebuild(directory: Path, why: str) -> ContainerRecord:
         _log.error("%s is lost: %s. %s", directory / RECORD, why, _remedy(directory))
     record = _salvaged(directory, text, unread=not is_aside)
     try:
-        if is_aside:  # otherwise the damaged file would be overwritten
+        if is_aside:  # otherwise the corrupt file would be overwritten
             stored.create(directory / RECORD, stored.encode(record))
     except OSError as error:  # if the disk is full, the next start of the daemon tries again
         _log.error("cannot write the rebuilt record of %s: %s", directory, error)
@@ -289,7 +289,7 @@ def _salvaged(directory: Path, error: str, *, unread: bool = False) -> Container
 def _read_state(directory: Path) -> State:
     """Return the container's state.
 
-    A damaged file is renamed. Lost parts of the state are determined again, or are not needed.
+    A corrupt file is renamed. Lost parts of the state are determined again, or are not needed.
     """
     path = directory / STATE
     try:

@@ -1,6 +1,6 @@
 """Lets programs find a container's files where Docker's storage driver `overlay2` has them.
 
-cAdvisor shows a running container only if it finds these files below the state directory:
+cAdvisor shows a running container only if it finds these files under the state directory:
 
 image/overlay2/layerdb/mounts/ID/mount-id   the name of the container's directory in `overlay2`
 overlay2/NAME/diff                          the files that the container wrote

@@ -1,6 +1,6 @@
-"""Rebuilds the record of a container from its damaged files. Does no I/O.
+"""Rebuilds the record of a container from its corrupt files. Does no I/O.
 
-A member of the damaged JSON is used if it is readable, and the next member or the end follows.
+A member of the corrupt JSON is used if it is readable, and the next member or the end follows.
 Other members come from other files, or get defaults. The rebuilt record is used to inspect, stop
 and remove the container, and to copy its files, but never to start it.
 """
@@ -31,7 +31,7 @@ _NEXT = re.compile(r',"([^"]+)":|\s*}\s*\Z|,(?:"\w*"?)?\Z')
 class Found(NamedTuple):
     """The files of a container as text.
 
-    Each text may be damaged, or empty if the file is missing.
+    Each text may be corrupt, or empty if the file is missing.
     """
 
     records: tuple[str, ...]  # container.json and its copies
@@ -72,10 +72,10 @@ def record(container_id: str, found: Found, damage: Damage) -> ContainerRecord:
 
 
 def state(text: str) -> State:
-    """Return the state in a damaged `state.json`.
+    """Return the state in a corrupt `state.json`.
 
-    Without a status, the container counts as running. The process that started the container
-    (the shim) then reports whether and how it ended.
+    Without a status, the container counts as running. The shim then reports whether and how it
+    ended.
     """
     members: dict[str, Any] = {"status": "running"} | _members(text, State)
     return State(**members)
@@ -150,7 +150,7 @@ def _note(found: Found, name: str) -> str:
 def _owner(text: str, task: str) -> str:
     """Return the container's owner: the id of a task, or BUILD, or "" if the owner is uncertain.
 
-    `text` is the owner in the damaged files, and `task` the task id in the container's label or
+    `text` is the owner in the corrupt files, and `task` the task id in the container's label or
     name. If the two differ, return "", because a container with a wrong owner would be deleted.
     """
     owner = text if text == BUILD or _TASK_ID.fullmatch(text) else ""

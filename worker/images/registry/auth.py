@@ -64,7 +64,7 @@ def challenges(header: str) -> list[Challenge]:
 
 
 def basic(auth: RegistryAuth) -> str:
-    """Return the value of an Authorization header, or "" if `auth` contains no login."""
+    """Return the value of an Authorization header, or "" if `auth` contains no credentials."""
     if auth.username:
         plain = f"{auth.username}:{auth.password}".encode()
         return "Basic " + base64.b64encode(plain).decode()

@@ -191,9 +191,9 @@ class Puller:
         tell({"status": "Pull complete"})
 
     def _is_damaged(self, digest: str) -> bool:
-        """Whether a blob is damaged or missing, or the disk cannot read it.
+        """Whether a blob is corrupt or missing, or the disk cannot read it.
 
-        A damaged file is renamed.
+        A corrupt file is renamed.
         """
         try:
             self._store.check(digest)

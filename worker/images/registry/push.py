@@ -81,7 +81,7 @@ class Pusher:
         is then pushed without the tag, because the tag is for the index.
 
         Call this method within `Store.busy`. Raises FileNotFoundError if a blob is missing or
-        damaged.
+        corrupt.
         """
         data = await asyncio.to_thread(self._wanted_manifest, record, target)
         manifest = manifests.parse(data, reference.familiar)

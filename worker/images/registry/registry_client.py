@@ -78,8 +78,8 @@ class Web:
 class Connection:
     """The connection to one registry for one user.
 
-    `scopes` are the rights that a token must have. `settings` returns the operator's settings for
-    another server to which the registry redirects; it may block.
+    `scopes` are the permissions that a token must have. `settings` returns the operator's settings
+    for another server to which the registry redirects; it may block.
     """
 
     def __init__(
@@ -127,14 +127,14 @@ class Connection:
         The caller reads the response's body. `target` is a path of the registry, or a URL that the
         registry returned. A request with a body is not repeated if the connection breaks.
 
-        Raises Unavailable, Invalid, Unauthorized if the token server refuses the login, and
+        Raises Unavailable, Invalid, Unauthorized if the token server refuses the credentials, and
         Forbidden for a redirect or a token server that is not allowed.
         """
         wanted = _Wanted(method, target, headers or {}, body)
         used = dict(self._authorizations)
         response = await self._with_retries(partial(self._send, wanted), wanted)
         asked: set[str] = set()
-        # The registry may want a login, and then another registry to which it redirects.
+        # The registry may want credentials, and then another registry to which it redirects.
         while response.status == 401 and (party := self.party(response)) not in asked:
             asked.add(party)
             if len(asked) > _MAX_REDIRECTS or not await self._log_in(response, used.get(party, "")):

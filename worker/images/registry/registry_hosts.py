@@ -80,7 +80,7 @@ class Hosts:
         if not networks or in_networks(name, networks):
             return bool(networks)
         if name == DEFAULT_HOST:
-            return False  # a forged answer of DNS must not get the login to Docker Hub
+            return False  # a forged answer of DNS must not get the credentials to Docker Hub
         try:
             found = socket.getaddrinfo(urlsplit(f"//{name}").hostname, None)
         except (OSError, ValueError):  # perhaps only the proxy knows the name

@@ -42,7 +42,7 @@ class Registries:
         return Upload(reference, await self._connection(reference.host, scopes, auth))
 
     async def login(self, auth: RegistryAuth) -> str:
-        """Check a login at its registry. Return a token that replaces the password, or "".
+        """Check credentials at their registry. Return a token that replaces the password, or "".
 
         Raises Unauthorized, Forbidden, Unavailable, Invalid.
         """

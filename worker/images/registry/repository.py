@@ -54,7 +54,7 @@ class ImageSource(Protocol):
 class Repository:
     """A repository of a registry, from which images are pulled.
 
-    If the registry refuses the login, the methods raise the error of `denied`. In this case,
+    If the registry refuses the credentials, the methods raise the error of `denied`. In this case,
     `digest` can also return "".
     """
 
@@ -204,7 +204,7 @@ class Repository:
             report({"status": "Verifying Checksum"})
             if growing.digest != descriptor.digest:
                 await asyncio.to_thread(path.unlink)
-                if begun:  # the part from an earlier attempt may be damaged
+                if begun:  # the part from an earlier attempt may be corrupt
                     raise ConnectionError("the earlier part of the download was damaged")
                 raise _wrong(source, descriptor, growing.digest)
         finally:

@@ -67,7 +67,7 @@ class _Entry(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class Archive:
-    """An archive on disk, which can be read in any order. Raises Invalid if it is damaged."""
+    """An archive on disk, which can be read in any order. Raises Invalid if it is corrupt."""
 
     def __init__(self, path: Path, wanted: Platform) -> None:
         self._wanted = wanted
@@ -245,7 +245,7 @@ class Archive:
 def expand(source: Path, target: Path) -> Path:
     """Decompress `source` to `target`, and return `target`. Return `source` if it is uncompressed.
 
-    Raises Invalid if `source` is damaged, or the result is far too large.
+    Raises Invalid if `source` is corrupt, or the result is far too large.
     """
     if not _compression(source):
         return source
@@ -266,7 +266,7 @@ def _compression(path: Path) -> str:
 def save(store: Store, images: Iterable[SavedImage]) -> Iterator[bytes]:
     """Yield an archive of these images, in which each blob occurs once.
 
-    Raises FileNotFoundError before the first byte if a blob is missing. If a blob is damaged, the
+    Raises FileNotFoundError before the first byte if a blob is missing. If a blob is corrupt, the
     error can come later, and the archive is then incomplete.
     """
     entries, descriptors, blobs = [], [], dict[str, bytes | None]()
@@ -334,7 +334,7 @@ def _member(name: str, data: bytes) -> Iterator[bytes]:
 def _blob(store: Store, digest: str) -> Iterator[bytes]:
     """Yield a blob as a member of the tar.
 
-    Raises FileNotFoundError after the blob's last byte if the blob is damaged.
+    Raises FileNotFoundError after the blob's last byte if the blob is corrupt.
     """
     total, info = hashlib.sha256(), tarfile.TarInfo(_blob_name(digest))
     with store.blob(digest).open("rb") as source:

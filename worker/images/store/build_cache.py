@@ -1,6 +1,6 @@
 """Stores the results of build steps for later builds, each in a small file.
 
-The files are not synced, so a power failure may leave empty files, which are removed. Damaged files
+The files are not synced, so a power failure may leave empty files, which are removed. Corrupt files
 are renamed to KEY.damaged, and builds repeat these steps. The blobs and layers to which a file
 refers are synced before the file is written.
 """
@@ -61,7 +61,7 @@ class BuildCache:
         self.unread = False  # whether some files could not be read at the start
 
     def open(self, whole: Callable[[Record], bool]) -> None:
-        """Read the steps. Delete steps whose image is incomplete, and rename damaged files.
+        """Read the steps. Delete steps whose image is incomplete, and rename corrupt files.
 
         `whole` says whether an image is complete. Call this method in a thread: it blocks.
         """
@@ -122,7 +122,7 @@ class BuildCache:
     def _read_again(self, known: Step) -> Step | None:
         """Return a step with its configuration, or None if it cannot be read.
 
-        If the step's file is damaged or missing, the step is removed from the cache.
+        If the step's file is corrupt or missing, the step is removed from the cache.
         """
         try:
             return self._read(known.key)

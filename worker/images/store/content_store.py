@@ -173,7 +173,7 @@ class Store:
     def read_blob(self, digest: str) -> bytes:
         """Return the contents of a small blob.
 
-        Raises FileNotFoundError if it is missing or damaged. A damaged blob is renamed.
+        Raises FileNotFoundError if it is missing or corrupt. A corrupt blob is renamed.
         """
         data = self.blob(digest).read_bytes()
         self.check(digest, f"sha256:{hashlib.sha256(data).hexdigest()}")
@@ -301,7 +301,7 @@ class Store:
                 self._discard(path)
 
     def is_in_doubt(self) -> bool:
-        """Whether images may be missing in the index, because it was damaged."""
+        """Whether images may be missing in the index, because it was corrupt."""
         return bool(stored.damaged_files(self.directory, [_INDEX]))
 
     def keep_all(self) -> None:
@@ -362,10 +362,10 @@ class Store:
         return Index()
 
     def _rebuild(self, path: Path, error: Exception) -> Index:
-        """Create a new index from the files in the store, and rename the damaged one."""
+        """Create a new index from the files in the store, and rename the corrupt one."""
         copy = path.with_name(path.name + stored.COPY)
         left = [each for each in (path, copy) if each.exists()]
-        # If both files are missing, use damaged files that an earlier start has renamed. That start
+        # If both files are missing, use corrupt files that an earlier start has renamed. That start
         # may have ended before it wrote a new index.
         texts = left or stored.damaged_files(self.directory, [f"{_INDEX}*"])
         log.warning("%s cannot be used; looking for images without it", path)

@@ -45,7 +45,7 @@ class Content(Protocol):
 def rebuilt(content: Content, texts: Sequence[bytes]) -> Index:
     """Return an index of all images whose layers exist, packed or unpacked.
 
-    `texts` are the contents of the old index files, which may be damaged.
+    `texts` are the contents of the old index files, which may be corrupt.
     """
     found, configs = _documents(content)
     known = _known_layers(content, [*texts, *_steps(content)], found, configs)
@@ -103,7 +103,7 @@ def _blobs(content: Content) -> set[str]:
 
 
 def _documents(content: Content) -> tuple[Mapping[str, Manifest], Mapping[str, Config]]:
-    """Return the manifests and configurations among the blobs, without damaged ones."""
+    """Return the manifests and configurations among the blobs, without corrupt ones."""
     found, configs = {}, {}
     for digest in sorted(_blobs(content)):
         try:
@@ -131,7 +131,7 @@ def _text(path: Path) -> bytes:
 
 
 def _layers(text: bytes) -> Iterator[Layer]:
-    """Yield the layers that a damaged JSON text still describes."""
+    """Yield the layers that a corrupt JSON text still describes."""
     for part in _OBJECT.findall(text):
         with contextlib.suppress(msgspec.DecodeError):
             layer = msgspec.json.decode(part, type=Layer)
@@ -165,7 +165,7 @@ def _unpacked(content: Content, digests: Iterable[str]) -> Iterator[Layer]:
 
 
 def _names(text: bytes) -> Iterator[tuple[str, str]]:
-    """Yield the names that a damaged index still has, each with its image."""
+    """Yield the names that a corrupt index still has, each with its image."""
     for name, image in _NAME.findall(text.decode("ascii", "replace")):
         with contextlib.suppress(Invalid):
             if parse(name).key == name:  # otherwise, `name` is a JSON field, such as `blob`

@@ -95,7 +95,7 @@ class ImageIngest:
     async def add_layer(self, path: Path, diff_id: str = "") -> Layer:
         """Add the layer in the file `path` to the store, and unpack it.
 
-        Raises Unavailable. Raises Invalid if the layer is damaged, or if its diff id is not the
+        Raises Unavailable. Raises Invalid if the layer is corrupt, or if its diff id is not the
         given one.
         """
         kind = await asyncio.to_thread(manifest.layer_media_type, path)

@@ -1,4 +1,4 @@
-"""Stores the size of an unpacked layer in a file, and measures the layer if the file is damaged.
+"""Stores the size of an unpacked layer in a file, and measures the layer if the file is corrupt.
 
 The file is named `size`. It contains a line of `number % 61 + 1` spaces, and then the number. So a
 changed digit is always noticed, and a shortened file nearly always. Releases before 0.2.0 wrote
@@ -27,7 +27,7 @@ def encode(size: int) -> str:
 def decode(text: str) -> int:
     """Return the size in `text`, the content of a layer's file named `size`.
 
-    Raises ValueError if the text is damaged.
+    Raises ValueError if the text is corrupt.
     """
     digits = text.strip()
     if digits.isascii() and digits.isdigit():
@@ -40,7 +40,7 @@ def decode(text: str) -> int:
 def size_of(layer: str) -> int:
     """Return the total size of a layer's files, from its file named `size`.
 
-    If this file cannot be read, the layer is measured. A damaged or missing file is written again.
+    If this file cannot be read, the layer is measured. A corrupt or missing file is written again.
     """
     try:
         return decode(_read(f"{layer}/{NAME}"))

@@ -49,7 +49,7 @@ class Layers:
         """Unpack a blob, and store its files as a layer.
 
         The layer's name is the resulting diff id. Raises Unavailable. Raises Invalid if the layer
-        is damaged, or if its diff id is not `expected`.
+        is corrupt, or if its diff id is not `expected`.
         """
         temporary = self._store.temporary("layers")
         files = temporary / "fs"

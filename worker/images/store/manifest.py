@@ -182,7 +182,7 @@ def parse(data: bytes, what: str) -> Manifest | Index:
 def parse_config(data: bytes, layers: int | None, what: str) -> Config:
     """Parse an image's configuration.
 
-    Raises Invalid if it is damaged, or if its number of layers is not `layers`. With None, the
+    Raises Invalid if it is corrupt, or if its number of layers is not `layers`. With None, the
     number is not checked.
     """
     if len(data) > MAX_CONFIG:

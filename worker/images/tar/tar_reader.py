@@ -34,7 +34,7 @@ _RATIO = 100  # a large archive may unpack to at most this many times its size
 _BAD_HEADER: tuple[type[tarfile.TarError], ...] = (
     tarfile.InvalidHeaderError,  # type: ignore[attr-defined]
     tarfile.TruncatedHeaderError,  # type: ignore[attr-defined]
-    # Raised for a damaged header that follows the header of a long file name.
+    # Raised for a corrupt header that follows the header of a long file name.
     tarfile.SubsequentHeaderError,  # type: ignore[attr-defined]
 )
 
@@ -299,7 +299,7 @@ def _inflated(
 ) -> Iterator[bytes]:
     """Yield the contents of all streams in a compressed file.
 
-    `damage` is the exception that the decompressor raises for damaged data.
+    `damage` is the exception that the decompressor raises for corrupt data.
     """
     data = source.read(_CHUNK)
     while data.strip(b"\0"):  # the file may end with padding

@@ -278,7 +278,7 @@ class Tree:
             raise Invalid(f"layer member in {directory!r}: {error.strerror}") from error
 
     def _create_parent(self, parent: int, base: str, name: str) -> None:
-        """Create the directory `base` for members below it. If the name exists, do nothing."""
+        """Create the directory `base` for members under it. If the name exists, do nothing."""
         with contextlib.suppress(FileExistsError):
             os.mkdir(base, 0o755, dir_fd=parent)
 
@@ -347,7 +347,7 @@ class _Layer(Tree):
             _hide_below(parent, base)
 
     def _create_parent(self, parent: int, base: str, name: str) -> None:
-        """Create the directory `base` for members below it, also in place of a whiteout."""
+        """Create the directory `base` for members under it, also in place of a whiteout."""
         try:
             os.mkdir(base, 0o755, dir_fd=parent)
         except FileExistsError:

@@ -197,7 +197,7 @@ class NodeBridge:
             self._trunk.resize(mtu)
 
     def add_neighbour(self, endpoint: Endpoint, *, delete: bool = False) -> None:
-        """Tell the kernel the MAC address of `endpoint` for good, or make it forget this.
+        """Tell the kernel the MAC address of `endpoint` permanently, or make it forget this.
 
         Otherwise, the node would ask all of its sandboxes, perhaps a thousand. And any of them
         could answer, and so get the requests to another one's published ports.

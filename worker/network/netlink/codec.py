@@ -133,7 +133,7 @@ def encode(message: Message, sequence: int) -> bytes:
 
 
 def decode(data: bytes) -> Iterator[Message]:
-    """Yield the netlink messages in one datagram. Raises Malformed if it is damaged."""
+    """Yield the netlink messages in one datagram. Raises Malformed if it is corrupt."""
     offset = 0
     while offset + 16 <= len(data):
         length, kind, flags, sequence, _ = _HEADER.unpack_from(data, offset)

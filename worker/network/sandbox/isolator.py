@@ -29,7 +29,7 @@ class Bridge(Protocol):
     subnets: tuple[IPv4Network, ...]
 
     def add_neighbour(self, endpoint: Endpoint) -> None:
-        """Tell the kernel the MAC address of `endpoint` for good."""
+        """Tell the kernel the MAC address of `endpoint` permanently."""
 
 
 class Isolator:
