@@ -80,14 +80,16 @@ def lab(cluster):
     port = manual.REGISTRY.partition(":")[2]
     create = f"shoal service create --name hub --constraint node.hostname==m1 -p {port}:5000"
     run(cluster, cluster.directory, f"{create} registry:2")
+    run(cluster, cluster.directory, manual.ANSWERS.format(f"{manual.REGISTRY}/v2/"))
     return cluster
 
 
 def remove_services(lab, wanted):
     api = lab.machines[0].api
-    for service in api.get("/services"):
-        # Shoal itself removes the job that makes a service's backups.
-        if wanted(name := service["Spec"]["Name"]) and name not in ("hub", "db-backup"):
+    names = {service["Spec"]["Name"] for service in api.get("/services")}
+    # Shoal itself removes the job that makes backups, and needs the proxy while a route exists.
+    for name in sorted(names - {"hub", "db-backup"}, key="shoal-proxy".__eq__):
+        if wanted(name):
             api.delete(f"/services/{name}")
 
 

@@ -33,18 +33,20 @@ REPLACED = {
     r"registry\.example\.(com|org)": REGISTRY,
     r"shoal login": "echo secret | shoal login --username me --password-stdin",
     r"-v /run/shoal": "-v $RUN_DIR",
+    r"/dev/net/tun": "/dev/zero",
     r"logs -f": "logs",
     r"\bm4\b": "m3",
     r"\bCOMMAND\b": "true",
     r"…": "--rm web:1 true",
 }
 
+ANSWERS = "until busybox wget -qO- {}; do sleep 0.1; done"
 _CREATE = "shoal service create --update-monitor 1ms --rollback-monitor 1ms --name"
 
 # Page -> the beginning of a command -> what the page expects that the reader has done before.
 BEFORE = {
     "README": {
-        ".venv/bin/python": "m2# until busybox wget -qO- localhost:8080; do sleep 0.1; done",
+        ".venv/bin/python": "m2# " + ANSWERS.format("localhost:8080"),
     },
     "builds": {
         "shoal build --secret": "ssh-agent -a $SSH_AUTH_SOCK >/dev/null 2>&1",
@@ -55,6 +57,7 @@ BEFORE = {
         "shoal service create --name db": "shoal node update --label-add disk=ssd m2",
     },
     "registries": {
+        "shoal push localhost": ANSWERS.format("localhost:5000/v2/"),
         "shoal push registry.example.com/team/web:latest": (
             "shoal tag web:1 registry.example.com/team/web:latest"
         ),
@@ -66,7 +69,7 @@ BEFORE = {
     "services": {
         "shoal service update --dry-run": f"{_CREATE} web web:1",
         "shoal service create --name web --depends-on": f"{_CREATE} db postgres:17;"
-        f" {_CREATE} migrate --mode replicated-job backup:1",
+        " shoal service create --name migrate --mode replicated-job backup:1",
         "shoal service exec agent": f"{_CREATE} agent --mode global agent:1",
     },
     "volume-backups": {
