@@ -26,8 +26,8 @@ PUBLIC = """<zone>
 </zone>"""
 BUS = """<busconfig>
 <type>session</type>
-<listen>unix:path={folder}/bus</listen>
-<servicedir>{folder}</servicedir>
+<listen>unix:path={directory}/bus</listen>
+<servicedir>{directory}</servicedir>
 <policy context="default">
 <allow send_destination="*" eavesdrop="true"/><allow eavesdrop="true"/><allow own="*"/>
 </policy>
@@ -35,7 +35,7 @@ BUS = """<busconfig>
 # D-Bus starts firewalld for the first call. This call waits until firewalld answers.
 SERVICE = """[D-BUS Service]
 Name={name}
-Exec=/usr/sbin/ip netns exec {netns} {program} --nofork --nopid --system-config {folder} --log-file {folder}/log
+Exec=/usr/sbin/ip netns exec {netns} {program} --nofork --nopid --system-config {directory} --log-file {directory}/log
 """  # noqa: E501
 
 

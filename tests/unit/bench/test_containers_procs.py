@@ -31,7 +31,7 @@ def test_cpu_time_includes_ended_children_except_containers(name: str, counts: b
         parent.stdin.close()
 
 
-@pytest.mark.parametrize(("folders", "count"), [(("",), 2), (("cpu", "memory"), 4)])
+@pytest.mark.parametrize(("directories", "count"), [(("",), 2), (("cpu", "memory"), 4)])
 def test_cgroups_are_counted_in_both_versions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, directories: tuple[str, ...], count: int
 ) -> None:

@@ -217,7 +217,7 @@ def test_chmod_does_not_apply_to_the_directories_for_an_archive(world: World) ->
 
 
 @pytest.mark.parametrize(
-    ("text", "file", "folder"),
+    ("text", "file", "directory"),
     [
         ("0755", 0o755, 0o755),
         ("u=rwX,go=rX", 0o644, 0o755),

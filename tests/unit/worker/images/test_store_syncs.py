@@ -81,7 +81,7 @@ def test_threads_never_get_the_same_temporary_file(
                 found[0] = store.temporary()
             return Path(super().__truediv__(part))
 
-    monkeypatch.setattr(store, "folder", Slow(store.directory))
+    monkeypatch.setattr(store, "directory", Slow(store.directory))
     assert store.temporary() != found[0]
 
 
