@@ -91,17 +91,27 @@ async def scrape_cost(daemon: Any) -> float:
     return statistics.median(took)
 
 
-async def first_view(page: Page, address: str) -> list[float]:
-    """Return the milliseconds from opening the console until its first view is painted."""
+async def first_view(page: Page, address: str) -> list[tuple[float, float, float]]:
+    """Open the console several times. Return the milliseconds until its first view is painted.
+
+    Each is followed by the CPU times of the page's thread and of the server, which other work on
+    the machine changes less.
+    """
     await page.add_init_script(_WATCH)
+    session = await page.context.new_cdp_session(page)
+    await session.send("Performance.enable", {"timeDomain": "threadTicks"})
     took = []
     for _ in range(VIEWS):
         await page.goto("about:blank")
+        began = time.process_time()
         async with page.expect_console_message(
             lambda said: said.text.startswith("painted")
         ) as seen:
             await page.goto(address)
-        took.append(float((await seen.value).text.split()[1]))
+        painted, server = float((await seen.value).text.split()[1]), time.process_time() - began
+        metrics = (await session.send("Performance.getMetrics"))["metrics"]
+        thread = next(one["value"] for one in metrics if one["name"] == "TaskDuration")
+        took.append((painted, thread * 1000, server * 1000))
     return took
 
 
@@ -122,10 +132,12 @@ async def measure_console(daemon: Any, directory: Path) -> None:
         page = await browser.new_page()
         await page.goto(f"{address}#key={server.key}")
         await page.get_by_role("heading", level=1).wait_for()
-        took = await first_view(page, address)
+        took, in_page, in_server = zip(*await first_view(page, address), strict=True)
         print(
             f"first view of {SERVICES} services, {SERVICES * TASKS_EACH} tasks: "
-            f"median {statistics.median(took):.0f} ms, least {min(took):.0f} ms"
+            f"median {statistics.median(took):.0f} ms, least {min(took):.0f} ms; CPU time: "
+            f"page {statistics.median(in_page):.0f} ms, "
+            f"server {statistics.median(in_server):.0f} ms"
         )
         await page.goto(f"{address}#/logs/service-1")
         await page.get_by_text(f"{LINES} lines").wait_for(timeout=120_000)

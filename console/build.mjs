@@ -6,7 +6,7 @@ const page = new URL("../cli/console/page/", import.meta.url).pathname;
 
 await rm(page, { recursive: true, force: true });
 await mkdir(page, { recursive: true });
-await build({
+const { metafile } = await build({
   entryPoints: { console: "src/main.tsx" },
   outdir: page,
   bundle: true,
@@ -18,7 +18,15 @@ await build({
   jsx: "automatic",
   jsxImportSource: "preact",
   logLevel: "warning",
+  metafile: true,
 });
+// Code that the page shares with those parts gets a file of its own, for which the first view would wait.
+const main = Object.values(metafile.outputs).find(({ entryPoint }) => entryPoint === "src/main.tsx");
+for (const { kind, path } of main.imports) {
+  if (kind !== "import-statement") continue;
+  const shared = Object.keys(metafile.outputs[path].inputs).join(", ");
+  throw new Error(`a part that is loaded later imports ${shared}: pass it what it needs as an argument`);
+}
 await copyFile("src/index.html", `${page}index.html`);
 
 const { packages } = JSON.parse(await readFile("package-lock.json", "utf8"));

@@ -8,7 +8,8 @@
                      {"ended": 7, "error": ""}
 
 Browsers allow only six connections to a site. With one connection for each stream, a page would
-soon hang.
+soon hang. The first message may also be in the socket's address, as /socket?order=JSON, which saves
+a round trip.
 """
 
 import asyncio
@@ -44,11 +45,13 @@ class Channels:
 
         `protocol` is the WebSocket subprotocol that the page sent.
         """
+        # The browser is on this machine, so compression would only cost time.
         self._socket = web.WebSocketResponse(
-            heartbeat=PING_S, max_msg_size=TYPED_MAX, protocols=(protocol,)
+            heartbeat=PING_S, max_msg_size=TYPED_MAX, protocols=(protocol,), compress=False
         )
         await self._socket.prepare(request)
         async with asyncio.TaskGroup() as group:
+            self._order(group, request.query.get("order", ""))
             async for message in self._socket:
                 if message.type is aiohttp.WSMsgType.BINARY:
                     await self._typed(message.data)

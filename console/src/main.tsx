@@ -7,6 +7,7 @@ import "./style.css";
 import { followCluster, useCluster } from "./cluster";
 import { currentToken, signIn } from "./daemon/session";
 import { ErrorText } from "./parts/basics";
+import { sortingRules } from "./parts/format";
 import { messageOf } from "./parts/load";
 import { Jump } from "./parts/jump";
 import { drawOnlyPlainText, plain } from "./parts/plain_text";
@@ -152,6 +153,7 @@ async function start(): Promise<void> {
   if (error === "" && currentToken() !== "") {
     followCluster();
     render(<Page />, document.body);
+    sortingRules(); // while the daemon prepares its answer
   } else {
     render(<NoAccess error={error} />, document.body);
   }

@@ -7,6 +7,7 @@ costs little in a large cluster if little happens there.
 import asyncio
 import datetime as dt
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
 import msgspec
 
@@ -142,17 +143,18 @@ class Overview:
             for problem in own
             if problem.kind == "service" and (problem.tried or changed[Node] or changed[Service])
         }
-        for number, id in enumerate(sorted(changed[Service] | failing)):
+        of_services, of_nodes = _tasks_of(view, changed[Service] | failing, changed[Node])
+        for number, id in enumerate(sorted(of_services)):
             if number % STEP == 0:
                 await asyncio.sleep(0)
-            rows = self._update_service(survey, id, history)
+            rows = self._update_service(survey, id, of_services[id], history)
             # Of the other services, only failures in the last hour or remedies may have changed.
             if id in changed[Service]:
                 services += rows
         machines = [
             row
-            for id, tasks in _tasks_by_node(view, sorted(changed[Node]), len(nodes)).items()
-            for row in self._update_node(view, id, tasks, leader)
+            for id in sorted(of_nodes)
+            for row in self._update_node(view, id, of_nodes[id], leader)
         ]
         present = {row.id for row in services} | {row.id for row in machines}
         removed = sorted((changed[Service] | changed[Node]) - present - {""})
@@ -170,7 +172,7 @@ class Overview:
         )
 
     def _update_service(
-        self, survey: Survey, id: str, history: Sequence[TimelineEntry]
+        self, survey: Survey, id: str, tasks: list[Task], history: Sequence[TimelineEntry]
     ) -> list[ServiceRow]:
         """Find the problems of a service, and return its row, or [] if the service was removed."""
         view = survey.view
@@ -178,7 +180,7 @@ class Overview:
         if service is None or service.pending_delete:
             self._problems.pop(id, None)
             return []
-        tasks = view.find(Task, service_id=id)
+        tasks.sort(key=attrgetter("created_at", "id"))  # as `find` does
         status = status_of(service, tasks, self._down)
         self._problems[id] = tuple(service_problems(survey, service, tasks, status, history))
         return [_service_row(service, status)]
@@ -193,15 +195,26 @@ class Overview:
         return [_node_row(node, tasks, id == leader_id)]
 
 
-def _tasks_by_node(view: View, ids: Sequence[str], node_count: int) -> dict[str, list[Task]]:
-    """Return the tasks of the nodes `ids`. For most nodes, one pass is faster than the index."""
-    if 2 * len(ids) <= node_count:
-        return {id: view.find(Task, node_id=id) for id in ids}
-    found: dict[str, list[Task]] = {id: [] for id in ids}
+def _tasks_of(
+    view: View, services: set[str], nodes: set[str]
+) -> tuple[dict[str, list[Task]], dict[str, list[Task]]]:
+    """Return the tasks of each service, and of each node, in no particular order.
+
+    For most of the services or nodes, one pass over all tasks is faster than the indexes.
+    """
+    if 2 * len(services) <= view.count(Service) and 2 * len(nodes) <= view.count(Node):
+        return (
+            {id: view.find(Task, service_id=id) for id in services},
+            {id: view.find(Task, node_id=id) for id in nodes},
+        )
+    of_services: dict[str, list[Task]] = {id: [] for id in services}
+    of_nodes: dict[str, list[Task]] = {id: [] for id in nodes}
     for task in view.all(Task):
-        if task.node_id in found:
-            found[task.node_id].append(task)
-    return found
+        if task.service_id in of_services:
+            of_services[task.service_id].append(task)
+        if task.node_id in of_nodes:
+            of_nodes[task.node_id].append(task)
+    return of_services, of_nodes
 
 
 def _service_row(service: Service, status: ServiceStatus) -> ServiceRow:

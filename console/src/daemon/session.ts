@@ -21,7 +21,3 @@ export async function signIn(): Promise<void> {
   token = body.token;
   localStorage.setItem(PLACE, token);
 }
-
-/** Return the nonce that styles need which a script creates, because of the content security policy. */
-export const styleNonce = (): string =>
-  document.querySelector<HTMLMetaElement>('meta[name="style-nonce"]')?.content ?? "";

@@ -28,8 +28,9 @@ let waiting: string[] = []; // requests to send when the socket is open
 let last = 0;
 const open = new Map<number, Handlers>();
 
-function connect(): WebSocket {
-  const made = new WebSocket(`ws://${location.host}/socket`, [`shoal.${currentToken()}`]);
+/** Open the socket. Its address contains the first order, so that the daemon works while the page is still busy. */
+function connect(order: string): WebSocket {
+  const made = new WebSocket(`ws://${location.host}/socket?${new URLSearchParams({ order })}`, [`shoal.${currentToken()}`]);
   made.binaryType = "arraybuffer";
   made.onopen = () => {
     for (const order of waiting) made.send(order);
@@ -56,9 +57,9 @@ function connect(): WebSocket {
 }
 
 function send(order: object): void {
-  socket ??= connect();
   const text = JSON.stringify(order);
-  if (socket.readyState === WebSocket.OPEN) socket.send(text);
+  if (socket === undefined) socket = connect(text);
+  else if (socket.readyState === WebSocket.OPEN) socket.send(text);
   else waiting.push(text);
 }
 

@@ -4,6 +4,7 @@ import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import type { UsageSeries } from "../daemon/types";
 import { ErrorText } from "./basics";
+import { bytes, cpus } from "./format";
 import { messageOf } from "./load";
 import type { Figure } from "./plot";
 
@@ -22,7 +23,7 @@ export function UsageChart({ title, series, what }: Props): JSX.Element {
     let remove = (): void => {};
     async function draw(): Promise<void> {
       const { drawUsage } = await import("./plot");
-      if (isShown && place.current !== null) remove = drawUsage(place.current, series, what);
+      if (isShown && place.current !== null) remove = drawUsage(place.current, series, what, what === "CPUs" ? cpus : bytes);
     }
     draw().catch((problem: unknown) => isShown && setError(messageOf(problem)));
     return () => {

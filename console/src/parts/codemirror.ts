@@ -5,7 +5,7 @@ import { yaml } from "@codemirror/lang-yaml";
 import { HighlightStyle, syntaxHighlighting } from "@codemirror/language";
 import { EditorView, highlightActiveLine, highlightSpecialChars, keymap, lineNumbers } from "@codemirror/view";
 import { tags } from "@lezer/highlight";
-import { styleNonce } from "../daemon/session";
+import { styleNonce } from "./style_nonce";
 
 // The page's variables make both styles follow light and dark mode.
 const COLOURS = HighlightStyle.define([

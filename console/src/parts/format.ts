@@ -30,11 +30,14 @@ export function bytes(count: number): string {
 /** Return a number of CPUs with two digits that matter, also if it is small. */
 export const cpus = (count: number): string => String(Number(count >= 1 ? count.toFixed(1) : count.toPrecision(2)));
 
-const NAMES = new Intl.Collator(undefined, { numeric: true });
+let collator: Intl.Collator | undefined;
+
+/** Return the rules for sorting texts. The first call is slow, because the browser has to load them. */
+export const sortingRules = (): Intl.Collator => (collator ??= new Intl.Collator(undefined, { numeric: true }));
 
 /** Compare two numbers, or two texts so that web.2 comes before web.10. */
 export const compare = (a: string | number, b: string | number): number =>
-  typeof a === "number" && typeof b === "number" ? a - b : NAMES.compare(String(a), String(b));
+  typeof a === "number" && typeof b === "number" ? a - b : sortingRules().compare(String(a), String(b));
 
 export const counted = (count: number, noun: string): string =>
   `${count} ${noun}${count === 1 ? "" : "s"}`;

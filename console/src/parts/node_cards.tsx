@@ -14,6 +14,7 @@ const USAGE_MS = 15_000; // nodes measure this often
 const LOADED_MAX = 500; // with more tasks, the squares only show their number, which costs no request
 const NODES_MAX = 100; // more ids do not fit into a request
 const SQUARES_MAX = 60; // for one node
+const GROUP = 5; // squares that only show a number share an element, because hundreds of them are slow to draw
 
 export const useNodeUsage = (): Loaded<Record<string, UsageSeries>> =>
   useLoaded(() => get<Record<string, UsageSeries>>("/shoal/usage-history"), [useTicks(USAGE_MS)]);
@@ -56,6 +57,7 @@ export function NodeCards({ nodes, showReserved }: { nodes: NodeRow[]; showReser
 function Squares({ node, tasks }: { node: NodeRow; tasks: Task[] | undefined }): JSX.Element {
   const cluster = useCluster();
   const count = tasks?.length ?? node.Tasks;
+  const drawn = Math.min(count, SQUARES_MAX);
   // Those that do not run come first, so that they are among the drawn ones.
   const named = tasks
     ?.map((task) => ({ id: task.ID, name: taskName(task, cluster), state: stateOf(task, cluster) }))
@@ -63,7 +65,9 @@ function Squares({ node, tasks }: { node: NodeRow; tasks: Task[] | undefined }):
   return (
     <div class="squares">
       {named === undefined
-        ? Array.from({ length: Math.min(count, SQUARES_MAX) }, () => <i />)
+        ? Array.from({ length: Math.ceil(drawn / GROUP) }, (_, n) => (
+            <i style={{ "--count": String(Math.min(GROUP, drawn - n * GROUP)) }} />
+          ))
         : named.slice(0, SQUARES_MAX).map(({ id, name, state }) => (
             <a key={id} class={colourOf(state)} href={hrefOf("tasks", id)} title={`${name}: ${state}`} />
           ))}

@@ -2,13 +2,12 @@
 
 import uPlot from "uplot";
 import type { UsageSeries } from "../daemon/types";
-import { bytes, cpus } from "./format";
 
 const HEIGHT = 140;
 const SPAN_MIN_S = 300; // a chart begins with its first value, but spans at least this
 const AXES = {
-  CPUs: { least: 0.01, shown: cpus, steps: [-3, -2, -1, 0, 1, 2, 3, 4].flatMap((n) => [1, 2, 5].map((m) => m * 10 ** n)) },
-  MemoryBytes: { least: 1 << 20, shown: bytes, steps: Array.from({ length: 32 }, (_, n) => 2 ** (n + 18)) },
+  CPUs: { least: 0.01, steps: [-3, -2, -1, 0, 1, 2, 3, 4].flatMap((n) => [1, 2, 5].map((m) => m * 10 ** n)) },
+  MemoryBytes: { least: 1 << 20, steps: Array.from({ length: 32 }, (_, n) => 2 ** (n + 18)) },
 };
 
 export type Figure = "CPUs" | "MemoryBytes";
@@ -16,14 +15,14 @@ export type Figure = "CPUs" | "MemoryBytes";
 const clock = (seconds: number): string =>
   new Date(seconds * 1000).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit" });
 
-/** Draw the values `what` of `series` into `element`. Call the result to remove the chart. */
-export function drawUsage(element: HTMLElement, series: UsageSeries, what: Figure): () => void {
+/** Draw the values `what` of `series` into `element`; `shown` formats one. Call the result to remove the chart. */
+export function drawUsage(element: HTMLElement, series: UsageSeries, what: Figure, shown: (value: number) => string): () => void {
   const style = getComputedStyle(element);
   const end = new Date(series.End).getTime() / 1000;
   const values = series[what];
   const times = values.map((_, n) => end - (values.length - 1 - n) * series.StepSeconds);
   const begin = Math.min(times[values.findIndex((value) => value !== null)] ?? end, end - SPAN_MIN_S);
-  const { least, shown, steps } = AXES[what];
+  const { least, steps } = AXES[what];
   const axis = {
     stroke: style.getPropertyValue("--quiet"),
     grid: { stroke: style.getPropertyValue("--line"), width: 1 },

@@ -2,7 +2,7 @@
 
 import { FitAddon } from "@xterm/addon-fit";
 import { Terminal } from "@xterm/xterm";
-import { styleNonce } from "../daemon/session";
+import { styleNonce } from "./style_nonce";
 
 export interface Screen {
   write(data: Uint8Array): void;

@@ -138,9 +138,9 @@ async def test_the_page_can_load_nothing_from_other_servers(console):
 async def test_several_streams_share_a_websocket(console):
     await console.sign_in()
     protocol = f"shoal.{console.token}"
-    async with console.session.ws_connect("/socket", protocols=(protocol,)) as socket:
+    first = {"order": json.dumps({"open": 7, "path": "/lines"})}
+    async with console.session.ws_connect("/socket", params=first, protocols=(protocol,)) as socket:
         await socket.send_str("no JSON")
-        await socket.send_json({"open": 7, "path": "/lines"})
         await socket.send_json({"open": 8, "path": "/missing"})
         received, ended = b"", {}
         while len(ended) < 2:
