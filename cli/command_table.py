@@ -14,6 +14,7 @@ COMMANDS = {
     "config": ("secret:config", "Create, show, change and remove configs for services."),
     "stack": ("stack:stack", "Deploy, show and remove stacks from compose files."),
     "certificate": ("certificate:certificate", "Get and show the HTTPS certificates of routes."),
+    "access": ("access:access", "Give people and programs a role, by a client certificate."),
     "image": ("image:image", "Build, pull, show and remove images."),
     "container": ("container:container", "Run, show, change and stop containers of this node."),
     "volume": ("volume:volume", "Create, show, move, restore and remove volumes."),

@@ -117,6 +117,9 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     tlscacert: str = ""  # PEM file with the authority that signs clients' certificates
     tlscert: str = ""  # PEM file with the daemon's own certificate
     tlskey: str = ""
+    # ADDRESS[:PORT] at which a manager accepts the certificates of `shoal access`, while there are
+    # any (default: the address of the cluster listener, and port 2376)
+    access_addr: str = ""
     metrics_addr: str = ""  # ADDRESS:PORT that serves only metrics, for Prometheus
     hostname: str = ""  # default: the machine's host name
     labels: dict[str, str] = {}  # engine labels, for placement constraints

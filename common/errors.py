@@ -72,6 +72,10 @@ class NotFound(ShoalError):
     http_status = 404
 
 
+class Hidden(NotFound):
+    """The object may exist, but not in the caller's stacks. Clients must not learn which."""
+
+
 class Conflict(ShoalError):
     """The current state of the object, or another object, prevents the change."""
 

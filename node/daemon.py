@@ -12,6 +12,7 @@ import contextlib
 import logging
 import random
 import socket
+import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,7 @@ from node.host.systemd import (
     store_socket,
     tell_ready,
 )
+from node.listeners.access_port import AccessPort
 from node.listeners.api_sockets import open_sockets
 from node.listeners.http_connection import serve
 from node.listeners.lasting_sockets import (
@@ -92,6 +94,9 @@ class Daemon:
         self._make_app = make_app
         self._make_parts = make_parts
         self._swarm: Swarm | None = None
+        self._runner: web.AppRunner | None = None
+        self._has_runner = asyncio.Event()
+        self.access = AccessPort(config, clock, self._serve_access)
         self._halting = False  # whether to stop the containers when this daemon stops
         self._removing = False  # whether to remove the cluster's networks when this daemon stops
         self._unix: list[LastingSocket] = []  # the API's Unix sockets
@@ -187,6 +192,7 @@ class Daemon:
                 ),
                 traffic=self._route_traffic,
                 relay=lambda manager: relay(manager, self.engine.events),
+                serve_access=self.access.run,
             )
             self._swarm = Swarm(deps, self._worker.forget_cluster)
         return self._swarm
@@ -255,7 +261,7 @@ class Daemon:
         make_directories(self.config)
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(only_daemon(self.config.state_dir))
-            tls = server_context(self.config)
+            tls = self.access.own_context = server_context(self.config)
             sockets = self._open_sockets(secure=tls is not None)
             stack.callback(self._remove_files, own_socket_files(self._unix))
             for listening in sockets:
@@ -275,6 +281,8 @@ class Daemon:
             )
             await runner.setup()
             stack.push_async_callback(runner.cleanup)
+            self._runner = runner
+            self._has_runner.set()
             for listening in sockets:
                 context = None if listening.family is socket.AF_UNIX else tls
                 stack.callback((await serve(listening, context, runner)).close)
@@ -288,6 +296,11 @@ class Daemon:
             await stopping.wait()
             self._halting = self._halting or await asyncio.to_thread(machine_stops)
             log.info("stopping", extra={"containers": self._halting})
+
+    async def _serve_access(self, listening: socket.socket, tls: ssl.SSLContext) -> asyncio.Server:
+        await self._has_runner.wait()  # the manager starts before the API
+        assert self._runner is not None
+        return await serve(listening, tls, self._runner)
 
     def _log_kept_listen_address(self) -> None:
         """Log where this node accepts other nodes, if that differs from the daemon's settings.

@@ -2,9 +2,15 @@
 
 import datetime as dt
 import enum
+from collections.abc import Sequence
+from typing import NamedTuple
 
+from common.errors import Forbidden
 from common.model.base import Model, Object
+from common.model.image import RegistryAuth
 
+ROOT_ID = "root"  # of the only `AccessRoot`
+ROOT_NAME = "Shoal access"  # common name of its certificate
 ALL_STACKS = "*"  # in a list of stacks: every stack, and the objects that belong to none
 
 
@@ -35,6 +41,7 @@ class Caller(Model, frozen=True, kw_only=True):
     via: str
     role: AccessRole
     stacks: tuple[str, ...]
+    proven_images: tuple[str, ...] = ()  # see `UnprovenImages`
 
     @property
     def is_admin(self) -> bool:
@@ -43,6 +50,46 @@ class Caller(Model, frozen=True, kw_only=True):
     def has_stack(self, stack: str) -> bool:
         """Whether the role holds for `stack`. "" stands for objects outside of stacks."""
         return ALL_STACKS in self.stacks or (stack != "" and stack in self.stacks)
+
+    @property
+    def limit(self) -> str:
+        """Say what this caller may do, such as "ci may only view stack shop"."""
+        which = f"stack{'s' if len(self.stacks) > 1 else ''} {', '.join(self.stacks)}"
+        which = "all stacks" if ALL_STACKS in self.stacks else which
+        return f"{self.name} may only {self.role.value} {which}"
+
+    def lacks(self, role: AccessRole) -> Forbidden:
+        return Forbidden(f"{self.limit}; this needs the role {role.value}")
+
+
+class ImageClaim(NamedTuple):
+    image: str
+    auth: RegistryAuth | None
+
+
+class UnprovenImages(Forbidden):
+    """Nodes may have these images from another stack's credentials.
+
+    The change is possible once their registries have accepted the caller's own credentials.
+    """
+
+    def __init__(self, caller: Caller, claims: Sequence[ImageClaim]) -> None:
+        super().__init__(
+            f"{caller.name} may use image {claims[0].image} only if its registry allows that; log "
+            "in, and add --with-registry-auth"
+        )
+        self.caller = caller
+        self.claims = claims
+
+
+class NewAccess(Model, frozen=True, kw_only=True):
+    """The body of `POST /shoal/access`. Without stacks, discover and view hold for all."""
+
+    name: str
+    role: AccessRole
+    stacks: tuple[str, ...] = ()
+    days: float = 365
+    hosts: tuple[str, ...] = ()
 
 
 class Access(Object, frozen=True, kw_only=True):

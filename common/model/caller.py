@@ -20,6 +20,12 @@ def current_caller() -> Caller | None:
     return held[0] if held else None
 
 
+def restricted_caller() -> Caller | None:
+    """Return the current caller, unless that one has all rights."""
+    caller = current_caller()
+    return None if caller is None or caller.is_admin else caller
+
+
 @contextlib.contextmanager
 def acting_as(caller: Caller | None) -> Iterator[None]:
     """Make `caller` the current one within this context. None: the daemon acts for itself."""

@@ -39,6 +39,8 @@ BACKUP_BEFORE = "shoal.backup.before"
 BACKUP_RESTORE = "shoal.backup.restore"
 BACKUP_OF = "shoal.backup.of"  # the cluster sets this label on the jobs that it creates for backups
 SOURCES = "shoal.sources"  # `stack deploy` sets this on a service: digest of what it was built from
+# On a network, secret, config, cluster volume or service: other stacks that may use it
+OPEN_TO = "shoal.open_to"
 VOLUME_ID = "shoal.volume_id"  # on a cluster volume: the plugin's id of existing storage to use
 
 STACK = "com.docker.stack.namespace"  # Docker's clients set this label on all objects of a stack

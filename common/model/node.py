@@ -94,6 +94,7 @@ class VolumeInventory(Model, frozen=True, kw_only=True):
 
     plain: tuple[str, ...] = ()  # volumes without options, whose files are only on this node
     mounted: tuple[str, ...] = ()  # volumes with options or a driver
+    stacks: dict[str, str] = {}  # of the plain volumes with a stack's label: volume -> stack
 
 
 class LostPath(Model, frozen=True, kw_only=True):

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from common.clock import Clock
 from common.ids import Ids
+from manager.api.accesses import Accesses
 from manager.api.cluster import Clusters, NewRoot
 from manager.api.manager_status import Managers
 from manager.api.networks import Networks
@@ -37,6 +38,7 @@ class Api:
         new_root: NewRoot,
     ) -> None:
         self.services = Services(store, ids, clock)
+        self.accesses = Accesses(store, ids, clock)
         self.nodes = Nodes(store, clock, managers)
         self.tasks = Tasks(store)
         self.networks = Networks(store, ids)

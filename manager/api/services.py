@@ -46,7 +46,7 @@ from manager.routes import proxy_service
 from manager.specs import defaults, extensions, pull_credentials, revisions
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.lookup import check_version, find_network, resolve
-from manager.specs.node_release import BACKUPS, TIMES, check_managers
+from manager.specs.node_release import ACCESS, BACKUPS, TIMES, check_managers
 from manager.specs.swarm_reading import as_swarm_reads
 from manager.store.store import Store, Tx, View
 
@@ -425,6 +425,8 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         # Refuse these labels until all managers know them. A manager of an older release ignores
         # all `shoal.*` labels of a service if it does not know one of them.
         check_managers(view, BACKUPS, "backups of volumes")
+    if extension_labels.OPEN_TO in spec.labels:
+        check_managers(view, ACCESS, "access rights")
     if extensions.has_newer_times(spec.labels):
         check_managers(view, TIMES, "time zones, and durations such as 2d,")
     spec = secret_versions.resolved(view, spec, service_id)

@@ -10,14 +10,14 @@ from common.model.service import Service
 from manager.diagnosis.advice import command, listed, update
 from manager.diagnosis.problems import Problem
 from manager.routes import proxy_service
-from manager.routes.listing import all_routes, routes_of
+from manager.routes.listing import routes_of
 from manager.routes.status import RouteStatus, statuses, tried
 from manager.store.view import View
 
 
-async def tried_routes(view: View, only: Service | None, own_id: str) -> list[Problem]:
-    """Try one route for each port of each service, or only of `only`. Return the problems."""
-    found = statuses(view, all_routes(view) if only is None else routes_of(only))
+async def tried_routes(view: View, services: Iterable[Service], own_id: str) -> list[Problem]:
+    """Try one route for each port of each of `services`. Return the problems."""
+    found = statuses(view, (route for service in services for route in routes_of(service)))
     some = {(route.service_id, route.port): route for route in reversed(found)}
     return list(route_problems(view, await tried(view, [*some.values()], own_id)))
 

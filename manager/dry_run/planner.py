@@ -4,6 +4,7 @@ docs/guides/services.md, "Dry runs", describes such dry runs for users.
 """
 
 import asyncio
+import contextvars
 import random
 import threading
 from collections import Counter
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 from common.clock import Clock
 from common.ids import Ids
 from common.model.base import Model
+from common.model.caller import acting_as
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
@@ -69,8 +71,10 @@ class Planner:
         """
         stop = threading.Event()
         async with self._alone:
-            loop, view = asyncio.get_running_loop(), self._store.view()
-            work = loop.run_in_executor(None, self._calculate, view, change, stop)
+            with acting_as(None):  # the tasks of all stacks take room on the nodes
+                view = self._store.view()
+            loop, run = asyncio.get_running_loop(), contextvars.copy_context().run
+            work = loop.run_in_executor(None, run, self._calculate, view, change, stop)
             try:
                 return await asyncio.shield(work)
             finally:
@@ -82,7 +86,7 @@ class Planner:
     def _calculate(self, view: View, change: Callable[[Tx], object], stop: threading.Event) -> Plan:
         ids = Ids(random.Random(view.version))
         simulation = Simulation(view=view, ids=ids, now=self._clock.now(), stop=stop)
-        written = simulation.attempt(change)
+        written = simulation.attempt(lambda tx: self._store.run(change, tx))
         # First start the tasks that already wait for a node: `change` does not cause their start.
         simulation.run()
         before = simulation.view
@@ -90,7 +94,9 @@ class Planner:
         simulation.write(lambda tx: _repeat(tx, written))
         simulation.speed_up_updates(_changed(before, simulation.view))
         simulation.run()
-        return compare(before, simulation.view, simulation.services)
+        return compare(
+            self._store.shown(before), self._store.shown(simulation.view), simulation.services
+        )
 
 
 def compare(before: View, after: View, service_ids: Iterable[str]) -> Plan:

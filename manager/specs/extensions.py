@@ -120,6 +120,7 @@ class ServiceExtensions:
     - `restore`: a command for the job that restores a backup
     - `backup_of`: the service that a job backs up or restores, if the cluster created the job
     - `sources`: a digest of what the image was built from, which only clients read
+    - `open_to`: the stacks that may name the service in their own labels
     - `volumes`: whether tasks wait for the home of their volumes; "" means the cluster's policy
     - `cert`: the secret with the certificate for `routes`; "" means one by ACME
     - `trusted`: the addresses whose X-Forwarded-For the proxy believes
@@ -143,6 +144,7 @@ class ServiceExtensions:
     restore: str = ""
     backup_of: str = ""
     sources: str = ""
+    open_to: str = ""
     volumes: str = ""
     routes: tuple[route_label.Route, ...] = ()
     cert: str = ""
@@ -511,4 +513,5 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.ROUTE: ("routes", route_label.parse),
     extension_labels.ROUTE_CERT: ("cert", text),
     extension_labels.ROUTE_TRUSTED: ("trusted", ranges),
+    extension_labels.OPEN_TO: ("open_to", text),
 }

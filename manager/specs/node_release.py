@@ -12,6 +12,7 @@ BACKUPS = "0.2.0"  # first release that knows the labels shoal.backup…
 TIMES = "0.3.0"  # first release that reads time zones in schedules, and durations such as 2d
 ROUTES = "0.3.0"  # first release that knows the labels shoal.route…, and runs proxies
 VOLUME_HOMES = "0.3.0"  # first release that stores homes of volumes, and knows shoal.volumes
+ACCESS = "0.3.0"  # first release that knows roles, and the label shoal.open_to
 SHARED_IMAGES = "0.3.0"  # first release that gets images named shoal.invalid/… from other nodes
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from common.errors import Conflict, ShoalError
+from common.model.access import Access, AccessRoot
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
@@ -51,6 +52,8 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField("waits_for_homes", "0.3.0", "homes of volumes"),
     ),
     VolumeHome: (NewField("volume", "0.3.0", "homes of volumes"),),
+    Access: (NewField("id", "0.3.0", "access rights"),),
+    AccessRoot: (NewField("id", "0.3.0", "access rights"),),
     AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
     Service: (

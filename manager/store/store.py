@@ -18,6 +18,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from common.clock import Clock
+from common.errors import ShoalError
 from common.model.access import Caller
 from common.model.base import Object, Version
 from common.model.caller import current_caller
@@ -47,7 +48,8 @@ class Guard(Protocol):
     """Decides what the sender of a request sees and may change (`common/model/caller.py`)."""
 
     def view(self, view: View, caller: Caller) -> View: ...
-    def review(self, tx: Tx, caller: Caller) -> None: ...
+    def review(self, before: View, tx: Tx, caller: Caller) -> None: ...
+    def censor(self, before: View, error: ShoalError, caller: Caller) -> None: ...
 
 
 class Store:
@@ -83,7 +85,11 @@ class Store:
 
     def view(self) -> View:
         """Return the current committed state, as far as the current caller may see it."""
-        view, caller = View(self._tables, self._version), current_caller()
+        return self.shown(View(self._tables, self._version))
+
+    def shown(self, view: View) -> View:
+        """Return what the current caller may see of `view`."""
+        caller = current_caller()
         return view if caller is None or self._guard is None else self._guard.view(view, caller)
 
     def watch(self, since: int | None = None, kinds: Kinds = None) -> Watcher:
@@ -202,9 +208,16 @@ class Store:
 
     def run(self, fn: Callable[[Tx], T], tx: Tx) -> T:
         """Return `fn(tx)`. Raises the guard's error if the current caller may not do that."""
-        result, caller = fn(tx), current_caller()
-        if caller is not None and self._guard is not None:
-            self._guard.review(tx, caller)
+        caller = current_caller()
+        if caller is None or self._guard is None:
+            return fn(tx)
+        before = View(tx.fork(), tx.version)
+        try:
+            result = fn(tx)
+        except ShoalError as error:
+            self._guard.censor(before, error, caller)
+            raise
+        self._guard.review(before, tx, caller)
         return result
 
     def _begin(self, pipeline: Pipeline) -> Tx:

@@ -12,7 +12,8 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from common.errors import NotLeader, ShoalError, machine_errors
-from node.api.access.gate import gate
+from node.api.access.gate import gate, identified
+from node.api.cluster.accesses import AccessRoutes
 from node.api.cluster.backup import BackupRoutes
 from node.api.cluster.certificates import CertificateRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
@@ -79,6 +80,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         VolumeRoutes(daemon),
         SwarmRoutes(daemon),
         BackupRoutes(daemon),
+        AccessRoutes(daemon),
         NodeRoutes(daemon),
         ServiceRoutes(daemon),
         ServiceExecRoutes(daemon),
@@ -100,7 +102,8 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
             if route.on_leader:
                 handler = on_leader(daemon, handler, stale=route.stale)
             handler = api_versions.reading(route.path, handler)
-            handler = gate(daemon, route, handler, forwarded=forwarded)
+            handler = gate(daemon, route, handler)
+            handler = identified(daemon, route, handler, forwarded=forwarded)
             app.router.add_route(route.method, route.path, handler)
     app.router.register_resource(VersionedPaths(app.router))
     app.on_response_prepare.append(_add_headers)

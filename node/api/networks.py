@@ -8,8 +8,9 @@ from typing import Any
 from aiohttp import web
 
 from common.docker.list_filters import check_names, has_label, name_matches, parse_bool
-from common.errors import Conflict, Invalid, NotFound
+from common.errors import Conflict, Forbidden, Invalid, NotFound
 from common.model.base import to_builtins
+from common.model.caller import restricted_caller
 from common.model.container import EndpointConfig, NetworkConnect, NetworkDisconnect
 from common.model.network import (
     IPAM,
@@ -55,7 +56,7 @@ class NetworkRoutes:
     async def index(self, request: web.Request) -> web.StreamResponse:
         wanted, here = params.filters(request), self._daemon.manager
         fresh = here is None or await catch_up(here)
-        rows = [*self._daemon.networks.list(), *self._overlays(wanted)]
+        rows = [*self._own(), *self._overlays(wanted)]
         found = [NETWORK_ROW.shown(request, row) for row in rows if matches(row, wanted)]
         answer = json_response(found)
         return answer if here is None or fresh else mark_stale(answer, here)
@@ -99,6 +100,11 @@ class NetworkRoutes:
     async def create(self, request: web.Request) -> web.StreamResponse:
         spec = await params.read(request, NetworkSpec)
         shared = spec.driver == OVERLAY or spec.scope == "swarm"
+        if not shared and (caller := restricted_caller()):
+            raise Forbidden(
+                f"{caller.limit}; a network of one node needs the role admin, so use the driver "
+                "overlay"
+            )
         if FORWARDED_HEADER not in request.headers:
             self._check_name(spec.name, shared)
         if shared:
@@ -183,13 +189,17 @@ class NetworkRoutes:
         await networks.release(request.match_info["id"], asked.container)
         return web.Response(status=200)
 
+    def _own(self) -> list[dict[str, Any]]:
+        """Return this node's networks, which only admins see."""
+        return [] if restricted_caller() else self._daemon.networks.list()
+
     def _of_node(self, ref: str) -> dict[str, Any]:
         """Return this node's network with the name or id `ref`. Raises NotFound.
 
         The beginning of an id is enough, unless several ids begin with `ref`, or `ref` is also the
         full name of a cluster network.
         """
-        row = find(self._daemon.networks.list(), ref)
+        row = find(self._own(), ref)
         begins = ref not in (row["Id"], row["Name"])
         if begins and any(ref == other["Name"] for other in self._overlays({})):
             raise NotFound(f"network {ref} not found")
@@ -224,7 +234,8 @@ class NetworkRoutes:
         return [] if found is None else [overlay_json(found)]
 
     def _shown(self, network: Network) -> dict[str, Any]:
-        here = self._daemon.networks.containers(network.id)
+        # A network that is open to several stacks has containers of others.
+        here = {} if restricted_caller() else self._daemon.networks.containers(network.id)
         return overlay_json(network) | {"Containers": here}
 
 

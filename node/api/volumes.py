@@ -7,8 +7,10 @@ from typing import Any
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.errors import Invalid, NotFound
+from common.errors import Hidden, Invalid, NotFound
 from common.model.base import Model, to_builtins
+from common.model.caller import restricted_caller
+from common.model.extension_labels import STACK
 from common.model.volume import ClusterVolume, ClusterVolumeSpec
 from node.api.cluster.on_leader import catch_up, mark_stale, on_leader
 from node.api.cluster.services import leading_manager
@@ -17,6 +19,7 @@ from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import json_objects
 from node.listeners.leader_proxy import FORWARDED_HEADER
+from worker.volumes.api_view import Shown
 
 
 class VolumeCreate(Model, frozen=True, kw_only=True):
@@ -62,6 +65,7 @@ class VolumeRoutes:
     async def index(self, request: web.Request) -> web.StreamResponse:
         wanted, here = params.filters(request), self._daemon.manager
         volumes, troubles = await self._daemon.engine.volumes.list_all(wanted)
+        volumes = [volume for volume in volumes if _is_visible(volume)]
         if here is None or not api_versions.has_cluster_volumes(request):
             return json_response({"Volumes": volumes, "Warnings": troubles or None})
         fresh = await catch_up(here)
@@ -101,11 +105,10 @@ class VolumeRoutes:
         A volume of this node takes precedence over one of the cluster.
         """
         name, here = request.match_info["name"], self._daemon.manager
-        volumes = self._daemon.engine.volumes
         if here is None or not api_versions.has_cluster_volumes(request):
-            return json_response(await volumes.inspect(name))
+            return json_response(await self._of_node(name))
         try:
-            return json_response(await volumes.inspect(name))
+            return json_response(await self._of_node(name))
         except NotFound as error:
             missing = error
         # Answer 404 even if this manager has no data of the cluster yet. Otherwise, docker compose
@@ -116,6 +119,12 @@ class VolumeRoutes:
         except NotFound:
             raise missing from None  # scripts look for Docker's error text
         return answer if fresh else mark_stale(answer, here)
+
+    async def _of_node(self, name: str) -> Shown:
+        volume = await self._daemon.engine.volumes.inspect(name)
+        if not _is_visible(volume):
+            raise Hidden(f"get {name}: no such volume")
+        return volume
 
     async def update(self, request: web.Request) -> web.StreamResponse:
         asked = await params.read(request, VolumeUpdate)
@@ -198,6 +207,11 @@ async def _steps(found: AsyncGenerator[Model, None]) -> AsyncIterator[dict[str, 
     async with contextlib.aclosing(found) as steps:
         async for step in steps:
             yield to_builtins(step)
+
+
+def _is_visible(volume: Shown) -> bool:
+    caller = restricted_caller()
+    return caller is None or caller.has_stack((volume.get("Labels") or {}).get(STACK, ""))
 
 
 def _shown(volume: ClusterVolume) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from typing import Any
 
 from aiohttp import web
 
+from common.model.access import Caller
 from node.listeners.api_sockets import BACKLOG
 from node.listeners.capped import Capped, new_cap
 from node.listeners.tls_transport import TlsServerProtocol
@@ -28,11 +29,12 @@ _BODY_S = 0.1
 class Connection(web.RequestHandler):
     """An HTTP connection of one client."""
 
-    __slots__ = ("has_ended",)
+    __slots__ = ("has_ended", "sender")
 
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
         self.has_ended = False  # the client has closed its sending side
+        self.sender: Caller | str | None = None  # what `identify` has found for this connection
 
     def eof_received(self) -> bool:  # type: ignore[override]  # with the return type of asyncio
         """Handle the end of the client's data.

@@ -145,6 +145,8 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     machine: MachineWatch = msgspec.field(default_factory=MachineWatch)
     # Sends the cluster's events to the clients that follow `docker events` on this node.
     relay: Callable[[Manager], Coroutine[Any, Any, None]]
+    # Serves the certificates of `shoal access`, until cancelled. Gets the listen address.
+    serve_access: Callable[[Manager, str], Coroutine[Any, Any, None]] | None = None
 
 
 class ClusterMembership:
@@ -447,6 +449,9 @@ class ClusterMembership:
                 group.create_task(notices.run(), name="notices"),
                 group.create_task(self.copies.run(), name="backups"),
             ]
+            if deps.serve_access is not None:
+                serving = deps.serve_access(manager, self.state.listen)
+                around.append(group.create_task(serving, name="access"))
             if self.images is not None:
                 around.append(group.create_task(self.images.run(manager), name="shared images"))
             await manager.run()

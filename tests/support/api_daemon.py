@@ -138,6 +138,7 @@ async def api_daemon(directory: Path, patch: pytest.MonkeyPatch) -> AsyncIterato
             images=images,
             networks=networks,
             disk_warnings=(),
+            access=SimpleNamespace(trouble="", port=2376, wait_open=_at_once),
             task_needs=TaskNeeds,
             route_counters=lambda: asyncio.sleep(0, []),
             manager=manager_on(store, Ids(rng)),

@@ -7,6 +7,7 @@ import asyncio
 import datetime as dt
 
 from common.errors import NotLeader, ProposalUncertain
+from manager.access.guard import AccessGuard
 from manager.store.store import Store
 
 START = dt.datetime(2024, 1, 1, tzinfo=dt.UTC)
@@ -97,6 +98,6 @@ class MemoryProposer:
 
 def memory_store(delay_s: float = 0) -> Store:
     """Return a store that is its own leader, with the event loop's clock."""
-    store = Store(LoopClock())
+    store = Store(LoopClock(), guard=AccessGuard())
     store.lead(MemoryProposer(store, delay_s=delay_s))
     return store

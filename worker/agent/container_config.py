@@ -12,7 +12,8 @@ from common.docker.privileges import security_options
 from common.errors import Forbidden, Invalid, NotSupported
 from common.model import routes
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig, LogConfig
-from common.model.mounts import Mount
+from common.model.extension_labels import STACK
+from common.model.mounts import Mount, VolumeOptions
 from common.model.node import NodeDescription
 from common.model.task import (
     SECOND,
@@ -194,6 +195,11 @@ def _mount(mount: Mount, names: Context, volumes: Mapping[str, Mounted]) -> Moun
     if options is not None and (driver := options.driver_config) is not None:
         filled = {key: expand(value, names) for key, value in driver.options.items()}
         options = replace(options, driver_config=replace(driver, options=filled))
+    stack = names.labels["Service"].get(STACK)
+    if stack and mount.type == "volume" and mount.source:
+        # Access rights tell a volume's stack by this label. Only a new volume gets it.
+        options = options or VolumeOptions()
+        options = replace(options, labels={STACK: stack} | options.labels)
     return replace(mount, source=expand(mount.source, names), target=target, volume_options=options)
 
 

@@ -14,6 +14,7 @@ import aiohttp
 from common.asyncio_tasks import cancel_and_wait, run_in_own_thread, run_in_thread_shielded
 from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, NotFound, NotSupported, ShoalError, describe
+from common.model.extension_labels import STACK
 from common.model.node import VolumeInventory
 from common.protocol.local_volumes import (
     DISCARD,
@@ -75,6 +76,7 @@ class VolumeRequestHandler:
         found = VolumeInventory(
             plain=tuple(v.name for v in named if v.driver == LOCAL and not v.options),
             mounted=tuple(v.name for v in named if v.driver != LOCAL or v.options),
+            stacks={v.name: v.labels[STACK] for v in named if STACK in v.labels},
         )
         return found if is_reportable(found) else None
 

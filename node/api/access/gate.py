@@ -1,24 +1,77 @@
 """Lets a request through to its handler if the sender's role allows it."""
 
 from aiohttp import web
+from msgspec.structs import replace
 
+from common.errors import Forbidden, ShoalError
+from common.model.access import Caller, UnprovenImages
 from common.model.caller import acting_as
 from node.api.access.identify import identify
+from node.api.access.roles import least_role
+from node.api.access.subjects import subject_check
+from node.api.cluster.on_leader import catch_up, require_manager
 from node.api.server.backend import Backend
 from node.api.server.route import Handler, Route
 
+CALLER: web.RequestKey[Caller] = web.RequestKey("caller", Caller)
+# These routes start a manager, whose loops must not inherit the caller.
+_START_A_MANAGER = {"/swarm/init", "/swarm/join", "/swarm/unlock", "/shoal/swarm/restore"}
 
-def gate(daemon: Backend, route: Route, handler: Handler, *, forwarded: bool) -> Handler:
+
+def identified(daemon: Backend, route: Route, handler: Handler, *, forwarded: bool) -> Handler:
     """Return a handler that calls `handler` in the name of the request's sender."""
-    # These routes start a manager. Its loops must not inherit the caller.
     starts_manager = route.path in _START_A_MANAGER
 
+    async def serve_as(caller: Caller, request: web.Request) -> web.StreamResponse:
+        request[CALLER] = caller
+        with acting_as(None if starts_manager and caller.is_admin else caller):
+            return await handler(request)
+
     async def serve(request: web.Request) -> web.StreamResponse:
-        caller = identify(request, forwarded=forwarded)
-        with acting_as(None if starts_manager else caller):
+        sender = await identify(request, forwarded=forwarded)
+        if isinstance(sender, Caller):
+            return await serve_as(sender, request)
+        async with daemon.access.admitted(sender, request.transport) as caller:
+            return await serve_as(caller, request)
+
+    return serve
+
+
+def gate(daemon: Backend, route: Route, handler: Handler) -> Handler:
+    """Return a handler that refuses callers below the route's least role.
+
+    Objects of other stacks are missing for a caller, so 404 comes before 403.
+    """
+    role = least_role(route.method, route.path)
+    checks = [subject_check(route.method, route.path, is_allowed=one) for one in (False, True)]
+
+    async def serve(request: web.Request) -> web.StreamResponse:
+        caller = request[CALLER]
+        if caller.is_admin:
+            return await handler(request)
+        is_allowed = caller.role.includes(role)
+        if (check := checks[is_allowed]) is not None:
+            if not (manager := require_manager(daemon)).is_leader:
+                await catch_up(manager)
+            check(daemon, request)
+        if not is_allowed:
+            raise caller.lacks(role)
+        try:
+            return await handler(request)
+        except UnprovenImages as error:
+            proven = await _proven(daemon, error)
+        # Nothing was written, and the request's body is still in memory.
+        with acting_as(replace(caller, proven_images=proven)):
             return await handler(request)
 
     return serve
 
 
-_START_A_MANAGER = {"/swarm/init", "/swarm/join", "/swarm/unlock", "/shoal/swarm/restore"}
+async def _proven(daemon: Backend, unproven: UnprovenImages) -> tuple[str, ...]:
+    """Return the images, if their registries accept the caller's credentials. Raises Forbidden."""
+    for claim in unproven.claims:
+        try:
+            await daemon.images.resolve(claim.image, claim.auth)
+        except ShoalError as error:
+            raise Forbidden(f"{UnprovenImages(unproven.caller, [claim])}: {error}") from error
+    return tuple(claim.image for claim in unproven.claims)

@@ -1,15 +1,19 @@
 """Finds out who has sent a request, from the connection on which it came."""
 
-import functools
+import asyncio
+import hashlib
 import pwd
 import socket
+import ssl
 import struct
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 from aiohttp import web
 
-from common.model.access import ALL_STACKS, AccessRole, Caller
+from common.model.access import ALL_STACKS, ROOT_NAME, AccessRole, Caller
+from node.listeners.http_connection import Connection
 from node.listeners.leader_proxy import CALLER_HEADER
 
 # A transport that knows its client returns a `Callable[[], Caller]` for this name from
@@ -17,30 +21,56 @@ from node.listeners.leader_proxy import CALLER_HEADER
 IDENTIFY = "shoal_identify"
 
 
-def identify(request: web.Request, *, forwarded: bool) -> Caller:
-    """Return the sender of `request`. `forwarded`: another manager has passed it on."""
+async def identify(request: web.Request, *, forwarded: bool) -> Caller | str:
+    """Return the sender of `request`, or the fingerprint of the certificate of its access.
+
+    `forwarded`: another manager has passed the request on.
+    """
     if forwarded:
         told = request.headers.get(CALLER_HEADER)
         # Managers before 0.3.0 name nobody, and serve only clients with all rights.
         return msgspec.json.decode(told, type=Caller) if told else _admin("unknown", "user")
-    known: Callable[[], Caller] | None = request.get_extra_info(IDENTIFY)
+    connection = request.protocol
+    if isinstance(connection, Connection) and connection.sender is not None:
+        return connection.sender
+    transport = request.transport
+    if transport is None:
+        raise ConnectionResetError("the client has disconnected")
+    known: Callable[[], Caller] | None = transport.get_extra_info(IDENTIFY)
     if known is not None:
         return known()
-    raw = request.get_extra_info("socket")
+    sender = await _at_other_end(transport)
+    if isinstance(connection, Connection):
+        connection.sender = sender
+    return sender
+
+
+async def _at_other_end(transport: asyncio.Transport) -> Caller | str:
+    tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
+    if tls is not None:
+        certificate = tls.getpeercert() or {}
+        if _common_name(certificate["issuer"]) == ROOT_NAME:
+            return hashlib.sha256(tls.getpeercert(binary_form=True) or b"").hexdigest()
+        return _admin(_common_name(certificate["subject"]), "certificate")
+    raw = transport.get_extra_info("socket")
     if raw is None:
         raise ConnectionResetError("the client has disconnected")
     if raw.family != socket.AF_UNIX:
-        return _admin(request.remote or "", "address")
-    credentials = raw.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-    return _unix_user(struct.unpack("iII", credentials)[1])
+        return _admin((transport.get_extra_info("peername") or ("",))[0], "address")
+    _, uid, _ = struct.unpack("iII", raw.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    # In a thread, because the names of users may come from a directory server.
+    return _admin(await asyncio.to_thread(_user_name, uid) if uid else "root", "user")
 
 
-@functools.lru_cache(256)
-def _unix_user(uid: int) -> Caller:
+def _common_name(name: Any) -> str:
+    return str(next((value for part in name for key, value in part if key == "commonName"), ""))
+
+
+def _user_name(uid: int) -> str:
     try:
-        return _admin(pwd.getpwuid(uid).pw_name, "user")
+        return pwd.getpwuid(uid).pw_name
     except KeyError:
-        return _admin(f"uid {uid}", "user")
+        return f"uid {uid}"
 
 
 def _admin(name: str, via: str) -> Caller:

@@ -9,7 +9,9 @@ from aiohttp import web
 
 from common.apart import calculate
 from common.clock import Clock
+from common.model.caller import acting_as, restricted_caller
 from common.model.node import Node
+from common.model.service import Service
 from common.model.task import Task
 from common.protocol.usage_history import STEP_S, UsageSeries
 from node.api.cluster.services import leading_manager
@@ -23,7 +25,9 @@ LOOK_S = 5.0  # after this many seconds without a change in the store, look for 
 
 if TYPE_CHECKING:
     from manager.diagnosis.problems import Problem
+    from manager.history.timeline import TimelineEntry
     from manager.manager import Manager
+    from manager.store.change import Event
 
 
 class DiagnosisRoutes:
@@ -51,13 +55,16 @@ class DiagnosisRoutes:
         service = request.query.get("service", "")
         wanted = manager.api.services.get(service) if service else None
         view, managers = manager.store.view(), managers_of(manager.raft.status)
-        history = list(manager.history.timeline)
+        history = _timeline(manager)
         found: list[Problem] = await calculate(
             view.count(Task) * view.count(Node),
             lambda: all_problems(view, managers, history, wanted),
         )
         found += certificate_problems(view, self._daemon.clock.now())
-        found += await tried_routes(view, wanted, self._daemon.swarm.node_id)
+        with acting_as(None):  # the proxy belongs to no stack
+            whole = manager.store.view()
+        routed = [wanted] if wanted else view.find(Service, routed=True)
+        found += await tried_routes(whole, routed, self._daemon.swarm.node_id)
         found.sort(key=lambda problem: problem.severity)
         if wanted is not None:
             found = [
@@ -72,7 +79,7 @@ class DiagnosisRoutes:
         manager = leading_manager(self._daemon)
         service = request.query.get("service", "")
         wanted = manager.api.services.get(service).id if service else ""
-        timeline = manager.history.timeline
+        timeline = _timeline(manager)
         return json_response([entry for entry in timeline if wanted in ("", entry.id)])
 
     async def usage(self, request: web.Request) -> web.StreamResponse:
@@ -114,7 +121,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
     with manager.store.watch(kinds=KINDS) as watcher:
         overview = Overview(manager.store.view())
         while manager.is_leader:
-            managers, history = managers_of(manager.raft.status), list(manager.history.timeline)
+            managers, history = managers_of(manager.raft.status), _timeline(manager)
             view = manager.store.view()
             others = certificate_problems(view, clock.now())
             changes = await overview.update(view, managers, history, others)
@@ -123,9 +130,32 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
             await asyncio.sleep(PAUSE_S)
             await watcher.wait(LOOK_S)
             try:
-                overview.observe(watcher.take())
+                overview.observe(_visible(manager, watcher.take()))
             except WatchLagged:
                 overview = Overview(manager.store.view())
+
+
+def _timeline(manager: "Manager") -> "list[TimelineEntry]":
+    """Return the entries about nodes, and about the services and stacks that the caller sees."""
+    caller, view = restricted_caller(), manager.store.view()
+    return [
+        entry
+        for entry in manager.history.timeline
+        if caller is None
+        or caller.has_stack(entry.name if entry.kind == "stack" else "")
+        or entry.kind == "node"
+        or view.get(Service, entry.id) is not None
+    ]
+
+
+def _visible(manager: "Manager", events: "list[Event]") -> "list[Event]":
+    # Imported on first use, because only managers need it.
+    from manager.access.scope import ScopedView
+
+    view = manager.store.view()
+    if not isinstance(view, ScopedView):
+        return events
+    return [event for event in events if view.shown(event.old or event.object) is not None]
 
 
 def _shown(series: UsageSeries) -> dict[str, object]:

@@ -2,16 +2,19 @@
 
 import contextlib
 import logging
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 from common.docker.list_filters import check_names
 from common.errors import NoLeader
+from common.model.base import Object
 from common.model.network import OVERLAY, Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from node.api.cluster.on_leader import catch_up
 from node.api.server.params import Filters
+from node.api.server.streaming import aclosing_generator
 from worker.engine.events import EventBus
 
 if TYPE_CHECKING:
@@ -22,7 +25,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _LEADER_S = 60.0  # wait this long for a leader before the next try to reach one
-_KINDS: "Kinds" = frozenset({Service, Node, Network, Secret, Config})
+_NAMED: dict[str, type[Object]] = {
+    kind.__name__.lower(): kind for kind in (Service, Node, Network, Secret, Config)
+}
+_KINDS: "Kinds" = frozenset(_NAMED.values())
 
 _FILTERS = {
     "config", "container", "daemon", "event", "image", "label", "network", "node", "plugin",
@@ -114,6 +120,26 @@ def check(filters: Filters) -> Filters:
     """Return `filters`. Raises Invalid if one of them has an unknown name."""
     check_names(filters, _FILTERS)
     return filters
+
+
+async def visible_events(
+    manager: "Manager", events: AsyncIterator[dict[str, Any]]
+) -> AsyncIterator[dict[str, Any]]:
+    """Yield the events about objects of the cluster that the current caller can see."""
+    view = manager.store.view()
+    seen = {object.id for kind in _NAMED.values() for object in view.all(kind)}
+    async with contextlib.aclosing(aclosing_generator(events)) as source:
+        async for event in source:
+            kind, id = _NAMED.get(event["Type"]), event["Actor"]["ID"]
+            if kind is None or event["scope"] != "swarm":
+                continue
+            if manager.store.view().get(kind, id) is not None:
+                seen.add(id)
+                yield event
+            elif id in seen:
+                seen.remove(id)
+                if event["Action"] == "remove":
+                    yield event
 
 
 async def relay(manager: "Manager", bus: EventBus) -> None:

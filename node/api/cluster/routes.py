@@ -2,6 +2,7 @@
 
 from aiohttp import web
 
+from common.model.caller import acting_as, restricted_caller
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -24,18 +25,27 @@ class ProxyRoutes:
         from manager.routes.listing import all_routes
         from manager.routes.status import statuses, tried
 
-        view, stack = leading_manager(self._daemon).store.view(), request.query.get("stack", "")
-        found = statuses(view, (one for one in all_routes(view) if stack in ("", one.stack)))
+        store, stack = leading_manager(self._daemon).store, request.query.get("stack", "")
+        with acting_as(None):  # the proxy belongs to no stack
+            view = store.view()
+        wanted = (one for one in all_routes(store.view()) if stack in ("", one.stack))
+        found = statuses(view, wanted)
         if params.flag(request, "try"):
             found = await tried(view, found, self._daemon.swarm.node_id)
         return json_response(found)
 
     async def traffic(self, request: web.Request) -> web.StreamResponse:
         """Return requests, errors and latency by route, over all proxies that answer."""
+        from manager.routes.listing import all_routes
         from manager.routes.status import proxy_nodes
 
         manager = leading_manager(self._daemon)
-        found = await manager.traffic_of(proxy_nodes(manager.store.view()))
+        with acting_as(None):
+            nodes = proxy_nodes(manager.store.view())
+        found = await manager.traffic_of(nodes)
+        if restricted_caller():
+            own = {route.name for route in all_routes(manager.store.view())}
+            found = [one for one in found if one.route in own]
         return json_response(
             {
                 one.route: {

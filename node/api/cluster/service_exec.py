@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from common.errors import Invalid, NotLeader, NotSupported
+from common.model.task import Task
 from common.protocol.exec import ExecRequest
 from common.wire import rpc
 from common.wire.message_stream import Stream, StreamClosed
@@ -26,6 +27,7 @@ from node.api.containers.exec import ExecStart
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.hijack import Duplex, attach_stream
+from node.api.server.own_stacks import check_exec
 from node.api.server.route import Route, json_response
 from worker.engine.exec import ExecConfig
 
@@ -66,6 +68,7 @@ class ServiceExecRoutes:
         task = found.api.tasks.running_of(
             request.match_info["id"], params.number(request, "slot"), request.query.get("node", "")
         )
+        check_exec(self._daemon, task, privileged=config.privileged)
         entry: RemoteExec = found.dispatcher.execs.create(
             task.node_id,
             ExecRequest(
@@ -92,7 +95,7 @@ class ServiceExecRoutes:
         await found.wait_leader(found.patience_s(WRITE_WAIT_S))
         duplex: Duplex
         if found.is_leader:
-            entry: RemoteExec = found.dispatcher.execs.find(id)
+            entry = self._find(request)
             entry.start()
             if options.console_size:
                 entry.resize(*options.console_size)
@@ -111,7 +114,8 @@ class ServiceExecRoutes:
 
         The manager to which the client is connected sends this request.
         """
-        entry = self._leading().dispatcher.execs.find(request.match_info["id"])
+        self._leading()
+        entry = self._find(request)
         rows, columns = params.number(request, "h", 0) or 0, params.number(request, "w", 0) or 0
         entry.start()
         if rows > 0 and columns > 0:
@@ -149,9 +153,10 @@ class ServiceExecRoutes:
         )
 
     def _find(self, request: web.Request) -> "RemoteExec":
-        entry: RemoteExec = leading_manager(self._daemon).dispatcher.execs.find(
-            request.match_info["id"]
-        )
+        here = leading_manager(self._daemon)
+        entry: RemoteExec = here.dispatcher.execs.find(request.match_info["id"])
+        task = here.store.view().get(Task, entry.request.task_id)
+        check_exec(self._daemon, task, privileged=entry.request.privileged)
         return entry
 
     def _leading(self) -> "Manager":

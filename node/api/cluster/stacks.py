@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from common.errors import Invalid
+from common.errors import Forbidden, Invalid
 from common.model.base import to_builtins
+from common.model.caller import restricted_caller
 from common.model.stack import StackPart, StackSpec
 from node.api.cluster import log_options
 from node.api.cluster.services import leading_manager
@@ -49,6 +50,8 @@ class StackRoutes:
         `dryRun`, only return the changes.
         """
         name, spec = request.match_info["name"], await params.read(request, StackSpec)
+        if (caller := restricted_caller()) and not caller.has_stack(name):
+            raise Forbidden(f"{caller.limit}, not {name[:80]}")
         if spec.name != name:
             raise Invalid(
                 f"Name = {spec.name!r} in the body does not match the stack {name} in the path"

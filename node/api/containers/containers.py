@@ -10,6 +10,7 @@ from aiohttp import web
 
 from common.docker import detach_keys
 from common.errors import Invalid, NotFound, ShoalError
+from common.model.caller import restricted_caller
 from node.api.containers import create
 from node.api.containers.filters import selected
 from node.api.containers.inspect_cache import Inspected
@@ -18,6 +19,7 @@ from node.api.server import api_versions, params, websocket
 from node.api.server.api_versions import CONTAINER, CONTAINER_ROW, STATS
 from node.api.server.backend import Backend
 from node.api.server.hijack import attach_stream
+from node.api.server.own_stacks import task_of
 from node.api.server.route import Route, as_json, json_response
 from node.api.server.streaming import json_objects
 from worker.engine.config import kernel_limits
@@ -69,6 +71,8 @@ class ContainerRoutes:
             params.flag(request, "all") or limit > 0 or bool({"status", "exited"} & set(wanted))
         )
         found = selected(self._daemon, engine.list(all=show_all), wanted)[::-1]
+        if restricted_caller():
+            found = [one for one in found if task_of(self._daemon, one) is not None]
         found = found[:limit] if limit > 0 else found
         with_sizes = params.flag(request, "size")
         rows, image_id = [], functools.cache(self._image_id)

@@ -6,10 +6,12 @@ from aiohttp import web
 from common.docker import detach_keys
 from common.errors import Conflict, Invalid
 from common.model.base import Model
+from common.model.caller import restricted_caller
 from node.api.containers.containers import size
 from node.api.server import api_versions, params
 from node.api.server.backend import Backend
 from node.api.server.hijack import attach_stream
+from node.api.server.own_stacks import check_exec, task_of
 from node.api.server.route import Route, json_response
 from worker.engine.exec import ExecConfig, ExecFailed
 from worker.engine.stdio import NullStdio
@@ -40,9 +42,11 @@ class ExecRoutes:
         if not config.cmd:
             raise Invalid("Cmd is missing: No exec command specified")
         detach_keys.keys(config.detach_keys)
-        exec_id = self._daemon.engine.execs.create(
-            self._daemon.engine.find(request.match_info["id"]), config
-        )
+        daemon = self._daemon
+        container = daemon.engine.find(request.match_info["id"])
+        if restricted_caller():
+            check_exec(daemon, task_of(daemon, container), privileged=config.privileged)
+        exec_id = daemon.engine.execs.create(container, config)
         return json_response({"Id": exec_id}, status=201)
 
     async def start(self, request: web.Request) -> web.StreamResponse:

@@ -8,9 +8,10 @@ import msgspec
 from aiohttp import web
 
 from common.config import DaemonConfig, Proxies
-from common.docker.image_reference import DEFAULT_HOST
+from common.docker.image_reference import DEFAULT_HOST, is_shared, parse
 from common.docker.list_filters import check_names, parse_bool
-from common.errors import Invalid
+from common.errors import Hidden, Invalid
+from common.model.caller import restricted_caller
 from common.model.image import RegistryAuth
 from node.api.images.images import Progress, with_progress
 from node.api.server import params
@@ -49,9 +50,11 @@ class RegistryRoutes:
         return json_response([msgspec.to_builtins(hit) for hit in hits if passes(hit)])
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
-        found = await self._daemon.images.resolve(
-            request.match_info["name"], params.registry_auth(request)
-        )
+        name = request.match_info["name"]
+        # Only those who know its digest can use a shared image.
+        if restricted_caller() and is_shared(name) and not parse(name).digest:
+            raise Hidden(f"No such image: {name}")
+        found = await self._daemon.images.resolve(name, params.registry_auth(request))
         return json_response(
             {
                 "Descriptor": {

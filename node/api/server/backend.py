@@ -8,6 +8,7 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.ids import Ids
 from common.wire.message_stream import Stream
+from node.listeners.access_port import AccessPort
 from node.membership.local_state import LocalNodeState
 from worker.builder.build_service import Builds
 from worker.engine.engine import Engine
@@ -53,6 +54,8 @@ class Backend(Protocol):
         """Return what this node's proxy has counted; nothing if none runs."""
         ...
 
+    @property
+    def access(self) -> AccessPort: ...
     @property
     def manager(self) -> "Manager | None": ...
     @property

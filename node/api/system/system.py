@@ -14,10 +14,11 @@ from aiohttp import web
 
 from common import generic_resources
 from common.config import DaemonConfig
+from common.model.caller import restricted_caller
 from common.model.container import LOG_DRIVERS
 from common.releases import engine_version
-from node.api.cluster.events import check
-from node.api.cluster.on_leader import READ_WAIT_S, mark_stale
+from node.api.cluster.events import check, visible_events
+from node.api.cluster.on_leader import READ_WAIT_S, mark_stale, require_manager
 from node.api.cluster.swarm import cluster_json
 from node.api.images.registries import proxy_config, registry_config
 from node.api.server import api_versions, params
@@ -135,6 +136,9 @@ class SystemRoutes:
                 *daemon.swarm.warnings,
             ],
         }
+        shown["Warnings"] += filter(None, [daemon.access.trouble])
+        if restricted_caller():  # warnings name files of this node, and services of any stack
+            shown["Warnings"] = []
         response, manager = json_response(INFO.shown(request, shown)), daemon.manager
         # An election takes a second or two, so a shorter time without a leader is no problem.
         if manager is not None and not manager.patience_s(READ_WAIT_S):
@@ -187,6 +191,8 @@ class SystemRoutes:
             until_ns=params.time_ns(request, "until"),
             filters=check(params.filters(request)),
         )
+        if restricted_caller():
+            events = visible_events(require_manager(self._daemon), events)
         return await json_objects(
             request, _as_of(api_versions.of(request), events), accepted(request)
         )

@@ -1,0 +1,119 @@
+"""Judges a transaction by what it has changed, whichever request has led to it.
+
+So rollbacks, deployments of stacks and new versions of secrets need no checks of their own.
+"""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from common.errors import Forbidden, Hidden
+from common.model import routes
+from common.model.access import AccessRole, Caller, UnprovenImages
+from common.model.base import Object
+from common.model.extension_labels import BACKUP_OF, STACK
+from common.model.network import Network
+from common.model.secret import Config, Secret
+from common.model.service import Service, ServiceSpec
+from common.model.stack import Stack
+from common.model.task import Task
+from common.model.volume import VolumeHome
+from manager.access import allow_list
+from manager.access.ownership import refusal, stack_of
+from manager.access.references import References
+from manager.routes import proxy_service
+from manager.store.change import Event
+from manager.store.view import View
+
+
+def judge(before: View, after: View, events: Iterable[Event], caller: Caller) -> None:
+    """Raise Forbidden or Hidden unless `caller` may turn `before` into `after` by `events`."""
+    references = References(before, after, caller)
+    # An object can be written several times. Only its first and its last state count.
+    for kind, id in dict.fromkeys((type(event.object), event.object.id) for event in events):
+        old, new = before.get(kind, id), after.get(kind, id)
+        if _is_by_product(before, old, new, caller):
+            continue
+        for view, object in ((before, old), (after, new)):
+            if object is not None:
+                _check_owner(view, object, caller, is_new=view is after)
+        if new is not None:
+            _check_content(references, old, new, caller)
+    if references.claims:
+        raise UnprovenImages(caller, references.claims)
+
+
+def check_exec(view: View, task: Task, caller: Caller) -> None:
+    """Raise Forbidden unless `caller` could have deployed the container of `task`."""
+    service = view.get(Service, task.service_id)
+    if service is None:
+        raise Hidden(f"task {task.id} not found")
+    # During an update, a task can have an earlier spec than its service.
+    as_running = replace(service, spec=replace(service.spec, task_template=task.spec))
+    try:
+        _check_service(References(view, view, caller), as_running, caller)
+    except (Forbidden, Hidden) as error:
+        raise Forbidden(f"exec in service {service.spec.name} is refused: {error}") from None
+
+
+def _is_by_product(before: View, old: Object | None, new: Object | None, caller: Caller) -> bool:
+    """Whether the cluster makes this change outside of the stack, because the stack needs it."""
+    if isinstance(new, Network):
+        return (
+            new.id == routes.NETWORK_ID
+            and not new.pending_delete
+            and (old is None or (isinstance(old, Network) and old.spec == new.spec))
+        )
+    if not isinstance(new, Service):
+        return False
+    if old is None:
+        return proxy_service.is_proxy(new.spec) and not new.spec.labels
+    backed_up = before.find(Service, name=new.spec.labels.get(BACKUP_OF, "").lower())
+    return (
+        new.pending_delete
+        and isinstance(old, Service)
+        and old.spec == new.spec
+        and any(caller.has_stack(stack_of(before, one)) for one in backed_up)
+    )
+
+
+def _check_owner(view: View, object: Object, caller: Caller, *, is_new: bool) -> None:
+    what, stack = type(object).__name__.lower(), stack_of(view, object)
+    if not caller.role.includes(AccessRole.DEPLOY):
+        raise caller.lacks(AccessRole.DEPLOY)
+    if not isinstance(object, Service | Task | Network | Secret | Config | Stack | VolumeHome):
+        raise refusal(caller, f"change the {what}")
+    if caller.has_stack(stack):
+        return
+    if not is_new:
+        raise Forbidden(f"{caller.limit}, but this changes a {what} outside of it")
+    raise Forbidden(f"{caller.limit}; give the {what} the label {STACK}={caller.stacks[0]}")
+
+
+def _check_content(references: References, old: Object | None, new: Object, caller: Caller) -> None:
+    if not isinstance(new, Service | Network | Secret | Config):
+        return
+    what, name = type(new).__name__.lower(), new.spec.name
+    is_version = isinstance(new, Secret | Config) and new.data_version > 1
+    if old is None and not is_version:
+        references.check_name(what, name, new.spec.labels.get(STACK, ""))
+    if isinstance(new, Service):
+        if not (isinstance(old, Service) and _runs_the_same(old.spec, new.spec)):
+            _check_service(references, new, caller)
+    elif isinstance(new, Network):
+        for found in allow_list.beyond_network(new.spec) if old is None else ():
+            raise refusal(caller, f"use {found} in network {name}")
+    elif isinstance(new, Secret) and old is None and new.spec.kept_by:
+        raise refusal(caller, f"use a driver for secret {name}")
+
+
+def _check_service(references: References, service: Service, caller: Caller) -> None:
+    for found in allow_list.beyond_service(service.spec):
+        raise refusal(caller, f"use {found} in service {service.spec.name}")
+    references.check_service(service)
+
+
+def _runs_the_same(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether the change only scales, restarts or removes what an admin may have deployed."""
+    task = replace(new.task_template, force_update=old.task_template.force_update)
+    return replace(new, mode=old.mode, task_template=task) == old

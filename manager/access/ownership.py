@@ -1,0 +1,51 @@
+"""Says to which stack a stored object belongs, and which callers may refer to it."""
+
+from common.errors import Forbidden
+from common.model.access import Caller
+from common.model.base import Object
+from common.model.extension_labels import OPEN_TO, STACK
+from common.model.network import Network
+from common.model.secret import Config, Secret
+from common.model.service import Service
+from common.model.stack import Stack
+from common.model.task import Task
+from common.model.volume import ClusterVolume, VolumeHome
+from manager.store.view import View
+
+
+def labels_of(object: Object) -> dict[str, str]:
+    match object:
+        case Task():
+            return object.service_annotations.labels
+        case Service() | Network() | Secret() | Config():
+            return object.spec.labels
+        case ClusterVolume():
+            return object.labels
+    return {}
+
+
+def stack_of(view: View, object: Object) -> str:
+    """Return the name of the object's stack, or "" if it belongs to none."""
+    if isinstance(object, Stack):
+        return object.spec.name
+    if isinstance(object, VolumeHome):
+        service = view.get(Service, object.service_id)
+        return "" if service is None else stack_of(view, service)
+    return labels_of(object).get(STACK, "")
+
+
+def is_open_to(object: Object, stacks: tuple[str, ...]) -> bool:
+    """Whether the label shoal.open_to lets services of one of `stacks` use `object`."""
+    named = {name.strip() for name in labels_of(object).get(OPEN_TO, "").split(",")} - {""}
+    return "*" in named or not named.isdisjoint(stacks)
+
+
+def may_use(view: View, caller: Caller, object: Object, stack: str) -> bool:
+    """Whether `caller` may let a service of `stack` use `object`."""
+    return caller.has_stack(stack_of(view, object)) or is_open_to(object, (stack,))
+
+
+def refusal(caller: Caller, what: str, remedy: str = "") -> Forbidden:
+    """Return the error for something that only an admin may do."""
+    text = f"{caller.name} may not {what}: that needs the role admin"
+    return Forbidden(f"{text}; {remedy}" if remedy else text)

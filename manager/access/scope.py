@@ -1,0 +1,96 @@
+"""Shows the store as a caller may see it: without other stacks, and for `discover` without content.
+
+Handlers read through this view, so they cannot reveal what it leaves out.
+"""
+
+from collections.abc import Hashable, Iterable, Iterator
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from common.model.access import AccessRole, Caller
+from common.model.base import Object
+from common.model.certificates import AcmeAccount, Certificate
+from common.model.cluster import Cluster
+from common.model.network import Network
+from common.model.node import Node
+from common.model.secret import Config, Secret
+from common.model.service import Service
+from common.model.stack import Stack
+from common.model.task import ContainerSpec, Task, TaskSpec
+from common.model.volume import ClusterVolume, VolumeHome
+from manager.access.ownership import is_open_to, stack_of
+from manager.store.view import View
+
+O = TypeVar("O", bound=Object)  # noqa: E741 - the stored kind, as usual for a type variable
+
+# Kinds of the whole cluster. No route below admin lists the last three, or shows their keys.
+_SHARED = (Node, Cluster, AcmeAccount, Certificate)
+_OF_STACKS = (Service, Task, Network, Secret, Config, Stack, ClusterVolume, VolumeHome)
+_USABLE = (Network, Secret, Config, ClusterVolume)
+
+
+class ScopedView(View):
+    """The objects of a view that one caller may see. Kinds that are not named above are hidden."""
+
+    def __init__(self, whole: View, caller: Caller) -> None:
+        super().__init__(whole._tables, whole.version)
+        self._whole = whole
+        self._caller = caller
+
+    def shown(self, object: O) -> O | None:
+        """Return `object` as the caller sees it, or None if it is hidden."""
+        caller = self._caller
+        if isinstance(object, _SHARED):
+            return object
+        if not isinstance(object, _OF_STACKS):
+            return None
+        if not caller.has_stack(stack_of(self._whole, object)) and not (
+            isinstance(object, _USABLE) and is_open_to(object, caller.stacks)
+        ):
+            return None
+        return _outline(object) if caller.role is AccessRole.DISCOVER else object
+
+    def get(self, kind: type[O], id: str) -> O | None:
+        found = self._whole.get(kind, id)
+        return None if found is None else self.shown(found)
+
+    def find(self, kind: type[O], **by: Hashable) -> list[O]:
+        return list(self._among(self._whole.find(kind, **by)))
+
+    def all(self, kind: type[O]) -> Iterator[O]:
+        return self._among(self._whole.all(kind))
+
+    def count(self, kind: type[Object], **by: Hashable) -> int:
+        """Without `by`, hidden objects count too: that number only estimates the work."""
+        return len(self.find(kind, **by)) if by else self._whole.count(kind)
+
+    def _among(self, objects: Iterable[O]) -> Iterator[O]:
+        return (found for found in map(self.shown, objects) if found is not None)
+
+
+def _outline(object: O) -> O:
+    """Return `object` with names, labels, addresses and states only."""
+    match object:
+        case Service(spec=spec):
+            spec = replace(spec, task_template=_bare(spec.task_template))
+            return replace(object, spec=spec, previous_spec=None, revisions=(), credentials=())
+        case Task():
+            return replace(object, spec=_bare(object.spec))
+        case Config():
+            return replace(object, spec=replace(object.spec, data=b""))
+        case Secret():
+            return replace(object, spec=replace(object.spec, driver=None))
+        case Stack():
+            return replace(object, source="")
+    return object
+
+
+def _bare(spec: TaskSpec) -> TaskSpec:
+    whole = spec.container_spec
+    return TaskSpec(
+        container_spec=whole and ContainerSpec(image=whole.image, labels=whole.labels),
+        placement=spec.placement,
+        networks=spec.networks,
+        runtime=spec.runtime,
+    )

@@ -1,0 +1,74 @@
+"""The least role of each route. A method says little: `export` and `unlockkey` are GETs.
+
+Before a route moves below admin, check its handler. What it reads from the store is limited to the
+caller's stacks, and its transactions are judged. What it takes from this node is not.
+"""
+
+from common.model.access import AccessRole
+
+_DISCOVER = """
+    GET /_ping, HEAD /_ping, GET /version, GET /info, GET /events,
+    GET /nodes, GET /nodes/{id}, GET /networks, GET /networks/{id},
+    GET /services, GET /services/{id}, GET /tasks, GET /tasks/{id},
+    GET /secrets, GET /secrets/{id}, GET /configs, GET /configs/{id},
+    GET /shoal/stacks, GET /shoal/stacks/{name}, GET /shoal/routes, GET /shoal/whoami
+"""
+_VIEW = """
+    GET /services/{id}/logs, GET /services/{id}/history, GET /tasks/{id}/logs,
+    GET /secrets/{id}/versions, GET /configs/{id}/versions, GET /volumes, GET /volumes/{name},
+    GET /containers/json, GET /containers/{id}/json, GET /containers/{id}/logs,
+    GET /containers/{id}/top, GET /containers/{id}/stats,
+    GET /shoal/problems, GET /shoal/history, GET /shoal/watch, GET /shoal/usage,
+    GET /shoal/usage-history, GET /shoal/route-traffic, GET /shoal/certificates,
+    GET /shoal/volume-homes
+"""
+_DEPLOY = """
+    POST /services/create, POST /services/{id}/update, DELETE /services/{id},
+    POST /services/{id}/rebalance, POST /networks/create, DELETE /networks/{id},
+    POST /secrets/create, POST /secrets/{id}/update, POST /secrets/{id}/versions,
+    DELETE /secrets/{id}, POST /configs/create, POST /configs/{id}/update,
+    POST /configs/{id}/versions, DELETE /configs/{id},
+    POST /shoal/stacks/{name}, DELETE /shoal/stacks/{name},
+    POST /services/{id}/exec, POST /shoal/exec/{id}/start, GET /shoal/exec/{id}/stream,
+    POST /shoal/exec/{id}/resize, GET /shoal/exec/{id}/json,
+    POST /containers/{id}/exec, POST /exec/{id}/start, POST /exec/{id}/resize, GET /exec/{id}/json,
+    POST /auth, GET /distribution/{name:.+}/json
+"""
+_ADMIN = """
+    POST /containers/create, DELETE /containers/{id}, POST /containers/{id}/start,
+    POST /containers/{id}/stop, POST /containers/{id}/restart, POST /containers/{id}/kill,
+    POST /containers/{id}/pause, POST /containers/{id}/unpause, POST /containers/{id}/rename,
+    POST /containers/{id}/wait, POST /containers/{id}/resize, POST /containers/{id}/attach,
+    GET /containers/{id}/attach/ws, POST /containers/{id}/update, HEAD /containers/{id}/archive,
+    GET /containers/{id}/archive, PUT /containers/{id}/archive, GET /containers/{id}/changes,
+    GET /containers/{id}/export, POST /commit, GET /images/json, POST /images/create,
+    POST /images/load, GET /images/get, GET /images/{name:.+}/get, GET /images/{name:.+}/json,
+    GET /images/{name:.+}/history, POST /images/{name:.+}/tag, DELETE /images/{name:.+},
+    POST /build, POST /grpc, POST /session, POST /build/cancel, POST /shoal/images/share,
+    POST /networks/{id}/connect, POST /networks/{id}/disconnect, POST /volumes/create,
+    PUT /volumes/{name}, DELETE /volumes/{name}, PUT /shoal/volumes/{name}/home,
+    DELETE /shoal/volumes/{name}/home, POST /shoal/volumes/{name}/move,
+    POST /shoal/services/{id}/restore, GET /swarm, POST /swarm/init, POST /swarm/join,
+    POST /swarm/leave, POST /swarm/unlock, GET /swarm/unlockkey, POST /swarm/update,
+    GET /shoal/swarm/backup, POST /shoal/swarm/backup-key, POST /shoal/swarm/restore,
+    GET /shoal/access, POST /shoal/access, DELETE /shoal/access/{name}, DELETE /nodes/{id},
+    POST /nodes/{id}/update, POST /nodes/{id}/rebalance, GET /shoal/nodes/{id}/volumes,
+    POST /shoal/network/probe, POST /shoal/certificates/{host}/renew, GET /shoal/acme,
+    POST /shoal/acme/enable, POST /shoal/acme/disable, GET /images/search,
+    POST /images/{name:.+}/push, POST /containers/prune, POST /images/prune, POST /volumes/prune,
+    POST /networks/prune, POST /build/prune, GET /system/df, GET /metrics,
+    POST /shoal/network/audit, GET /images/{name:.+}/attestations, DELETE /containers/{id}/{link},
+    * /containers/{id}/checkpoints{rest:(/.*)?}, GET /plugins/privileges, POST /plugins/{rest:.+},
+    GET /plugins, GET /plugins/{name:.+}/json, DELETE /plugins/{name:.+}
+"""
+
+LEAST_ROLES = {
+    " ".join(route.split()): role
+    for role, routes in zip(AccessRole, (_DISCOVER, _VIEW, _DEPLOY, _ADMIN), strict=True)
+    for route in routes.split(",")
+}
+
+
+def least_role(method: str, path: str) -> AccessRole:
+    """Return the least role of a route. One that is not listed is closed, and fails a test."""
+    return LEAST_ROLES.get(f"{method} {path}", AccessRole.ADMIN)

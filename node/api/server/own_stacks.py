@@ -1,0 +1,44 @@
+"""Tells handlers what of this node belongs to a restricted caller's stacks."""
+
+from typing import TYPE_CHECKING
+
+from common.errors import Hidden, NotManager
+from common.model.caller import acting_as, restricted_caller
+from common.model.task import Task
+from node.api.server.backend import Backend
+from worker.engine.model.container import Container
+from worker.engine.model.rebuild_record import TASK_LABEL
+
+if TYPE_CHECKING:
+    from manager.store.view import View
+
+
+def task_of(daemon: Backend, container: Container) -> Task | None:
+    """Return the task that runs in `container`, if the caller can see it."""
+    id = (container.config.labels or {}).get(TASK_LABEL, "")
+    task = _view(daemon).get(Task, id)
+    # Anybody who starts a container can give it the label, but not the name of a task's container.
+    return task if task is not None and container.name.lstrip("/") == task.name else None
+
+
+def check_exec(daemon: Backend, task: Task | None, *, privileged: bool = False) -> None:
+    """Raise Forbidden or Hidden if a restricted caller may not run commands in `task`."""
+    caller = restricted_caller()
+    if caller is None:
+        return
+    # Imported on first use, because only managers need them.
+    from manager.access import judge, ownership
+
+    if task is None:
+        raise Hidden("No such exec instance or task")
+    if privileged:
+        raise ownership.refusal(caller, "run a privileged command")
+    with acting_as(None):
+        view = _view(daemon)
+    judge.check_exec(view, task, caller)
+
+
+def _view(daemon: Backend) -> "View":
+    if daemon.manager is None:
+        raise NotManager("this node stopped being a manager; ask another manager")
+    return daemon.manager.store.view()
