@@ -15,8 +15,6 @@ from manager.store.view import View
 
 def labels_of(object: Object) -> dict[str, str]:
     match object:
-        case Task():
-            return object.service_annotations.labels
         case Service() | Network() | Secret() | Config():
             return object.spec.labels
         case ClusterVolume():
@@ -28,7 +26,7 @@ def stack_of(view: View, object: Object) -> str:
     """Return the name of the object's stack, or "" if it belongs to none."""
     if isinstance(object, Stack):
         return object.spec.name
-    if isinstance(object, VolumeHome):
+    if isinstance(object, Task | VolumeHome):
         service = view.get(Service, object.service_id)
         return "" if service is None else stack_of(view, service)
     return labels_of(object).get(STACK, "")

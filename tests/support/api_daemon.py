@@ -124,7 +124,7 @@ async def api_daemon(directory: Path, patch: pytest.MonkeyPatch) -> AsyncIterato
     swarm = SimpleNamespace(
         state="active", is_manager_starting_or_stopping=False, node_id="n1", address="", error="",
         managers=[], is_manager=True, member=None, check_unlocked=lambda: None,
-        damage=None, exclusively=_refuse, unlock=_refuse,
+        warnings=(), damage=None, exclusively=_refuse, unlock=_refuse,
     )  # fmt: skip
     yield cast(
         Backend,

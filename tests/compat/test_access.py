@@ -1,0 +1,181 @@
+"""Uses certificates of `shoal access` with unmodified clients, from outside the cluster."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from lab import images
+from lab.api import wait_until
+from lab.cluster import Cluster
+from lab.machine import Machine
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
+
+SHOAL = [sys.executable, "-m", "cli.main"]
+ROOT = Path(__file__).parents[2]
+COMPOSE = {
+    "version": "3.8",
+    "services": {
+        "web": {
+            "image": images.web_name(1),
+            "volumes": ["data:/data"],
+            "secrets": ["key"],
+            "deploy": {"placement": {"constraints": ["node.hostname==m2"]}},
+        }
+    },
+    "volumes": {"data": {}},
+    "secrets": {"key": {"file": "key.txt"}},
+}
+SDK = """
+import docker, sys
+client = docker.from_env(version="auto")
+client.api.headers.update({"X-Shoal-Caller": text for text in sys.argv[1:]})
+print(*sorted(one.name for one in client.services.list()))
+"""
+
+
+class Holder:
+    """Somebody outside of the cluster who has a certificate."""
+
+    def __init__(self, lab: Cluster, home: Path, name: str, *flags: str) -> None:
+        self.lab, self.home, self.name = lab, home, name
+        self.told = root(lab, "access", "add", name, "--out", str(home / name), *flags)
+
+    def popen(self, *words: str, at: Machine | None = None) -> subprocess.Popen[bytes]:
+        env = {
+            "PATH": os.environ["PATH"],
+            "HOME": str(self.home),
+            "PYTHONPATH": str(ROOT),
+            "DOCKER_HOST": f"tcp://{(at or self.lab.machines[1]).ip}:2376",
+            "DOCKER_TLS_VERIFY": "1",
+            "DOCKER_CERT_PATH": str(self.home / self.name),
+        }
+        command = self.lab.switch.enter(words, self.home)
+        return subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+
+    def run(self, *words: str, at: Machine | None = None) -> tuple[int, str]:
+        with self.popen(*words, at=at) as process:
+            text = process.communicate(timeout=180)[0].decode()
+        return process.returncode, text.strip()
+
+    def does(self, *words: str, at: Machine | None = None) -> str:
+        code, text = self.run(*words, at=at)
+        assert code == 0, text
+        return text
+
+    def fails(self, *words: str, at: Machine | None = None) -> str:
+        code, text = self.run(*words, at=at)
+        assert code != 0, text
+        return text
+
+
+def root(lab: Cluster, *words: str) -> str:
+    env = lab.machines[0].shell_environment()
+    done = subprocess.run([*SHOAL, *words], env=env, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def listens(machine: Machine) -> bool:
+    return ":2376 " in machine.exec("ss", "-ltn")
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    made = tmp_path_factory.mktemp("home")
+    (made / "compose.yaml").write_text(json.dumps(COMPOSE))
+    (made / "key.txt").write_text("key")
+    return made
+
+
+@pytest.fixture(scope="module")
+def ci(cluster: Cluster, home: Path) -> Holder:
+    """Return who may deploy `shop` on two managers, where root has deployed `rival`."""
+    cluster.up(2, 2)
+    cluster.load(images.web_archive(home, 1))
+    root(cluster, "stack", "deploy", "--resolve-image=never", "-c", f"{home}/compose.yaml", "rival")
+    assert not any(map(listens, cluster.machines))
+    made = Holder(cluster, home, "ci", "--role", "deploy", "--stack", "shop")
+    wait_until(lambda: all(map(listens, cluster.machines)), "both managers listen", 60)
+    made.does(*SHOAL, "stack", "deploy", "--resolve-image=never", "shop")
+    return made
+
+
+def test_the_command_writes_a_private_key_and_says_how_to_use_it(ci: Holder) -> None:
+    assert "ci may deploy stack shop until 20" in ci.told
+    assert ":2376 DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH=" in ci.told
+    assert (ci.home / "ci/key.pem").stat().st_mode & 0o777 == 0o600
+    assert ["ci", "deploy", "shop"] in [
+        row.split()[:3] for row in root(ci.lab, "access", "ls").splitlines()
+    ]
+
+
+def test_docker_deploys_its_stack_and_nothing_else(ci: Holder, program: str) -> None:
+    deploy = program, "stack", "deploy", "--resolve-image=never", "-c", "compose.yaml"
+    ci.does(*deploy, "shop")
+    assert "ci may only deploy stack shop" in ci.fails(*deploy, "blog")
+    for machine in ci.lab.machines:
+        assert ci.does(program, "service", "ls", "--format={{.Name}}", at=machine) == "shop_web"
+    assert "no such service" in ci.fails(program, "service", "inspect", "rival_web").lower()
+    ci.fails(program, "service", "rm", "rival_web")
+    assert "rival_web" in root(ci.lab, "service", "ls")
+    update = program, "service", "update", "--no-resolve-image", "-d", "shop_web"
+    assert "bind mount of /" in ci.fails(*update, "--mount-add=type=bind,src=/,dst=/host")
+    assert "not one of stack shop" in ci.fails(*update, "--mount-add=src=rival_data,dst=/other")
+    assert "needs the role admin" in ci.fails(program, "swarm", "join-token", "manager")
+    assert "needs the role admin" in ci.fails(program, "run", "--pull=never", images.web_name(1))
+
+    def only_container() -> object:
+        # The deployment may replace the task, and with it the container.
+        found = ci.does(program, "ps", "-q").split()
+        return len(found) == 1 and ci.run(program, "exec", *found, "cat", "/run/secrets/key")[1]
+
+    wait_until(lambda: only_container() == "key", "exec works in the only listed container", 120)
+    assert ci.does(program, "volume", "ls", "-q") == "shop_data"
+
+
+def test_the_sdk_and_shoals_own_commands_work(ci: Holder) -> None:
+    assert ci.does(sys.executable, "-c", SDK) == "shop_web"
+    for machine in ci.lab.machines:
+        assert ci.does(*SHOAL, "service", "exec", "shop_web", "echo", "hi", at=machine) == "hi"
+    for words in (
+        ["stack", "ps", "shop"],
+        ["service", "logs", "shop_web"],
+        ["why"],
+        ["node", "ls"],
+    ):
+        assert "rival" not in ci.does(*SHOAL, *words)
+
+
+def test_a_client_cannot_name_itself_in_a_header(ci: Holder) -> None:
+    forged = json.dumps({"Name": "x", "Via": "user", "Role": "admin", "Stacks": ["*"]})
+    for machine in ci.lab.machines:
+        assert ci.does(sys.executable, "-c", SDK, forged, at=machine) == "shop_web"
+
+
+def test_revoking_ends_open_streams_on_all_managers(ci: Holder, debian: str) -> None:
+    ann = Holder(ci.lab, ci.home, "ann", "--role", "view")
+    assert "ann may only view all stacks; this needs the role deploy" in ann.fails(
+        debian, "service", "rm", "rival_web"
+    )
+    streams = [ann.popen(debian, "events", "--since=0", at=one) for one in ci.lab.machines]
+    for stream in streams:
+        assert stream.stdout is not None
+        assert stream.stdout.readline()
+    root(ci.lab, "access", "rm", "ann")
+    for machine, stream in zip(ci.lab.machines, streams, strict=True):
+        assert "revoked" in ann.fails(*SHOAL, "service", "ls", at=machine)
+        stream.communicate(timeout=120)
+
+
+def test_the_port_opens_again_after_a_restart_and_closes_with_the_last_access(ci: Holder) -> None:
+    second = ci.lab.machines[1]
+    second.stop_daemon()
+    second.start_daemon()
+    wait_until(lambda: ci.run(*SHOAL, "service", "ls")[0] == 0, "the certificate works again", 120)
+    root(ci.lab, "access", "rm", "ci")
+    wait_until(lambda: not any(map(listens, ci.lab.machines)), "the port is closed", 60)
