@@ -15,6 +15,7 @@ from node.host.node_description import describe
 from node.membership.member import AgentMembership
 from node.worker import Worker
 from worker.agent.agent import Agent
+from worker.agent.api_sockets import ApiSockets
 from worker.agent.executor import EngineExecutor, has_path
 from worker.agent.image_peers import ImagePeerDirectory
 from worker.agent.task_secrets import TaskFiles
@@ -71,7 +72,10 @@ def make_agent(
         return [ImagePeer(node_id=one.node_id, address=one.address, has=True) for one in others]
 
     worker.images.managers = managers, membership.ask_layer
-    agent = Agent(
+    sockets: ApiSockets = ApiSockets(
+        config.run_dir / "api", lambda task_id: membership.connect_task(task_id, agent.leader)
+    )
+    agent: Agent = Agent(
         connect=membership.connect,
         managers=membership.state.manager_addresses,
         executor=EngineExecutor(
@@ -84,6 +88,7 @@ def make_agent(
             access=config.resource_access,
             peers=peers,
             proxy=proxy,
+            sockets=sockets,
         ),
         files=files,
         networks=worker.networks,
@@ -109,6 +114,7 @@ def make_agent(
         refresh_description=update_drivers,
         paths=worker.networks.check_paths,
         proxy=proxy,
+        sockets=sockets,
     )
     worker.task_needs = lambda: needs_of(agent.unfinished_tasks(), description())
     worker.route_counters = proxy.counters

@@ -42,6 +42,7 @@ class Caller(Model, frozen=True, kw_only=True):
     role: AccessRole
     stacks: tuple[str, ...]
     proven_images: tuple[str, ...] = ()  # see `UnprovenImages`
+    task: str = ""  # for a service: the id of the task that sends
 
     @property
     def is_admin(self) -> bool:

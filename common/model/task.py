@@ -151,6 +151,7 @@ class ContainerSpec(Model, frozen=True, kw_only=True):
     # Labels of the service set this field, because Docker's API does not have it.
     devices: tuple[str, ...] = ()
     privileged: bool = False
+    api_socket: bool = False  # set by the label shoal.api; the role is read from the service
 
     @property
     def rights(self) -> frozenset[str]:

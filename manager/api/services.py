@@ -43,7 +43,7 @@ from manager.orchestrator.conflicts import check_among_others
 from manager.orchestrator.cron_jobs import run_again
 from manager.routes import checks as route_checks
 from manager.routes import proxy_service
-from manager.specs import defaults, extensions, pull_credentials, revisions
+from manager.specs import api_socket, defaults, extensions, pull_credentials, revisions
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.lookup import check_version, find_network, resolve
 from manager.specs.node_release import ACCESS, BACKUPS, TIMES, check_managers
@@ -429,6 +429,7 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         check_managers(view, ACCESS, "access rights")
     if extensions.has_newer_times(spec.labels):
         check_managers(view, TIMES, "time zones, and durations such as 2d,")
+    api_socket.check_releases(view, spec, view.get(Service, service_id))
     spec = secret_versions.resolved(view, spec, service_id)
     wanted = spec.task_template.networks or spec.networks
     validate.networks(wanted)
@@ -502,6 +503,7 @@ def _with_rights(spec: ServiceSpec) -> ContainerSpec | None:
         container,
         devices=found.devices,
         privileged=found.privileged,
+        api_socket=extension_labels.API in spec.labels,
         isolation=container.isolation or "default",
     )
 

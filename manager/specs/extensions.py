@@ -14,7 +14,7 @@ from common.docker import docker_values
 from common.errors import Invalid
 from common.model import extension_labels
 from common.model.service import ServiceSpec
-from manager.specs import cron, route_label
+from manager.specs import api_socket, cron, route_label
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
 from manager.specs.cron import Cron
 
@@ -187,6 +187,7 @@ def _read(given: Mapping[str, str]) -> ServiceExtensions:
     values["schedule"] = _schedule(values)
     values["autoscale"] = _autoscale(values)
     values["backup"] = _backup(values)
+    values.pop("api", None)  # `api_socket.py` reads these labels
     return ServiceExtensions(**values)
 
 
@@ -199,6 +200,7 @@ def check(spec: ServiceSpec) -> None:
             f"label {extension_labels.SCHEDULE} is for jobs, and this service is {spec.mode.name}: "
             "use mode replicated-job or global-job"
         )
+    api_socket.check(spec)
     _check_backup(spec, found)
     _check_affinity(spec, found)
     ports = spec.endpoint_spec.ports if spec.endpoint_spec is not None else ()
@@ -502,6 +504,8 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.STRATEGY: ("pack", strategy),
     extension_labels.DEVICES: ("devices", devices),
     extension_labels.PRIVILEGED: ("privileged", switch),
+    extension_labels.API: ("api", text),
+    extension_labels.API_STACKS: ("api", text),
     extension_labels.PUBLISH_AT: ("publish_at", ranges),
     extension_labels.BACKUP: ("backup_cron", schedule),
     extension_labels.BACKUP_BY: ("backup_by", text),

@@ -13,6 +13,7 @@ TIMES = "0.3.0"  # first release that reads time zones in schedules, and duratio
 ROUTES = "0.3.0"  # first release that knows the labels shoal.route…, and runs proxies
 VOLUME_HOMES = "0.3.0"  # first release that stores homes of volumes, and knows shoal.volumes
 ACCESS = "0.3.0"  # first release that knows roles, and the label shoal.open_to
+API_SOCKETS = "0.3.0"  # first release that knows the labels shoal.api…
 SHARED_IMAGES = "0.3.0"  # first release that gets images named shoal.invalid/… from other nodes
 
 

@@ -44,6 +44,7 @@ class NewField(msgspec.Struct, frozen=True):
 
 
 _TMPFS = "container_spec.mounts.tmpfs_options.options"
+_API, _API_SOCKETS = "container_spec.api_socket", "sockets of the API (label shoal.api)"
 _OPTIONS_OF_TMPFS = "options of tmpfs mounts"
 
 NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
@@ -63,8 +64,13 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField("prepared_run", "0.2.0", "backups of volumes"),
         NewField(f"spec.task_template.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
         NewField(f"previous_spec.task_template.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
+        NewField(f"spec.task_template.{_API}", "0.3.0", _API_SOCKETS),
+        NewField(f"previous_spec.task_template.{_API}", "0.3.0", _API_SOCKETS),
     ),
-    Task: (NewField(f"spec.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),),
+    Task: (
+        NewField(f"spec.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
+        NewField(f"spec.{_API}", "0.3.0", _API_SOCKETS),
+    ),
 }
 
 

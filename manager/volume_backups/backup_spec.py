@@ -20,8 +20,9 @@ from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.local_volumes import Scope
 
 VOLUMES = "/volumes"  # directory in which each volume is mounted, under its name
-# Labels of the template are not copied to the job if they begin with one of these texts.
-_NOT_TAKEN = (labels.SCHEDULE, labels.BACKUP, labels.STACK, labels.VOLUMES)
+# Labels of the template are not copied to the job if they begin with one of these texts. Without
+# the label of its stack, a socket of the API would reach all stacks.
+_NOT_TAKEN = (labels.API, labels.SCHEDULE, labels.BACKUP, labels.STACK, labels.VOLUMES)
 _ANY_NODE = Node(
     id="{{.Node.ID}}",
     description=NodeDescription(
@@ -113,6 +114,7 @@ def _job(
         container,
         mounts=(*container.mounts, *mounts),
         env=(*container.env, f"SHOAL_BACKUP_SERVICE={service.name}"),
+        api_socket=False,
     )
     own = {key: v for key, v in template.labels.items() if not key.startswith(_NOT_TAKEN)}
     placement = Placement(constraints=(f"node.id in ({', '.join(sorted(nodes))})",))

@@ -53,7 +53,7 @@ from node.membership.credentials import revoked_certificates
 from node.membership.credentials.autolock import LockFollower
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 from node.membership.credentials.security_config import SecurityConfig
-from node.membership.serving import volume_route
+from node.membership.serving import api_socket_route, volume_route
 from node.membership.serving.cluster_listener import Listener
 from node.membership.serving.image_holder import ImageHolder
 from node.membership.serving.layer_route import LayerRoute, Read, ask, serving
@@ -116,6 +116,7 @@ class AgentMembership(Protocol):
     @property
     def warnings(self) -> tuple[str, ...]: ...
     async def connect(self, address: str) -> Stream: ...
+    async def connect_task(self, task_id: str, leader: str) -> Stream: ...
     def ask_layer(
         self, node: ImagePeer, digest: str, offset: int, whole: bool
     ) -> contextlib.AbstractAsyncContextManager[ClientResponse]: ...
@@ -136,6 +137,7 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     rng: random.Random
     make_agent: Callable[[AgentMembership], Agent]
     make_api: Callable[[], web.Application]
+    serve_api: api_socket_route.ServeApi | None = None
     make_parts: MakeComponents
     read_layer: Read
     make_image_holder: Callable[[rpc.Client, str], ImageHolder] | None = None
@@ -212,6 +214,7 @@ class ClusterMembership:
         self._notices = NoticeRoute(self._take_notice, state.cluster_id)
         series = deps.usage.series if deps.usage is not None else None
         self._usage = UsageRoute(series, deps.traffic, state.cluster_id) if series else None
+        self._sockets = api_socket_route.ApiSocketRoute(deps.serve_api) if deps.serve_api else None
         self._agent: Agent | None = None
         self._recovered = recovered
         # The Raft id with which this manager has to start again, because the one in `state` was
@@ -392,6 +395,7 @@ class ClusterMembership:
             revoked=self._revoked,
             copies=self._copies,
             images=self.images,
+            sockets=self._sockets,
         )
         if bound is None:
             bound = await self.follower.bind_when_possible()
@@ -454,6 +458,8 @@ class ClusterMembership:
                 around.append(group.create_task(serving, name="access"))
             if self.images is not None:
                 around.append(group.create_task(self.images.run(manager), name="shared images"))
+            if self._sockets is not None:
+                around.append(group.create_task(self._sockets.run(manager.store), name="sockets"))
             await manager.run()
             await cancel_and_wait(*around)
 
@@ -685,6 +691,15 @@ class ClusterMembership:
             raise self.trust.removed
         address = self._reachable(address)
         return await self.trust.client.stream(address, "/session", limit=ASSIGN_LIMIT)
+
+    async def connect_task(self, task_id: str, leader: str) -> Stream:
+        """Open a stream for one connection of a task to the API. Raises ShoalError.
+
+        The `leader`, if known, is tried first: other managers would forward to it.
+        """
+        managers = dict.fromkeys(filter(None, (leader, *self.state.manager_addresses)))
+        addresses = map(self._reachable, managers)
+        return await api_socket_route.connect(self.trust.client, addresses, task_id)
 
     def _reachable(self, address: str) -> str:
         """Return the address at which this machine can reach the manager with this `address`.

@@ -64,6 +64,8 @@ LABELS = {
     "shoal.strategy": "pack",
     "shoal.devices": "/dev/fuse",
     "shoal.privileged": "on",
+    "shoal.api": "deploy",
+    "shoal.api.stacks": "shop,blog",
     "shoal.publish.at": "10.0.0.0/8",
     "shoal.backup": "30 3 * * *",
     "shoal.backup.by": "restic",

@@ -38,6 +38,7 @@ from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesCha
 from common.protocol.path_checks import PathCheck, PathReport
 from common.protocol.task_usage import UsageReport
 from common.wire.message_stream import Stream
+from worker.agent.api_sockets import ApiSockets
 from worker.agent.exec_runner import ExecRunner
 from worker.agent.executor import Executor
 from worker.agent.image_peers import ImagePeerDirectory
@@ -135,6 +136,7 @@ class Agent:
         refresh_description: Callable[[], Awaitable[None]] = _nothing,
         paths: Callable[[PathCheck], Awaitable[PathReport]] | None = None,
         proxy: NodeProxy | None = None,
+        sockets: ApiSockets | None = None,
     ) -> None:
         """Create an agent. `run` starts it.
 
@@ -152,6 +154,7 @@ class Agent:
         - `refresh_description` updates the data that `describe` returns.
         - `paths` answers the leader's checks of the overlay data path.
         - `proxy` gets the route table.
+        - `sockets` are those that `executor` gives to containers.
         """
         self._connect = connect
         self._remotes = Remotes(managers, rng)
@@ -173,6 +176,7 @@ class Agent:
         self._local_volumes = local_volumes
         self._paths = paths
         self._proxy = proxy
+        self._sockets = sockets
         self._boot_id = boot_id
         self._refresh_description = refresh_description
         self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S, rng)
@@ -197,6 +201,9 @@ class Agent:
                 others = [group.create_task(self.volumes.run(), name="cluster volumes")]
                 if self._proxy is not None:
                     others.append(group.create_task(self._proxy.run(), name="proxy"))
+                if self._sockets is not None:
+                    serving = self._sockets.run(self._executor.tasks)
+                    others.append(group.create_task(serving, name="API sockets"))
                 await self.volumes.wait_for_plugins()
                 await self._sessions()
                 await self._tasks.remove_all()
@@ -237,6 +244,11 @@ class Agent:
                 await self._hinted.wait()
         self._hinted.clear()
 
+    @property
+    def leader(self) -> str:
+        """The address of the manager with which the agent has a session now, or ""."""
+        return self._manager if self._has_session else ""
+
     def reconnect(self) -> None:
         """Open a new session at once, because this node's address has changed."""
         self._backoff.reset()
@@ -253,7 +265,7 @@ class Agent:
             self._hints = list(addresses)
             if self._hints:
                 self._hinted.set()
-        return self._manager if self._has_session else ""
+        return self.leader
 
     def _leader(self, answer: Redirect | Refused | None) -> str | None:
         """Return the leader's address from a manager's answer.

@@ -21,10 +21,12 @@ from common.errors import Conflict, NotFound
 from common.model import routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
+from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import ExecRequest
 from common.protocol.task_usage import TaskUsage
 from worker.agent import container_config
+from worker.agent.api_sockets import TARGET, ApiSockets
 from worker.agent.exec_runner import NotStarted, Process
 from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskFiles, wanted
@@ -142,6 +144,7 @@ class EngineExecutor:
         access: Mapping[str, ResourceAccess] | None = None,
         peers: "Callable[[Task], Awaitable[Peers | None]]",
         proxy: NodeProxy,
+        sockets: ApiSockets,
     ) -> None:
         """Create an executor that uses this node's container engine.
 
@@ -158,6 +161,7 @@ class EngineExecutor:
         self._access = access or {}
         self._peers = peers
         self._proxy = proxy
+        self._sockets = sockets
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
 
@@ -215,6 +219,9 @@ class EngineExecutor:
         if routes.is_proxy(task):
             await asyncio.to_thread(self._proxy.control.prepare)
             body = proxy_container.confined(body, self._proxy.control.directory)
+        if container_config.container_spec(task).api_socket:
+            self._sockets.open(task.id)
+            body = self._sockets.mounted(task.id, body)
         try:
             created = await self._engine.create(
                 add_assigned_resources(body, task.assigned_generic_resources, self._access),
@@ -261,10 +268,13 @@ class EngineExecutor:
             del self._proven[next(iter(self._proven))]
 
     async def _filled(self, task: Task) -> str:
-        """Give the task's container its secrets and configs, and return its id."""
+        """Give the task's container its secrets, configs and socket, and return its id."""
         container = self._must_find(task.id)
         if wanted(task):
             await self._engine.fill(container, self._files.contents(task, self._describe()))
+        if container_config.container_spec(task).api_socket:
+            self._sockets.open(task.id)  # a reboot has removed it
+            await self._engine.files.link(container, SOCKET, TARGET)
         return container
 
     async def stop(self, task: Task) -> None:
@@ -277,6 +287,7 @@ class EngineExecutor:
             with contextlib.suppress(NotFound):
                 await self._engine.remove(container.id, force=True, volumes=True)
         self._known.pop(task_id, None)
+        await self._sockets.remove(task_id)
 
     async def logs(self, task_id: str, request: LogRequest) -> AsyncIterator[LogLine]:
         query = LogQuery(

@@ -7,6 +7,7 @@ from typing import Any
 
 from aiohttp import web
 
+from common.caller import current_caller
 from common.model.base import to_builtins
 from common.model.network import OVERLAY, VNI_OPTION, Network
 from common.model.service import Service
@@ -54,12 +55,14 @@ class TaskRoutes:
         here = leading_manager(self._daemon)
         if not request.headers.get("User-Agent", "").startswith("Traefik") or not here.is_leader:
             return
+        # Without the label shoal.api, only the manager that the proxy uses tells it from others.
+        caller = current_caller()
+        proxy = (caller.task if caller else "") or request.remote or ""
         for id in service_ids:
             # Traefik asks for the tasks of all services, but can use only those with its labels.
             service = here.store.view().get(Service, id)
             if service and any(name.startswith("traefik.") for name in service.spec.labels):
-                # A forwarded request has the address of the manager that the proxy uses.
-                here.dispatcher.sender.polled(id, request.remote or "")
+                here.dispatcher.sender.polled(id, proxy)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         task = leading_manager(self._daemon).api.tasks.get(request.match_info["id"])

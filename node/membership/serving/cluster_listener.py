@@ -11,6 +11,7 @@ import hashlib
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -28,10 +29,10 @@ from common.crypto.tls import (
 )
 from common.errors import Forbidden, Invalid, NotFound, NotLeader, ShoalError, Unavailable
 from common.log import limited_logger
-from common.protocol import manager_notice, usage_history
+from common.protocol import api_socket, manager_notice, usage_history
 from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, RenewRequest
 from common.protocol.dispatcher import Revoked
-from common.wire import rpc
+from common.wire import rpc, socket_relay
 from common.wire.frames import accept_frames
 from common.wire.transports import abort
 from manager.manager import Manager
@@ -40,7 +41,7 @@ from node.listeners.cluster_server import ClusterServer, keep_connection
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
 from node.membership.addresses import copied_machine
 from node.membership.credentials import revoked_certificates
-from node.membership.serving import image_holder, volume_route
+from node.membership.serving import api_socket_route, image_holder, volume_route
 from node.membership.serving.layer_route import PATH, LayerRoute
 from node.membership.serving.notice_route import NoticeRoute
 from node.membership.serving.usage_route import UsageRoute
@@ -85,6 +86,7 @@ class Listener:
         revoked: Callable[[], Revoked] = Revoked,
         copies: copied_machine.Copies | None = None,
         images: image_holder.ImageHolder | None = None,
+        sockets: api_socket_route.ApiSocketRoute | None = None,
     ) -> None:
         """Create a listener that is not open yet.
 
@@ -102,6 +104,7 @@ class Listener:
         self._revoked = revoked
         self._copies = copies
         self._images = images
+        self._sockets = sockets
         self._server: ClusterServer | None = None
         self._doubtful_joins = 0  # number of open requests with a token that seems to be wrong
         self._closing: asyncio.Task[None] | None = None
@@ -137,6 +140,8 @@ class Listener:
             app.add_routes([web.post(copied_machine.PATH, self._copy)])
         if self._images is not None:
             app.add_routes([web.post(image_holder.PATH, self._hold_image)])
+        if self._sockets is not None:
+            app.add_routes([web.get(api_socket.PATH, self._api_socket)])
         app.add_subapp("/forward", self._api())
         self._server = ClusterServer(app, self._role_of, CLOSE_S)
         await self._server.start(listening, context)
@@ -445,6 +450,15 @@ class Listener:
         return await self._serve(
             request, lambda stream: manager.serve_agent(caller.node_id, stream), SESSION_LIMIT
         )
+
+    async def _api_socket(self, request: web.Request) -> web.StreamResponse:
+        node_id, task_id = self._caller(request, *ROLES).node_id, request.match_info["task"]
+        manager, sockets = self._ready(), self._sockets
+        assert sockets is not None
+        await api_socket_route.catch_up(manager, task_id)
+        with sockets.admitted(manager.store, node_id, task_id) as connection:
+            serve = partial(sockets.serve, connection)
+            return await self._serve(request, serve, socket_relay.LIMIT)
 
     async def _layer(self, request: web.Request) -> web.StreamResponse:
         self._caller(request, *ROLES)

@@ -138,6 +138,24 @@ class Files:
         async with self._slots, self._root(container) as root:
             await stream_to_thread(_archive(chunks), lambda source: work(root, source))
 
+    async def link(self, ref: str, path: str, target: str) -> None:
+        """Make `path` a link to `target` in a container that is about to start.
+
+        This also works if its root is read-only. Raises NotFound, Invalid.
+        """
+        container = self._find(ref)
+        directory, lower = self._disk.directory(container.id), self._lower(container)
+        # The image may declare a volume at this path.
+        own = tuple(point for point in container.record.mounts if point.anonymous)
+
+        def work() -> None:
+            with _closing(rootfs.stopped(directory, lower, own, read_only=False)) as root:
+                rootfs.link(root, PurePosixPath(path), target)
+
+        async with container.lock, self._volumes.held(volumes_of(own), f"link in {container.id}"):
+            if not container.live:
+                await run_in_thread(work)
+
     @contextlib.asynccontextmanager
     async def _root(self, container: Container, reads: bool = False) -> AsyncIterator[Root]:
         """Yield the container's root.

@@ -11,9 +11,9 @@ import contextlib
 import errno
 import os
 import stat
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
-from common.errors import Unavailable
+from common.errors import Invalid, Unavailable
 from worker.engine.config.etc_files import FILES
 from worker.engine.model.container import MountPoint
 from worker.runtime import secure_join
@@ -116,6 +116,20 @@ def _bind(root: int, point: MountPoint) -> None:
             os.close(target)
     finally:
         os.close(source)
+
+
+def link(root: int, path: PurePosixPath, target: str) -> None:
+    """Replace `path` below `root` by a link to `target`. Raises Invalid."""
+    try:
+        parent = secure_join.open_target(root, str(path.parent), directory=True)
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path.name, dir_fd=parent)
+            os.symlink(target, path.name, dir_fd=parent)
+        finally:
+            os.close(parent)
+    except OSError as error:
+        raise Invalid(f"cannot create {path} in the container: {error.strerror}") from error
 
 
 def open_inside(root: int, path: str, flags: int) -> int:
