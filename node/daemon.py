@@ -23,9 +23,11 @@ from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import NotManager
 from common.ids import Ids
+from common.model.access import Caller
 from common.protocol.usage_history import RouteTraffic
 from common.to_process import run_in_process
 from common.wire.message_stream import Stream
+from node.api.access.identify import IDENTIFY
 from node.daemon_directories import make_directories, only_daemon
 from node.host.limits import HEAD_LIMIT
 from node.host.malloc import freeze
@@ -48,6 +50,7 @@ from node.listeners.lasting_sockets import (
     receive_sockets,
 )
 from node.listeners.leader_proxy import LEADER_WAIT_S, caller_header, forward
+from node.listeners.named_connection import serve_named
 from node.listeners.tls_transport import server_context
 from node.membership.local_state import LocalNodeState
 from node.settings_check import check
@@ -173,6 +176,7 @@ class Daemon:
                     self._worker, self.config, self.version, self.clock, self._rng, membership
                 ),
                 make_api=lambda: self._make_app(self, forwarded=True),
+                serve_api=self._serve_task,
                 make_parts=self._make_parts,
                 machine=self._worker.machine,
                 read_layer=self._worker.images.offer,
@@ -224,6 +228,17 @@ class Daemon:
             raise NotManager("this node stopped being a manager; ask another manager")
         address = member.manager.leader_address or member.manager.address
         return await member.trust.client.stream(address, f"/forward{path}", headers=caller_header())
+
+    async def _serve_task(self, connection: socket.socket, identify: Callable[[], Caller]) -> None:
+        """Serve the API on a task's connection, with the rights that `identify` returns."""
+        try:
+            await self._has_runner.wait()  # the manager starts before the API
+        except asyncio.CancelledError:
+            connection.close()
+            raise
+        assert self._runner is not None
+        assert self._runner.server is not None
+        await serve_named(connection, self._runner.server, {IDENTIFY: identify})
 
     def end_containers(self, *, uninstall: bool) -> None:
         """Make this daemon stop all containers when it ends, as at a shutdown of the machine.

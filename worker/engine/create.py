@@ -358,7 +358,8 @@ def _path_hint(source: str) -> str:
     if source in ("/var/run/docker.sock", "/run/docker.sock"):
         return (
             "; Shoal's API listens on /run/shoal/shoal.sock: mount that one, or add "
-            f"unix://{source} to `hosts` in shoald.toml"
+            f"unix://{source} to `hosts` in shoald.toml. For a service, use the label shoal.api "
+            "instead of the mount"
         )
     if source.startswith("/var/lib/docker"):
         return "; Shoal keeps its data, including volumes, in /var/lib/shoal"

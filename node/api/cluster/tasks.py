@@ -7,8 +7,8 @@ from typing import Any
 
 from aiohttp import web
 
-from common.caller import current_caller
 from common.model.base import to_builtins
+from common.model.caller import current_caller
 from common.model.network import OVERLAY, VNI_OPTION, Network
 from common.model.service import Service
 from common.model.task import Task, TaskState

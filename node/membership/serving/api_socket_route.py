@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from common.asyncio_tasks import race
-from common.caller import acting_as
 from common.errors import Forbidden, NodeRemoved, ShoalError, Unavailable
 from common.model.access import Caller
+from common.model.caller import acting_as
 from common.model.extension_labels import API
 from common.model.node import Node
 from common.model.service import Service

@@ -102,7 +102,9 @@ class Node:
                 logs=lambda task, query: logs.each(self.logs.batches(self.containers[task], query))
             ),
         )
-        executor = EngineExecutor(engine, None, None, None, None, peers=None, proxy=None, sockets=None)
+        executor = EngineExecutor(
+            engine, None, None, None, None, peers=None, proxy=None, sockets=None
+        )
         executor._must_find = str  # the containers have the ids of their tasks
         senders = {}
         async with asyncio.TaskGroup() as group:
