@@ -9,6 +9,8 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 from msgspec.structs import replace
 
+from common.model.access import AccessRole, Caller
+from common.model.caller import acting_as
 from node.api.cluster.tasks import TaskRoutes
 from tests.support import build
 
@@ -27,17 +29,20 @@ async def test_only_traefik_delays_stops_and_only_of_its_services(
 ) -> None:
     service = build.service()
     service = replace(service, spec=replace(service.spec, labels={label: "true"}))
-    polls: list[str] = []
+    polls: list[tuple[str, ...]] = []
     manager = SimpleNamespace(
         is_leader=leads,
         api=SimpleNamespace(tasks=SimpleNamespace(list=lambda _: [], networks=lambda _: [])),
         store=SimpleNamespace(
             view=lambda: SimpleNamespace(count=lambda _: 0, get=lambda *_: service)
         ),
-        dispatcher=SimpleNamespace(sender=SimpleNamespace(polled=lambda id, _: polls.append(id))),
+        dispatcher=SimpleNamespace(sender=SimpleNamespace(polled=lambda *poll: polls.append(poll))),
     )
     daemon: Any = SimpleNamespace(manager=manager)
     query = urlencode({"filters": json.dumps({"service": [service.id]})})
     request = make_mocked_request("GET", f"/tasks?{query}", headers={"User-Agent": client})
-    await TaskRoutes(daemon).index(request)
-    assert polls == [service.id] * counts
+    # Instances of a proxy with the label shoal.api differ only by their tasks.
+    proxy = Caller(name="edge", via="service", role=AccessRole.DISCOVER, stacks=("*",), task="t1")
+    with acting_as(proxy):
+        await TaskRoutes(daemon).index(request)
+    assert polls == [(service.id, "t1")] * counts
