@@ -54,9 +54,6 @@ class Tool:
         self.id = self.on_worker("ps", "-q", "--filter=name=tool")
         self.inside = "exec", "-i", self.id, CLIENTS[0]
 
-    def docker(self, *arguments: str, data: bytes | None = None) -> str:
-        return self.on_worker(*self.inside, *arguments, data=data)
-
     def works(self) -> bool:
         return "tool" in self.on_worker.run(*self.inside, "service", "ls").stdout
 
@@ -122,6 +119,8 @@ def test_a_change_of_the_label_counts_at_once(story: Scenario, tool: Tool) -> No
         while events.recv(65536):
             pass
     assert tool.works()
+    for forbidden in (("service", "rm", "tool"), ("swarm", "join-token", "worker")):
+        assert "tool may only view" in tool.on_worker.refused(*tool.inside, *forbidden)
     story.shoal(story.manager, *update, "--label-rm=shoal.api", "tool")
     new = tool.on_worker("ps", "-q", "--filter=name=tool")
     assert "No such file" in tool.on_worker.refused("exec", new, "ls", "/var/run/docker.sock")

@@ -15,7 +15,7 @@ async def test_the_sender_is_the_task_and_not_the_daemon() -> None:
     seen: list[Caller] = []
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        seen.append(identify(request, forwarded=False))
+        seen.append(await identify(request, forwarded=False))
         return web.Response()
 
     server, (ours, theirs) = web.Server(answer), socket.socketpair()
