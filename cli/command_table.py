@@ -26,6 +26,7 @@ COMMANDS = {
     "info": ("info:info", "Show details of this node and its cluster."),
     "version": ("info:show_version", "Show the versions of this command and of the daemon."),
     "events": ("system:events", "Show events of the cluster and this node as they happen."),
+    "audit": ("audit:audit", "Show who has changed what, and who was refused."),
     "top": ("top:top", "Show tasks, their resource use, and running updates."),
     "why": ("why:why", "Explain what is wrong, and what to do."),
     "console": ("console:console", "Show the cluster in your web browser."),

@@ -46,4 +46,9 @@ def _is_short(value: Any) -> bool:
 
 def _shown(value: Any) -> str:
     """Return `value` as text. Digests of images are shortened."""
-    return "none" if value in (None, "") else _DIGEST.sub(r"\1", str(value))
+    return "none" if value in (None, "") else short_digest(str(value))
+
+
+def short_digest(text: str) -> str:
+    """Return `text`, with a shorter digest if it is the name of an image that has one."""
+    return _DIGEST.sub(r"\1", text)

@@ -12,12 +12,13 @@ NAMES_SHOWN = 4
 def show_history(client: Client, ref: str, *, quiet: bool, output: str) -> None:
     """List the revisions of a service, newest first."""
     found = client.get(f"/services/{ref}/history")
-    headings = ("REVISION", "CREATED", "CAUSE", "IMAGE", "CHANGED")
+    headings = ("REVISION", "CREATED", "BY", "CAUSE", "IMAGE", "CHANGED")
     before = [item["Spec"] for item in found[1:]]
     rows = [
         (
             item["Revision"],
             f"{fmt.ago(item['CreatedAt'])} ago",
+            item.get("By", ""),  # managers before 0.3.0 do not send it
             item["Cause"],
             item["Spec"]["TaskTemplate"].get("ContainerSpec", {}).get("Image", ""),
             _summary(before[place], item["Spec"]) if place < len(before) else "",

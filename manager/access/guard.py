@@ -8,6 +8,7 @@ from common.model.service import Service
 from manager.access.judge import judge
 from manager.access.ownership import stack_of
 from manager.access.scope import ScopedView
+from manager.audit.changes import record_changes
 from manager.store.view import Tx, View
 
 _NAMED = re.compile(r"\b(service|stack) ('?)([A-Za-z0-9][\w.-]*\w|\w)\2")
@@ -22,6 +23,7 @@ class AccessGuard:
         """Raise Forbidden or NotFound unless `caller` may make the changes of `tx`."""
         if not caller.is_admin:
             judge(before, tx, tx.events, caller)
+        record_changes(tx, caller)
 
     def censor(self, before: View, error: ShoalError, caller: Caller) -> None:
         """Remove the names of other stacks and their services from the error of a transaction."""

@@ -256,7 +256,8 @@ def put_new(
     Raises Invalid, NotFound (such as a missing network) and Conflict.
     """
     full = _complete(tx, spec)
-    made = Service(id=id, spec=full, job_status=_first_run(full, now))
+    first = revisions.first(revisions.author(tx), now)
+    made = Service(id=id, spec=full, job_status=_first_run(full, now), revision=first)
     return tx.put(made if auth is None else pull_credentials.given(made, auth))
 
 
@@ -319,7 +320,7 @@ def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> S
         previous = service.spec if is_undone else update.rollback_target(service, full)
         status = None if over else service.update_status
         return replace(service, update_status=status, previous_spec=previous)
-    changed = revisions.with_revision(service, full, "update", now)
+    changed = revisions.with_revision(service, full, "update", now, revisions.author(tx))
     return replace(
         changed,
         previous_spec=update.rollback_target(service, full),
@@ -336,9 +337,8 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
     spec = _spec_before(service) if to is None else revisions.spec_of(service, to)
     full = _complete(tx, revisions.restored_spec(service, spec), service.id)
     cause = "rollback" if to is None else f"rollback to {to}"
-    changed = replace(
-        revisions.with_revision(service, full, cause, now), previous_spec=service.spec
-    )
+    changed = revisions.with_revision(service, full, cause, now, revisions.author(tx))
+    changed = replace(changed, previous_spec=service.spec)
     if service.spec.mode.is_job:
         return changed
     status = UpdateStatus(

@@ -359,7 +359,7 @@ def _respecify(
     changed, spec = service, follow(service.spec)
     if spec != service.spec:
         cause = f"{'restore' if move.swaps else 'move'} of volume {move.volume}"
-        changed = revisions.with_revision(service, spec, cause, now)
+        changed = revisions.with_revision(service, spec, cause, now, revisions.author(tx))
         # Remove tasks with the old spec; the orchestrator creates new ones
         for task in _waiting(tx, service):
             tx.delete(Task, task.id)

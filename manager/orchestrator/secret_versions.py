@@ -101,7 +101,7 @@ def succeed(tx: Tx, old: K, new: K, now: dt.datetime) -> list[Service]:
             lambda item: new.id if item.secret_id == old.id else item.secret_id,
             lambda item: new.id if item.config_id == old.id else item.config_id,
         )
-        changed = revisions.with_revision(service, spec, cause, now)
+        changed = revisions.with_revision(service, spec, cause, now, revisions.author(tx))
         before = update.rollback_target(service, spec)
         tx.put(replace(changed, previous_spec=before, update_status=None))
     return users

@@ -16,8 +16,12 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import Invalid
+from common.model.audit import clipped
+from common.model.caller import current_caller
 from common.model.service import Revision, Service, ServiceSpec
+from manager.audit.pages import is_kept
 from manager.specs import extensions
+from manager.store.view import View
 
 KEPT = 10
 KEPT_BYTES = 32 * 1024
@@ -26,7 +30,20 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(ServiceSpec)
 
 
-def with_revision(service: Service, spec: ServiceSpec, cause: str, now: dt.datetime) -> Service:
+def author(view: View) -> str:
+    """Return the name of the client that makes the current change, if revisions can store it."""
+    caller = current_caller()
+    return clipped(caller.name) if caller is not None and is_kept(view) else ""
+
+
+def first(by: str, now: dt.datetime) -> Revision | None:
+    """Return the revision to store in a new service."""
+    return Revision(number=1, at=now, cause="create", by=by) if by else None
+
+
+def with_revision(
+    service: Service, spec: ServiceSpec, cause: str, now: dt.datetime, by: str = ""
+) -> Service:
     """Return `service` with the new `spec`, and store the old one as a revision.
 
     `cause` describes the change, such as "update". If only the number of replicas changes, there is
@@ -36,7 +53,7 @@ def with_revision(service: Service, spec: ServiceSpec, cause: str, now: dt.datet
         return replace(service, spec=spec)
     old = present(service)
     kept = (*service.revisions, replace(old, packed=_pack(service.spec)))
-    number = Revision(number=old.number + 1, at=now, cause=cause)
+    number = Revision(number=old.number + 1, at=now, cause=cause, by=by)
     return replace(service, spec=spec, revision=number, revisions=_newest(kept))
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from common.errors import Conflict, ShoalError
 from common.model.access import Access, AccessRoot
+from common.model.audit import AuditPage
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
@@ -55,12 +56,15 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     VolumeHome: (NewField("volume", "0.3.0", "homes of volumes"),),
     Access: (NewField("id", "0.3.0", "access rights"),),
     AccessRoot: (NewField("id", "0.3.0", "access rights"),),
+    AuditPage: (NewField("id", "0.3.0", "audit records"),),
     AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
     Service: (
         NewField("volume_move", "0.2.0", "moves of volumes"),
         NewField("volume_move.more", "0.3.0", "moves of several volumes"),
         NewField("volume_move.is_of_one_slot", "0.3.0", "moves of one replica's volumes"),
+        NewField("revision.by", "0.3.0", "names in revisions"),
+        NewField("revisions.by", "0.3.0", "names in revisions"),
         NewField("prepared_run", "0.2.0", "backups of volumes"),
         NewField(f"spec.task_template.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
         NewField(f"previous_spec.task_template.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),

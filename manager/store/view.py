@@ -98,6 +98,11 @@ class Tx(View):
         self.encoded: list[bytes] = []  # the changes in `events`, encoded for the log
         self.size = 0  # size of the encoded changes in bytes
 
+    @property
+    def now(self) -> dt.datetime:
+        """Return the time that the written objects get."""
+        return self._now
+
     def committed(self, index: int) -> None:
         """Fill in the index of the log entry that contains the changes."""
         force_setattr(self._written, "index", index)

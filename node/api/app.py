@@ -13,6 +13,8 @@ from aiohttp.typedefs import Middleware
 
 from common.errors import NotLeader, ShoalError, machine_errors
 from node.api.access.gate import gate, identified
+from node.api.audit.recording import recorded
+from node.api.audit.routes import AuditRoutes
 from node.api.cluster.accesses import AccessRoutes
 from node.api.cluster.backup import BackupRoutes
 from node.api.cluster.certificates import CertificateRoutes
@@ -91,6 +93,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         TaskRoutes(daemon),
         CertificateRoutes(daemon),
         DiagnosisRoutes(daemon),
+        AuditRoutes(daemon),
         RegistryRoutes(daemon),
         PruneRoutes(daemon),
         UsageRoutes(daemon),
@@ -104,6 +107,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
             handler = api_versions.reading(route.path, handler)
             handler = gate(daemon, route, handler)
             handler = identified(daemon, route, handler, forwarded=forwarded)
+            handler = recorded(daemon, route, handler)
             app.router.add_route(route.method, route.path, handler)
     app.router.register_resource(VersionedPaths(app.router))
     app.on_response_prepare.append(_add_headers)

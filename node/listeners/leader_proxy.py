@@ -17,6 +17,7 @@ import aiohttp
 from aiohttp import web
 
 from common.asyncio_tasks import race
+from common.audit_trail import current_trail
 from common.crypto.tls import MANAGER
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
 from common.model.base import to_builtins
@@ -72,6 +73,7 @@ async def forward(
     too.
     """
     body = await request.read()  # bodies are small, because the application limits their size
+    current_trail().is_forwarded = True
     deadline = asyncio.get_running_loop().time() + wait_s
     while True:
         left_s = deadline - asyncio.get_running_loop().time()

@@ -26,6 +26,7 @@ from common.config import BACKUPS_DIRECTORY, DaemonConfig
 from common.crypto.tls import MANAGER, WORKER, Credentials
 from common.errors import Forbidden, ShoalError, Unavailable
 from common.ids import Ids
+from common.model import audit
 from common.model.cluster import Cluster
 from common.model.network import INGRESS
 from common.model.node import Node, TLSInfo
@@ -49,6 +50,7 @@ from node.listeners.cluster_server import ClusterServer
 from node.membership.addresses.address_change import host_of, with_own_address
 from node.membership.addresses.copied_machine import Copies
 from node.membership.addresses.machine_follower import IsCopy, MachineFollower
+from node.membership.audit_outbox import AuditOutbox
 from node.membership.credentials import revoked_certificates
 from node.membership.credentials.autolock import LockFollower
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity
@@ -182,6 +184,7 @@ class ClusterMembership:
             revoked=self._revoked,
         )
         self.manager: Manager | None = None
+        self.audit = AuditOutbox(lambda records: self.trust.ask(object, audit.PATH, records))
         self.lock = LockFollower()
         self.copies: AutomaticBackups | None = None  # backs up the cluster on a schedule
         self.ingress = INGRESS  # name of the network for published ports; "": the cluster has none
@@ -262,6 +265,7 @@ class ClusterMembership:
                 group.create_task(self._save_news(), name="save")
                 group.create_task(self._run_agent(), name="agent")
                 group.create_task(self._record_usage(), name="usage history")
+                group.create_task(self.audit.run(), name="audit")
                 if self.images is not None:
                     expiring = self.images.run_as_worker(lambda: self.trust.role == WORKER)
                     group.create_task(expiring, name="images of a former manager")

@@ -27,7 +27,7 @@ async def announce_leaving(member: ClusterMembership) -> None:
     await tell_others(member, "/node/leave")
 
 
-async def tell_others(member: ClusterMembership, path: str) -> None:
+async def tell_others(member: ClusterMembership, path: str, body: object = None) -> None:
     """Send a POST request to `path` on one manager after another, until one accepts it.
 
     If none does, this is only logged.
@@ -44,7 +44,7 @@ async def tell_others(member: ClusterMembership, path: str) -> None:
                     continue
                 # Forbidden: another machine may have the address of this manager now
                 with contextlib.suppress(Unavailable, Forbidden):
-                    await client.call(address, "POST", path)
+                    await client.call(address, "POST", path, body)
                     return
     except (ShoalError, TimeoutError) as error:
         log.info(

@@ -118,3 +118,5 @@ def test_a_backup_restores_a_cluster_that_lost_all_managers(
     assert objects_in_backup(shoal(new, "swarm", "backup").stdout, key) == objects_in_backup(
         backup, key
     )
+    created = new.api.get("/shoal/audit", action="create")
+    assert [one["Name"] for one in created] == ["app", "password", "web"]

@@ -12,6 +12,7 @@ import msgspec
 
 from common.backup.backup_file import Summary, _End, _Header
 from common.config import DaemonConfig
+from common.model.audit import AuditRecord
 from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, ReadIndex, RenewRequest
 from common.protocol.dispatcher import EncodedAssign, FromAgent, ToAgent
 from common.protocol.endpoint_table import NetworkChange
@@ -95,6 +96,7 @@ FORMATS: Formats = {
     "keyring sealed key": _Blob,
     "keyring locked": Example(examples.locked_keys, examples.read_locked_keys),
     "timeline": SavedTimeline,
+    "audit record": AuditRecord,
     # Backups
     "backup summary": Summary,
     "backup header": _Header,

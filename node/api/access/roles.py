@@ -20,7 +20,7 @@ _VIEW = """
     GET /containers/{id}/top, GET /containers/{id}/stats,
     GET /shoal/problems, GET /shoal/history, GET /shoal/watch, GET /shoal/usage,
     GET /shoal/usage-history, GET /shoal/route-traffic, GET /shoal/certificates,
-    GET /shoal/volume-homes
+    GET /shoal/volume-homes, GET /shoal/audit
 """
 _DEPLOY = """
     POST /services/create, POST /services/{id}/update, DELETE /services/{id},

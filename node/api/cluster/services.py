@@ -86,6 +86,7 @@ class ServiceRoutes:
                     "Revision": revision.number,
                     "CreatedAt": revision.at,
                     "Cause": revision.cause,
+                    "By": revision.by,
                     "Spec": to_builtins(spec),
                 }
                 for revision, spec in found

@@ -29,12 +29,14 @@ from common.crypto.tls import (
 )
 from common.errors import Forbidden, Invalid, NotFound, NotLeader, ShoalError, Unavailable
 from common.log import limited_logger
+from common.model import audit
 from common.protocol import api_socket, manager_notice, usage_history
 from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, RenewRequest
 from common.protocol.dispatcher import Revoked
 from common.wire import rpc, socket_relay
 from common.wire.frames import accept_frames
 from common.wire.transports import abort
+from manager.audit.pages import append_reported
 from manager.manager import Manager
 from node.host.limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, keep_connection
@@ -126,6 +128,7 @@ class Listener:
                 web.post("/raft/leave", self._raft_leave),
                 web.post("/node/leave", self._node_leave),
                 web.post("/node/pause", self._node_pause),
+                web.post(audit.PATH, self._audit),
                 web.post("/raft/read-index", self._read_index),
                 web.get("/raft/stream", self._raft_stream),
                 web.get("/session", self._session),
@@ -389,6 +392,14 @@ class Listener:
             await manager.node_pauses(caller)
 
         return await self._at_leader(request, object, caller, do)
+
+    async def _audit(self, request: web.Request) -> web.StreamResponse:
+        caller = self._original(request, *ROLES)
+
+        async def do(manager: Manager, records: list[audit.AuditRecord]) -> None:
+            await manager.store.update(lambda tx: append_reported(tx, caller.node_id, records))
+
+        return await self._at_leader(request, list[audit.AuditRecord], caller, do)
 
     # --- requests that every manager answers
 

@@ -25,11 +25,15 @@ def test_the_page_lists_only_requests_of_dockers_api_reference() -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "/v1.56"])
-async def test_the_page_says_correctly_which_requests_are_supported(prefix: str) -> None:
+async def test_the_page_says_correctly_which_requests_are_supported(
+    prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A request counts as unsupported if its answer always has status 501.
 
     A request that the page does not list has to be supported.
     """
+    for wrapper in ("gate", "identified", "recorded"):  # they need a connection and a daemon
+        monkeypatch.setattr(f"node.api.app.{wrapper}", lambda _, __, handler, **___: handler)
     app = make_app(cast(Any, SimpleNamespace(config=DaemonConfig())))
     differing = []
     for line in REQUESTS:

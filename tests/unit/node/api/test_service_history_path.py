@@ -98,6 +98,7 @@ def test_the_commands_for_history_and_rollback_use_revisions(
         {"Revision": 2, "CreatedAt": "2020-01-01T00:00:00Z", "Cause": "update", "Spec": specs[0]},
         {"Revision": 1, "CreatedAt": "2020-01-01T00:00:00Z", "Cause": "create", "Spec": specs[1]},
     ]
+    history[0]["By"] = "ci"
 
     def get(self: Client, path: str, **query: object) -> Any:
         if path == "/services/web/history":
@@ -113,8 +114,8 @@ def test_the_commands_for_history_and_rollback_use_revisions(
     shown = CliRunner().invoke(entry.shoal, ["service", "history", "web"])
     assert shown.exit_code == 0, shown.output
     first, second, third = (line.split() for line in shown.output.splitlines())
-    assert first == ["REVISION", "CREATED", "CAUSE", "IMAGE", "CHANGED"]
-    assert second[-5:] == ["ago", "update", "b", "Env,", "Image"]
+    assert first == ["REVISION", "CREATED", "BY", "CAUSE", "IMAGE", "CHANGED"]
+    assert second[-6:] == ["ago", "ci", "update", "b", "Env,", "Image"]
     assert third[-3:] == ["ago", "create", "a"]
     for line in (["--to", "1"], []):
         done = CliRunner().invoke(entry.shoal, ["service", "rollback", "-d", *line, "web"])

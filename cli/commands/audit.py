@@ -1,0 +1,85 @@
+"""Implements `shoal audit`, which shows who has done what."""
+
+from typing import Any
+
+import click
+
+from cli.daemon.client import Client
+from cli.output import format as fmt
+from cli.output.command import output_option, pass_client
+from cli.output.logs import moment
+from cli.output.times import moment_of
+
+
+@click.command()
+@click.option("--who", metavar="NAME", help="Only this certificate, Unix user or service.")
+@click.option("--stack", metavar="STACK", help="Only objects of this stack.")
+@click.option("--kind", metavar="KIND", help="Only objects of this kind, such as service.")
+@click.option("--object", "ref", metavar="NAME|ID", help="Only this object.")
+@click.option("--action", metavar="ACTION", help="Only this action, such as update or exec.")
+@click.option("--refused/--no-refused", default=None, help="Only refusals, or none of them.")
+@click.option(
+    "--since",
+    default="",
+    metavar="TIME|DURATION",
+    help="Only since this time, or within this last duration: 2024-05-01T10:00:00 or 10m.",
+)
+@click.option(
+    "--until",
+    default="",
+    metavar="TIME|DURATION",
+    help="Only before this time, or older than this duration.",
+)
+@click.option(
+    "-n",
+    "--last",
+    type=click.IntRange(1, 10_000),
+    default=100,
+    metavar="NUMBER",
+    help="Show this many of the newest records (default: 100).",
+)
+@output_option
+@pass_client
+def audit(
+    client: Client,
+    /,
+    ref: str | None,
+    refused: bool | None,
+    since: str,
+    until: str,
+    last: int,
+    output: str,
+    **wanted: str | None,
+) -> None:
+    """Show who has changed what, and who was refused.
+
+    The newest record comes last. Values of secrets, variables and labels are never recorded.
+    """
+    found = client.get(
+        "/shoal/audit",
+        object=ref,
+        refused=None if refused is None else str(refused).lower(),
+        since=moment(since, "--since"),
+        until=moment(until, "--until"),
+        limit=last,
+        **wanted,
+    )
+    headings = ("TIME", "WHO", "ACTION", "OBJECT", "STACK", "NODE", "DETAILS")
+    fmt.show(headings, [_row(one) for one in found], found, quiet=False, output=output, whole=True)
+    if len(found) == last and output == "table":
+        click.echo(f"These are the newest {last}; for more, use --last or --until.", err=True)
+
+
+def _row(record: dict[str, Any]) -> tuple[str, ...]:
+    time = moment_of(record["Time"])
+    details = [record["Error"]] if record["Error"] else []
+    times = f" ({record['Count']} times)" if record["Count"] > 1 else ""
+    return (
+        f"{time.astimezone():%Y-%m-%d %H:%M:%S}" if time else "",
+        record["Who"],
+        f"{record['Action']}{' refused' if record['Refused'] else ''}{times}",
+        f"{record['Kind']} {record['Name']}".rstrip(),
+        record["Stack"],
+        record["Node"],
+        "; ".join(details + record["Changes"]),
+    )

@@ -1,0 +1,33 @@
+"""Tells the code around a request's handler whether the request is in the audit log already.
+
+That code records each mutating request of which nobody says so. So a new route cannot be forgotten.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from contextvars import ContextVar
+
+import msgspec
+
+
+class Trail(msgspec.Struct):
+    is_stored: bool = False  # a transaction has recorded its changes, or had none
+    is_forwarded: bool = False  # the leader serves the request, and records it
+
+
+_current: ContextVar[Trail | None] = ContextVar("trail", default=None)
+
+
+def current_trail() -> Trail:
+    """Return the trail of the request that is being served, or one that nobody reads."""
+    return _current.get() or Trail()
+
+
+@contextlib.contextmanager
+def following(trail: Trail) -> Iterator[None]:
+    """Make `trail` the current one within this context."""
+    token = _current.set(trail)
+    try:
+        yield
+    finally:
+        _current.reset(token)

@@ -1,0 +1,102 @@
+"""Records refusals, and the requests that no transaction of the store has recorded."""
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from common.audit_trail import Trail, following
+from common.docker import docker_values
+from common.errors import Forbidden, Hidden, ShoalError
+from common.model.audit import PATH, AuditRecord, clipped
+from node.api.access.gate import CALLER
+from node.api.audit import subject
+from node.api.audit.acts import Act, act_of
+from node.api.server.backend import Backend
+from node.api.server.route import Handler, Route
+from node.host.audit_lines import log_record
+
+_UNFINISHED = "the request did not complete"
+
+
+def recorded(daemon: Backend, route: Route, handler: Handler) -> Handler:
+    """Return a handler that calls `handler`, which checks the role, and records the request."""
+    act = act_of(route.method, route.path)
+
+    async def serve_read(request: web.Request) -> web.StreamResponse:
+        try:
+            return await handler(request)
+        except (Forbidden, Hidden) as error:
+            await _Request(daemon, act, request).refused(error)
+            raise
+
+    async def serve(request: web.Request) -> web.StreamResponse:
+        if act.has_dry_run and docker_values.boolean(request.query.get("dryRun", "")):
+            return await handler(request)
+        asked, trail = _Request(daemon, act, request), Trail()
+        try:
+            with following(trail):
+                response = await handler(request)
+        except (Forbidden, Hidden) as error:
+            await asked.refused(error)
+            raise
+        except BaseException as error:
+            # After an error that names the mistake, nothing was done. After others, it is unknown.
+            status = error.http_status if isinstance(error, ShoalError) else 500
+            if status == 500 and not isinstance(error, web.HTTPException):
+                await asked.served(trail, None)
+            raise
+        if response.status < 300:
+            await asked.served(trail, response)
+        return response
+
+    return serve if act.is_recorded else serve_read
+
+
+class _Request:
+    """Notes first what a request can take away: its object, and the membership."""
+
+    def __init__(self, daemon: Backend, act: Act, request: web.Request) -> None:
+        self._daemon = daemon
+        self._act = act
+        self._request = request
+        self._time = daemon.clock.now()
+        self._member = daemon.swarm.member
+        self._subject = subject.look_up(daemon, act.kind, subject.named_in(request))
+
+    async def refused(self, error: ShoalError) -> None:
+        record = replace(await self._record(None), refused=True, error=clipped(str(error)))
+        # Without a stack, only admins see it. The sender must not learn what is hidden from it.
+        await self._keep(replace(record, stack="") if isinstance(error, Hidden) else record)
+
+    async def served(self, trail: Trail, response: web.StreamResponse | None) -> None:
+        if trail.is_forwarded or (trail.is_stored and not self._act.is_always_recorded):
+            return
+        record = await self._record(response)
+        await self._keep(replace(record, error=_UNFINISHED) if response is None else record)
+
+    async def _record(self, response: web.StreamResponse | None) -> AuditRecord:
+        act, about, body = self._act, self._subject, await subject.body_of(self._request)
+        if act.action == "create":
+            about = subject.created(self._daemon, act.kind, about.name, body, response)
+        is_import = act.action == "pull" and self._request.query.get("fromSrc")
+        caller = self._request.get(CALLER)  # None: such as a revoked certificate
+        return AuditRecord(
+            time=self._time,
+            who=clipped(caller.name) if caller is not None else "unknown",
+            via=caller.via if caller is not None else "",
+            action="import" if is_import else act.action,
+            kind=act.kind,
+            name=clipped(about.name),
+            id=clipped(about.id),
+            stack=clipped(about.stack),
+            changes=tuple(map(clipped, subject.details(self._request, act.kind, body, about.name))),
+        )
+
+    async def _keep(self, record: AuditRecord) -> None:
+        if (member := self._daemon.swarm.member) is not None:
+            member.audit.add(record)
+            return
+        log_record(record)
+        if self._member is not None and record.action == "leave":
+            from node.membership.tell_managers import tell_others
+
+            await tell_others(self._member, PATH, [record])

@@ -1,0 +1,62 @@
+"""The route that lists the audit log. Not in Docker's API."""
+
+import datetime as dt
+
+from aiohttp import web
+
+from common.apart import calculate
+from common.errors import Conflict, Invalid
+from common.model.audit import AuditPage
+from common.model.caller import acting_as, current_caller
+from node.api.cluster.services import leading_manager
+from node.api.server import params
+from node.api.server.backend import Backend
+from node.api.server.route import Route, json_list
+
+LIMIT, LIMIT_MAX = 100, 10_000  # records in one answer
+_STEPS_A_PAGE = 100
+
+
+class AuditRoutes:
+    def __init__(self, daemon: Backend) -> None:
+        self._daemon = daemon
+
+    def routes(self) -> list[Route]:
+        return [Route("GET", "/shoal/audit", self.index, on_leader=True, stale=True)]
+
+    async def index(self, request: web.Request) -> web.StreamResponse:
+        """List the newest matching records that the sender may see, oldest first."""
+        # Imported on first use, because only managers need them.
+        from manager.audit import pages
+        from manager.audit.search import Query, search
+
+        limit, given = params.number(request, "limit", LIMIT) or 0, request.query
+        if not 1 <= limit <= LIMIT_MAX:
+            raise Invalid(f"limit = {limit} is out of range; give 1 to {LIMIT_MAX}")
+        query = Query(
+            limit=limit,
+            who=given.get("who", ""),
+            stack=given.get("stack", ""),
+            kind=given.get("kind", ""),
+            object=given.get("object", ""),
+            action=given.get("action", ""),
+            since=_time(request, "since"),
+            until=_time(request, "until"),
+            refused=params.strict_flag(request, "refused") if given.get("refused") else None,
+        )
+        reader = current_caller()
+        with acting_as(None):  # a page has the records of all stacks; `search` chooses among them
+            view = leading_manager(self._daemon).store.view()
+        if not pages.is_kept(view):
+            raise Conflict(
+                f"the audit log begins when the cluster works as release {pages.RELEASE}; see: "
+                "shoal swarm update --upgrade finish. Until then, each daemon logs its requests"
+            )
+        steps = view.count(AuditPage) * _STEPS_A_PAGE
+        return await json_list(await calculate(steps, lambda: search(view, query, reader)), list)
+
+
+def _time(request: web.Request, name: str) -> dt.datetime | None:
+    if not (time_ns := params.time_ns(request, name)):
+        return None
+    return dt.datetime.fromtimestamp(0, dt.UTC) + dt.timedelta(microseconds=time_ns // 1000)

@@ -1,0 +1,102 @@
+"""Finds the object of a request, and the details that its audit record may show.
+
+Only the parameters and fields that are named here are read, because others can hold secrets.
+"""
+
+import contextlib
+import re
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from common.errors import ShoalError
+from common.model.extension_labels import STACK
+from node.api.server.backend import Backend
+
+_PARAMETERS = (
+    "name", "fromImage", "repo", "tag", "image", "path", "signal", "force", "slot", "node", "to",
+)  # fmt: skip
+_FIELDS = ("Image", "Container", "User", "Privileged", "ForceNewCluster")
+
+
+class Subject(msgspec.Struct, frozen=True):
+    name: str = ""
+    id: str = ""
+    stack: str = ""
+
+
+def named_in(request: web.Request) -> str:
+    """Return the name or id in the request's URL, or ""."""
+    found, query = request.match_info, request.query
+    in_path = found.get("id") or found.get("name") or found.get("host")
+    return in_path or query.get("container") or query.get("fromImage") or query.get("name", "")
+
+
+def look_up(daemon: Backend, kind: str, ref: str) -> Subject:
+    """Return the object that a client calls `ref`. If there is none, only the name is set."""
+    if kind == "stack":
+        return Subject(ref, stack=ref)
+    if ref and kind == "container":
+        with contextlib.suppress(ShoalError):
+            found = daemon.engine.find(ref)
+            return Subject(found.name, found.id, (found.config.labels or {}).get(STACK, ""))
+    elif ref and daemon.manager is not None:
+        # Imported on first use, because only managers need them.
+        from manager.audit.changes import name_of, stack_of
+        from manager.store.tables import BY_NAME
+
+        if (stored := BY_NAME.get(kind)) is not None:
+            view = daemon.manager.store.view()
+            named = view.find(stored.type, name=ref) if "name" in stored.indexes else []
+            if (object := view.get(stored.type, ref) or next(iter(named), None)) is not None:
+                return Subject(name_of(object), object.id, stack_of(view, object))
+    return Subject(ref)
+
+
+async def body_of(request: web.Request) -> dict[str, Any]:
+    """Return the fields of a JSON body that the handler has read, by their names in lower case."""
+    if request.content_type != "application/json" or not request.content.at_eof():
+        return {}  # reading it could wait for the client
+    try:
+        return _fields(await request.read())
+    except (web.HTTPException, ConnectionError):
+        return {}
+
+
+def created(
+    daemon: Backend, kind: str, ref: str, body: dict[str, Any], response: web.StreamResponse | None
+) -> Subject:
+    """Return the object that a request has created, or wanted to. `ref` is its name, if known."""
+    answer = _fields(getattr(response, "body", None))
+    named = ref or body.get("name") or answer.get("name") or answer.get("id")
+    name = named if isinstance(named, str) else ""
+    found = look_up(daemon, kind, name)
+    stack = labels.get(STACK) if isinstance(labels := body.get("labels"), dict) else None
+    # An object with this name in another stack must not get into a record of the sender's stack.
+    return Subject(name, stack=stack) if isinstance(stack, str) and stack != found.stack else found
+
+
+def details(request: web.Request, kind: str, body: dict[str, Any], name: str) -> list[str]:
+    """Return what else the request has asked for, one line for each parameter or field."""
+    keys = (*_PARAMETERS, "t") if kind == "image" else _PARAMETERS  # elsewhere, t is a timeout
+    found: dict[str, object]
+    found = {key.capitalize(): ", ".join(request.query.getall(key, ())) for key in keys}
+    found |= {key: body.get(key.lower(), "") for key in _FIELDS}
+    if isinstance(command := body.get("cmd"), list) and command:
+        # Arguments often have passwords.
+        program = re.split(r"[\s=]", str(command[0]), maxsplit=1)[0]
+        found["Command"] = program + (" …" if command != [program] else "")
+    return [
+        f"{'Tag' if key == 'T' else key}: {'true' if value is True else value}"
+        for key, value in found.items()
+        if value and value != name and isinstance(value, str | bool)
+    ]
+
+
+def _fields(text: object) -> dict[str, Any]:
+    if isinstance(text, bytes):
+        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            found = msgspec.json.decode(text, type=dict[str, Any])
+            return {key.lower(): value for key, value in found.items()}
+    return {}
