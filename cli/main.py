@@ -1,7 +1,6 @@
 """Defines the `shoal` command, and loads its subcommands."""
 
 import errno
-import importlib
 import os
 import sys
 from typing import Any
@@ -9,8 +8,8 @@ from typing import Any
 import click
 
 from cli.command_table import COMMANDS, SHORT_FORMS
-from cli.commands.examples import with_examples
-from cli.daemon.errors import CliError
+from cli.commands.lazy import load
+from cli.daemon.errors import CliError, HttpError
 from cli.flags.docker_syntax import spelled_out
 from cli.flags.meant import (
     deploy_meant,
@@ -39,10 +38,7 @@ class _Commands(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name in COMMANDS:
-            name, _, attribute = COMMANDS[cmd_name][0].partition(":")
-            module = importlib.import_module(f"cli.commands.{name}")
-            command: click.Command = getattr(module, attribute)
-            return with_examples(command, cmd_name)
+            return load(COMMANDS[cmd_name][0], cmd_name)
         places = [_OTHER_NAMES[cmd_name]] if cmd_name in _OTHER_NAMES else []
         if cmd_name not in _NOT_SHORT:
             places += [(group, cmd_name) for group in _SHORT]
@@ -247,9 +243,7 @@ def main() -> None:
         click.echo(f"Error: cannot write the output: {error}", err=True)
         sys.exit(1)
     except Exception as error:
-        from http.client import HTTPException  # imported here, because the import is slow
-
-        if isinstance(error, ConnectionError | TimeoutError | HTTPException):
+        if isinstance(error, ConnectionError | TimeoutError | HttpError):
             text = (
                 "the connection to the daemon ended before its answer was complete "
                 f"({str(error) or type(error).__name__}); before you repeat the command, see "

@@ -18,10 +18,13 @@ def shoal() -> None:
     # Imports make many objects and little garbage. Looking for it, during the imports and again at
     # exit, would take a fifth of a short command's time.
     gc.set_threshold(50_000)
-    from cli.main import main
+    from cli import main_help
 
     try:
-        main()
+        if not main_help.print_if_asked():
+            from cli.main import main
+
+            main()
     finally:
         gc.freeze()
 

@@ -100,10 +100,9 @@ def opened(
         "/session",
         headers={"Connection": "Upgrade", "Upgrade": "h2c", ID_HEADER: id, METHOD_HEADER: paths},
     )
-    # http.client has no public way to take over a connection.
-    raw = answer.fp.raw._sock  # type: ignore[attr-defined]
+    raw = answer.sock
     raw.settimeout(TIMEOUT_S)
-    begun = answer.fp.read1(_PIECE)
+    begun = answer.read1(_PIECE)
     loop = asyncio.new_event_loop()
     serving = threading.Thread(
         target=_serve, args=(loop, raw, begun, _Calls(secrets, agents)), daemon=True

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from cli.commands import container_files, container_lifecycle, container_run, container_stats, prune
+from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.daemon.terminal import detach_option, follow_size, raw_terminal, relay_terminal
@@ -25,20 +25,20 @@ from cli.output.command import (
 )
 from cli.output.logs import log_options, moment, show_container_logs
 
+_MODULES = {
+    "container_run": "run create start attach",
+    "container_lifecycle": "stop restart kill pause unpause wait rename port update",
+    "container_stats": "top stats",
+    "container_files": "cp diff export commit",
+}
+_ELSEWHERE = {
+    name: f"{module}:{name}" for module, names in _MODULES.items() for name in names.split()
+}
 
-@click.group()
+
+@click.group(commands=LazyCommands("container", {**_ELSEWHERE, "prune": "prune:containers"}))
 def container() -> None:
     """Run, show, change and stop containers of this node."""
-
-
-for _command in (
-    *container_run.COMMANDS,
-    *container_lifecycle.COMMANDS,
-    *container_stats.COMMANDS,
-    *container_files.COMMANDS,
-    prune.containers,
-):
-    container.add_command(_command)
 
 
 @container.command("ls")

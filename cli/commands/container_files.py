@@ -8,13 +8,13 @@ import sys
 import tarfile
 import tempfile
 from collections.abc import Iterator
-from http.client import HTTPResponse
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, NamedTuple
 
 import click
 
 from cli.daemon.client import Client
+from cli.daemon.connection import Response
 from cli.daemon.errors import ApiError, CliError
 from cli.output.command import CONTAINER, pass_client
 from cli.output.new_file import new_file
@@ -201,8 +201,8 @@ def _chunks(stream: IO[bytes]) -> Iterator[bytes]:
         yield piece
 
 
-def _told(response: HTTPResponse) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(base64.b64decode(response.headers[_STAT_HEADER]))
+def _told(response: Response) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(base64.b64decode(response.headers[_STAT_HEADER.lower()]))
     return found
 
 
@@ -229,11 +229,11 @@ def export(client: Client, output: str | None, ref: str) -> None:
     save(client.open("GET", f"/containers/{ref}/export"), output)
 
 
-def save(response: HTTPResponse, output: str | None) -> None:
+def save(response: Response, output: str | None) -> None:
     """Write a response's body to the file `output`, or to standard output.
 
     A regular file is only replaced when the whole response has arrived. Raises CliError,
-    UsageError, OSError and HTTPException.
+    UsageError, OSError and HttpError.
     """
     if output is None:
         if sys.stdout.isatty():
@@ -288,6 +288,3 @@ def commit(
         "pause": pause,
     }
     click.echo(client.call("POST", "/commit", query=query, patient=True)["Id"])
-
-
-COMMANDS = (cp, diff, export, commit)

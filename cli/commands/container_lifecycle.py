@@ -167,6 +167,3 @@ def _end(client: Client, ref: str, how: str, seconds: int | None, signal: str | 
 def _address(place: dict[str, Any]) -> str:
     host = place.get("HostIp") or "0.0.0.0"
     return f"[{host}]:{place['HostPort']}" if ":" in host else f"{host}:{place['HostPort']}"
-
-
-COMMANDS = (stop, restart, kill, pause, unpause, wait, rename, port, update)

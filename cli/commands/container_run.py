@@ -278,6 +278,3 @@ def _joined(found: dict[str, Any], keys: str, *, stdin: bool, proxy: bool) -> Jo
     config = found["Config"]
     streams = STREAMS if stdin and config["OpenStdin"] else STREAMS[1:]
     return Joined(streams, config["Tty"], keys, proxy and not config["Tty"])
-
-
-COMMANDS = (run, create, start, attach)

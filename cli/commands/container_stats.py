@@ -219,6 +219,3 @@ def _kind(name: str, usage: dict[str, int]) -> tuple[str, ...]:
     share = f" ({100 * free // size}%)" if size else ""
     counts = str(usage["TotalCount"]), str(usage["ActiveCount"])
     return (name, *counts, fmt.size(size), f"{fmt.size(free)}{share}")
-
-
-COMMANDS = (top, stats)

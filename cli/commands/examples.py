@@ -81,7 +81,8 @@ def with_examples(command: click.Command, path: str) -> click.Command:
     """Add examples to the help of `command` and its subcommands. `path` is the command's name."""
     if path in EXAMPLES and not command.epilog:
         command.epilog = f"\b\nExample:\n  {EXAMPLES[path]}"
-    if isinstance(command, click.Group):
+    # LazyCommands is no dict. It adds the examples of a command when it imports the command.
+    if isinstance(command, click.Group) and isinstance(command.commands, dict):
         for name, each in command.commands.items():
             with_examples(each, f"{path} {name}")
     return command

@@ -7,11 +7,8 @@ from typing import IO, Any
 
 import click
 
-from cli.commands.build import build
-from cli.commands.container_files import save as write_archive
-from cli.commands.prune import images as prune
+from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
-from cli.daemon.credentials import credentials
 from cli.daemon.errors import CliError
 from cli.flags import types
 from cli.output import format as fmt
@@ -30,7 +27,7 @@ from cli.output.times import date
 CHUNK = 1024 * 1024  # maximum number of bytes to send at once
 
 
-@click.group()
+@click.group(commands=LazyCommands("image", {"build": "build:build", "prune": "prune:images"}))
 def image() -> None:
     """Build, pull, show and remove images."""
 
@@ -69,7 +66,7 @@ def fetch(
     name, tag = _split(reference)
     tag = "" if all_tags else tag
     query: dict[str, object] = {"fromImage": name, "tag": tag, "platform": platform}
-    headers = credentials(reference)
+    headers = _credentials(reference)
     _follow(
         client.objects("POST", "/images/create", query=query, body=b"", headers=headers),
         quiet=quiet,
@@ -99,7 +96,7 @@ def push(client: Client, all_tags: bool, quiet: bool, platform: str | None, refe
     query: dict[str, object] = {"tag": None if all_tags else tag or "latest"}
     query["platform"] = platform
     objects = client.objects(
-        "POST", f"/images/{name}/push", query=query, body=b"", headers=credentials(reference)
+        "POST", f"/images/{name}/push", query=query, body=b"", headers=_credentials(reference)
     )
     _follow(objects, quiet=quiet)
 
@@ -240,6 +237,8 @@ def _rows(item: dict[str, Any], *, whole: bool) -> Iterator[tuple[str, ...]]:
 def save(client: Client, output: str | None, platform: str | None, images: tuple[str, ...]) -> None:
     """Save images in one archive, for `shoal load`."""
     query: dict[str, object] = {"names": list(images), "platform": platform}
+    from cli.commands.container_files import save as write_archive  # the import is slow
+
     write_archive(client.open("GET", "/images/get", query=query), output)
 
 
@@ -389,5 +388,7 @@ def share(client: Client, reference: str) -> None:
     click.echo(stack_builds.share(client, [named[0]], path)["Image"])
 
 
-image.add_command(prune)
-image.add_command(build)
+def _credentials(reference: str) -> dict[str, str]:
+    from cli.daemon.credentials import credentials  # imported here, because the import is slow
+
+    return credentials(reference)

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cli.commands.node_add import add
-from cli.commands.rebalance import rebalance_nodes
+from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.flags import types
@@ -34,7 +33,9 @@ if TYPE_CHECKING:
     from cli.daemon.answers import ListedNode, Node
 
 
-@click.group()
+@click.group(
+    commands=LazyCommands("node", {"add": "node_add:add", "rebalance": "rebalance:rebalance_nodes"})
+)
 def node() -> None:
     """Show and change the nodes of the cluster."""
 
@@ -205,10 +206,6 @@ def ps(client: Client, /, wanted: tuple[str, ...], nodes: tuple[str, ...], **cho
     wishes["node"] = [_find(client, ref)["ID"] for ref in nodes or ("self",)]
     tasks = client.get("/tasks", filters=wishes)
     show_tasks(client, tasks, **choices)
-
-
-node.add_command(add)
-node.add_command(rebalance_nodes)
 
 
 def _find(client: Client, ref: str) -> Any:

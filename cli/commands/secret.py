@@ -10,7 +10,7 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.flags import types
-from cli.flags.service.spec import mode_name
+from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.command import (
     for_each,

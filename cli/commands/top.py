@@ -6,7 +6,6 @@ import os
 import shutil
 import sys
 import time
-from http.client import HTTPException
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -14,7 +13,7 @@ import click
 from cli.commands.container_stats import top as container_top
 from cli.commands.service import replicas
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags.resolve_image import short_image
 from cli.flags.types import DURATION
 from cli.output import format as fmt
@@ -80,7 +79,7 @@ def top(
 
 
 def read_state(client: Client) -> ClusterState:
-    """Return the present state of the cluster. Raises CliError, OSError and HTTPException."""
+    """Return the present state of the cluster. Raises CliError, OSError and HttpError."""
     return ClusterState(
         nodes=client.get("/nodes"),
         services=client.get("/services", status=True),
@@ -223,6 +222,6 @@ def _watch(client: Client, terminal: Screen, interval_s: float) -> None:
             if error.status != 503:
                 raise
             trouble = str(error)
-        except (CliError, OSError, HTTPException) as error:
+        except (CliError, OSError, HttpError) as error:
             trouble = str(error) or type(error).__name__
         due = time.monotonic() + interval_s

@@ -3,14 +3,13 @@
 import asyncio
 import contextlib
 from collections.abc import Mapping
-from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 from cli.console.deployed_files import stack_keeping
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags.resolve_image import keep_image, pin_all
 from common.compose import project, stack
 from common.compose.builds import unbuilt
@@ -38,7 +37,7 @@ def _deploy(client: Client, name: str, source: str, dry_run: bool) -> dict[str, 
         for each in built:
             keep_image(each, client.get(f"/services/{each['Name']}")["Spec"])
         answer: dict[str, Any] = client.post(path, spec, **query)
-    except (OSError, HTTPException) as error:
+    except (OSError, HttpError) as error:
         raise CliError(
             "the connection to the daemon ended before its answer was complete; before you repeat "
             "this, see whether the stack has changed"

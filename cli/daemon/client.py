@@ -4,15 +4,15 @@ All calls block. Commands that need several responses at the same time use threa
 """
 
 import contextlib
-import http.client
 import json
 import os
 import socket
 import urllib.parse
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import IO, TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
 
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.connection import PIECE, Body, Connection, Response, TcpConnection, UnixConnection
+from cli.daemon.errors import ApiError, CliError, HttpError
 from common.numbers import is_number
 
 if TYPE_CHECKING:
@@ -25,23 +25,7 @@ _BYTES = "surrogateescape"  # keeps arguments that are not valid in the locale's
 _READING = ("GET", "HEAD")  # HTTP methods that change nothing
 # Seconds to wait for a response, or for its next part. Streams such as logs have no time limit.
 TIMEOUT_S = 60.0
-_PIECE = 65536  # maximum number of bytes to read at once
 _SEE_LOG = "see its log on that machine: journalctl -u shoald"
-
-
-class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: str, timeout: float | None) -> None:
-        super().__init__("localhost", timeout=timeout)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(self.timeout)
-        try:
-            self.sock.connect(self._path)
-        except OSError:
-            self.close()
-            raise
 
 
 class Client:
@@ -95,7 +79,7 @@ class Client:
         """Return the JSON or text at `path`.
 
         Raises ApiError if the daemon refuses, and another CliError if it does not answer. If the
-        connection ends before the whole response has arrived, raises OSError or HTTPException.
+        connection ends before the whole response has arrived, raises OSError or HttpError.
         """
         return self.call("GET", path, query=query)
 
@@ -126,16 +110,16 @@ class Client:
         data = response.read()
         if not data:
             return None
-        if "json" in response.headers.get("Content-Type", ""):
+        if "json" in response.headers.get("content-type", ""):
             return json.loads(data)
         return data.decode(errors="replace")
 
-    def result(self, response: http.client.HTTPResponse) -> Any:
+    def result(self, response: Response) -> Any:
         """Return the JSON of a response.
 
         There is no time limit, because some responses come only when a container ends.
         """
-        remove_time_limit(response)
+        response.remove_time_limit()
         return json.loads(response.read())
 
     def objects(
@@ -143,7 +127,7 @@ class Client:
         method: str,
         path: str,
         *,
-        body: bytes | IO[bytes] | Iterable[bytes] | None = None,
+        body: Body | None = None,
         query: dict[str, object] | None = None,
         content_type: str = "application/json",
         headers: Mapping[str, str] | None = None,
@@ -155,8 +139,8 @@ class Client:
         response = self.open(
             method, path, query=query, body=body, content_type=content_type, headers=headers
         )
-        remove_time_limit(response)
-        for line in lines_of(response):
+        response.remove_time_limit()
+        for line in response:
             if line.strip():
                 yield json.loads(line)
 
@@ -166,38 +150,26 @@ class Client:
         path: str,
         *,
         query: dict[str, object] | None = None,
-        body: bytes | IO[bytes] | Iterable[bytes] | None = None,
+        body: Body | None = None,
         content_type: str = "application/json",
         headers: Mapping[str, str] | None = None,
         patient: bool = False,
-    ) -> http.client.HTTPResponse:
+    ) -> Response:
         """Send a request, and return the response with its body unread.
 
         Raises ApiError if the daemon refuses, and another CliError if it does not answer.
         """
         url = _url(path, query)
         connection = self._connection(method, None if patient else TIMEOUT_S)
+        kind = {"Content-Type": content_type} if body is not None else {}
         try:
-            connection.request(
-                method,
-                url,
-                body=body,
-                headers={
-                    "Connection": "close",
-                    **({"Content-Type": content_type} if body is not None else {}),
-                    **(headers or {}),
-                },
-                encode_chunked=body is not None and not isinstance(body, bytes),
-            )
-            response = connection.getresponse()
+            response = connection.request(method, url, {**kind, **(headers or {})}, body)
         except TimeoutError as error:
-            connection.close()
             raise CliError(
                 f"the daemon at {self.host} did not answer in time; {_SEE_LOG}"
             ) from error
-        except (OSError, http.client.HTTPException) as error:
-            connection.close()
-            refusal = getattr(connection, "refusal", "")
+        except (OSError, HttpError) as error:
+            refusal = connection.refusal()
             if untrusted := getattr(error, "verify_message", ""):
                 refusal = f"its certificate is not trusted: {untrusted}"
             if refusal:
@@ -205,7 +177,7 @@ class Client:
             raise CliError(self._unreachable(error)) from error
         if response.status >= 400:
             raise ApiError(response.status, _message(response))
-        stale = response.headers.get("Shoal-Stale")
+        stale = response.headers.get("shoal-stale")
         if stale is not None and self._note is not None:
             self._note(_as_of(stale))
             self._note = None
@@ -216,22 +188,22 @@ class Client:
 
         Attach and exec need the connection for input and output. Raises the errors of `get`.
         """
-        connection = self._connected("POST")
         payload = _as_json(body)
         head = (
             f"POST {_url(path, query)} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n"
             f"Upgrade: tcp\r\nContent-Type: application/json\r\n"
             f"Content-Length: {len(payload)}\r\n\r\n"
         )
-        raw = connection.sock
+        connection = self._connection("POST")
+        raw = self._connected(connection)
         data = b""
         with contextlib.suppress(ConnectionError):
             raw.sendall(head.encode() + payload)
-            while b"\r\n\r\n" not in data and (piece := raw.recv(_PIECE)):
+            while b"\r\n\r\n" not in data and (piece := raw.recv(PIECE)):
                 data += piece
         if b"\r\n\r\n" not in data:
-            connection.close()
-            refusal = getattr(connection, "refusal", "")
+            raw.close()
+            refusal = connection.refusal()
             raise CliError(
                 refusal or f"the daemon at {self.host} closed the connection; {_SEE_LOG}"
             )
@@ -245,21 +217,17 @@ class Client:
 
     def dial(self) -> socket.socket:
         """Return a connection to the daemon for another client's requests. Raises CliError."""
-        raw: socket.socket = self._connected("GET").sock
+        raw = self._connected(self._connection("GET"))
         raw.settimeout(None)
         return raw
 
-    def _connected(self, method: str) -> http.client.HTTPConnection:
-        connection = self._connection(method)
+    def _connected(self, connection: Connection) -> socket.socket:
         try:
-            connection.connect()
+            return connection.connect()
         except OSError as error:
             raise CliError(self._unreachable(error)) from error
-        return connection
 
-    def _connection(
-        self, method: str, timeout_s: float | None = TIMEOUT_S
-    ) -> http.client.HTTPConnection:
+    def _connection(self, method: str, timeout_s: float | None = TIMEOUT_S) -> Connection:
         """Return a connection for one request with `method`.
 
         If the request can change something, and the user chose the daemon's address, first check
@@ -268,7 +236,7 @@ class Client:
         if method not in _READING:
             self.check_shoal()
         if self._unix:
-            return _UnixConnection(self._rest, timeout_s)
+            return UnixConnection(self._rest, timeout_s)
         if self.ssh is not None:
             from cli.daemon.ssh import SshConnection
 
@@ -280,7 +248,7 @@ class Client:
             from cli.daemon.tls import TlsConnection
 
             return TlsConnection(host.strip("[]"), int(port), self.tls, timeout_s)
-        return http.client.HTTPConnection(host.strip("[]"), int(port), timeout=timeout_s)
+        return TcpConnection(host.strip("[]"), int(port), timeout_s)
 
     def _why_not_shoal(self) -> str:
         """Return the error for a daemon that is not Shoal, or "" for Shoal."""
@@ -384,7 +352,7 @@ def _as_of(stale: str) -> str:
     )
 
 
-def _message(response: http.client.HTTPResponse) -> str:
+def _message(response: Response) -> str:
     return _said(response.read()) or f"the daemon answered {response.status} {response.reason}"
 
 
@@ -404,33 +372,6 @@ def _refusal(raw: socket.socket, head: bytes, rest: bytes) -> str:
         name, _, value = line.partition(b":")
         if name.strip().lower() == b"content-length":
             length = int(value)
-    while len(rest) < length and (piece := raw.recv(_PIECE)):
+    while len(rest) < length and (piece := raw.recv(PIECE)):
         rest += piece
     return _said(rest)
-
-
-def remove_time_limit(response: http.client.HTTPResponse) -> None:
-    """Remove the time limit for the rest of a response.
-
-    For example, a log may have no new lines for hours.
-    """
-    raw = getattr(getattr(response.fp, "raw", None), "_sock", None)
-    if isinstance(raw, socket.socket):
-        raw.settimeout(None)
-
-
-def lines_of(response: http.client.HTTPResponse) -> Iterator[bytes]:
-    """Yield the lines of a response as they arrive, with their line breaks.
-
-    Raises OSError or HTTPException if the connection ends before the whole response has arrived.
-    `response.readline` would not: it returns b"" then, as at the end of a complete response.
-    """
-    begun: list[bytes] = []  # pieces of a line that is not complete yet
-    while data := response.read1(_PIECE):
-        *ends, rest = data.split(b"\n")
-        for end in ends:
-            yield b"".join((*begun, end, b"\n"))
-            begun = []
-        begun.append(rest)
-    if last := b"".join(begun):
-        yield last

@@ -11,3 +11,7 @@ class ApiError(CliError):
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
         self.status = status
+
+
+class HttpError(Exception):
+    """The daemon's response is not complete, or not valid HTTP."""

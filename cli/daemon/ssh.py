@@ -4,7 +4,6 @@ Each connection runs `shoal system dial-stdio` on that machine. Docker's client 
 `docker system dial-stdio`, and uses the same options of ssh.
 """
 
-import http.client
 import os
 import shlex
 import socket
@@ -13,6 +12,7 @@ import threading
 import urllib.parse
 from typing import NamedTuple, Protocol
 
+from cli.daemon.connection import Connection
 from cli.daemon.errors import CliError
 
 _CONNECT_S = 30
@@ -73,15 +73,15 @@ class Reachable(Protocol):
     def command(self) -> list[str]: ...
 
 
-class SshConnection(http.client.HTTPConnection):
+class SshConnection(Connection):
     """An HTTP connection through the standard input and output of `ssh`."""
 
     def __init__(self, destination: Reachable, timeout: float | None) -> None:
-        super().__init__("localhost", timeout=timeout)
+        super().__init__(timeout)
         self._destination = destination
         self._process: _Process | None = None
 
-    def connect(self) -> None:
+    def connect(self) -> socket.socket:
         """Start ssh. Raises CliError if that fails. Later errors of ssh are in `refusal`."""
         ours, theirs = socket.socketpair()
         with theirs:
@@ -91,11 +91,10 @@ class SshConnection(http.client.HTTPConnection):
                 ours.close()
                 raise CliError(f"cannot run ssh: {error.strerror}; install it") from error
         ours.settimeout(self.timeout)
-        self.sock = ours
+        return ours
 
-    @property
     def refusal(self) -> str:
-        """The error of ssh, or of the command on the other machine; "" if there is none."""
+        """Return the error of ssh, or of the command on the other machine; "" if there is none."""
         code, errors = self._process.end() if self._process is not None else (0, "")
         return explain(code, errors, self._destination.host) if code else ""
 

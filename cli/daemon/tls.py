@@ -1,13 +1,13 @@
 """Connects to a daemon with mutual TLS, and finds the certificates as the docker command does."""
 
 import contextlib
-import http.client
 import os
 import socket
 import ssl
 import threading
 from pathlib import Path
 
+from cli.daemon.connection import TcpConnection
 from cli.daemon.errors import CliError
 from common.crypto.tls_stream import TlsStream
 
@@ -40,7 +40,7 @@ def client_context(ca: str = "", certificate: str = "", key: str = "") -> ssl.SS
     return context
 
 
-class TlsConnection(http.client.HTTPConnection):
+class TlsConnection(TcpConnection):
     """An HTTP connection with TLS. Each of its two directions can be closed separately.
 
     Attaching to a process needs this. The HTTP client uses a local socket for unencrypted data. Two
@@ -50,25 +50,29 @@ class TlsConnection(http.client.HTTPConnection):
     def __init__(
         self, host: str, port: int, context: ssl.SSLContext, timeout: float | None
     ) -> None:
-        super().__init__(host, port, timeout=timeout)
+        super().__init__(host, port, timeout)
         self._context = context
         self._lock = threading.Lock()
-        self.refusal = ""  # the daemon's reason for closing the connection, or ""
+        self._refusal = ""
 
-    def connect(self) -> None:
+    def refusal(self) -> str:
+        return self._refusal
+
+    def connect(self) -> socket.socket:
         """Connect with TLS. Raises OSError."""
-        outer = socket.create_connection((self.host, self.port), self.timeout)
-        self._stream = TlsStream(self._context, server=False, server_hostname=self.host)
+        outer = super().connect()
+        self._stream = TlsStream(self._context, server=False, server_hostname=self.name)
         try:
             begun = self._shake_hands(outer)
         except BaseException:
             outer.close()
             raise
         outer.settimeout(None)
-        inner, self.sock = socket.socketpair()
-        self.sock.settimeout(self.timeout)
+        inner, ours = socket.socketpair()
+        ours.settimeout(self.timeout)
         inner.sendall(begun)
         threading.Thread(target=self._relay, args=(outer, inner), daemon=True).start()
+        return ours
 
     def _shake_hands(self, outer: socket.socket) -> bytes:
         """Complete the handshake, and return the data that came after it."""
@@ -97,7 +101,7 @@ class TlsConnection(http.client.HTTPConnection):
                 inner.sendall(text)
         # With TLS 1.3, the server refuses a certificate only after the handshake.
         except ssl.SSLError as error:
-            self.refusal = f"it refused this client's certificate: {error.reason}"
+            self._refusal = f"it refused this client's certificate: {error.reason}"
         except OSError:
             pass  # one side has closed the connection
         for one, how in ((inner, socket.SHUT_WR), (outer, socket.SHUT_RDWR)):

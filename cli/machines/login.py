@@ -1,7 +1,6 @@
 """Runs commands as root on a machine, and talks to its daemon, over one connection of `ssh`."""
 
 import contextlib
-import http.client
 import shlex
 import socket
 import subprocess
@@ -10,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from cli.daemon.client import TIMEOUT_S, Client
+from cli.daemon.connection import Connection
 from cli.daemon.errors import CliError
 from cli.daemon.ssh import Destination, SshConnection
 
@@ -127,9 +127,14 @@ class Login:
 class _Connection(SshConnection):
     password = b""
 
-    def connect(self) -> None:
-        super().connect()
-        self.sock.sendall(self.password)
+    def connect(self) -> socket.socket:
+        sock = super().connect()
+        try:
+            sock.sendall(self.password)
+        except OSError:
+            sock.close()
+            raise
+        return sock
 
 
 class _Daemon(Client):
@@ -138,9 +143,7 @@ class _Daemon(Client):
         self._login = login
         self._password = password
 
-    def _connection(
-        self, method: str, timeout_s: float | None = TIMEOUT_S
-    ) -> http.client.HTTPConnection:
+    def _connection(self, method: str, timeout_s: float | None = TIMEOUT_S) -> Connection:
         connection = _Connection(self._login, timeout_s)
         connection.password = self._password
         return connection

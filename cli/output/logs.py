@@ -1,14 +1,14 @@
 """Defines the options of all commands that print logs, and prints the logs of containers."""
 
 import datetime as dt
-import http.client
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import click
 
-from cli.daemon.client import Client, remove_time_limit
+from cli.daemon.client import Client
+from cli.daemon.connection import Response
 from cli.daemon.errors import CliError
 from cli.daemon.terminal import CHUNK, Output
 from cli.flags.types import DURATION
@@ -57,7 +57,7 @@ def log_options(command: F) -> F:
     return command
 
 
-def frames(response: http.client.HTTPResponse) -> Iterator[tuple[int, bytes]]:
+def frames(response: Response) -> Iterator[tuple[int, bytes]]:
     """Yield the stream (1 or 2) and the bytes of each frame of a log, as Docker's API sends it.
 
     Raises CliError for a frame of stream 3, which contains the error that cut off the log.
@@ -72,7 +72,7 @@ def frames(response: http.client.HTTPResponse) -> Iterator[tuple[int, bytes]]:
 def show_container_logs(client: Client, ref: str, *, tty: bool, query: dict[str, object]) -> None:
     """Print a container's log. What the container wrote to stderr is printed to stderr."""
     response = client.open("GET", f"/containers/{ref}/logs", query=query)
-    remove_time_limit(response)
+    response.remove_time_limit()
     output = Output(tty)
     while data := response.read1(CHUNK):
         output.feed(data)

@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from cli.flags.service.spec import mode_name
+from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.times import date
 from common.releases import release_of

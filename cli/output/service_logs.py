@@ -6,7 +6,6 @@ The lines of several logs are mixed, as by `docker compose logs`.
 from __future__ import annotations
 
 import heapq
-import http.client
 import itertools
 import os
 import queue
@@ -18,8 +17,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from cli.daemon.client import Client, lines_of, remove_time_limit
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.client import Client
+from cli.daemon.connection import Response
+from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.output.format import printable
 from cli.output.logs import frames, moment
 from cli.output.safe_terminal import draw
@@ -148,7 +148,7 @@ def show_logs(
         try:
             for time, stream, task_id, text in _lines(client, path, tty, asked):
                 yield Line(time, next(numbers), stream, task_id, text)
-        except (CliError, OSError, http.client.HTTPException) as error:
+        except (CliError, OSError, HttpError) as error:
             why = str(error) or type(error).__name__
             errors.append(f"the log of {ref} is not complete: {why}")
 
@@ -174,7 +174,7 @@ def last_lines(client: Client, task: Task, count: int) -> list[str]:
     try:
         for *_, text in _lines(client, f"/tasks/{task['ID']}/logs", tty, query, patient=False):
             found.append(text.rstrip())
-    except (CliError, OSError, http.client.HTTPException) as error:
+    except (CliError, OSError, HttpError) as error:
         found.append(f"(the log cannot be read: {error})")
     cut = [line if len(line) <= _SHORT else f"{line[:_SHORT]}…" for line in found[-count:]]
     return [printable(_COLOUR.sub("", line)) for line in cut]
@@ -201,7 +201,7 @@ def _lines(
 ) -> Iterator[tuple[str, int, str, str]]:
     """Yield time, stream, task id and text of each line of a log.
 
-    With `patient`, there is no time limit. Raises CliError, OSError and HTTPException.
+    With `patient`, there is no time limit. Raises CliError, OSError and HttpError.
     """
     wishes: dict[str, Any] = {
         "stdout": True,
@@ -215,7 +215,7 @@ def _lines(
     }
     response = client.open("GET", path, query=wishes)
     if patient:
-        remove_time_limit(response)
+        response.remove_time_limit()
     for stream, data in _unframed(response) if tty else frames(response):
         text = data.decode(errors="replace")
         found = _TIME.match(text) if query.timestamps else None
@@ -226,9 +226,9 @@ def _lines(
         yield time, stream, task_id, text[origin.end() :] if origin else text
 
 
-def _unframed(response: http.client.HTTPResponse) -> Iterator[tuple[int, bytes]]:
+def _unframed(response: Response) -> Iterator[tuple[int, bytes]]:
     """Yield the output of terminals line by line, because it has no frames."""
-    for line in lines_of(response):
+    for line in response:
         yield 1, line
 
 

@@ -12,7 +12,7 @@ import click
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
-from cli.flags.service.spec import mode_name
+from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.live_line import LiveLine
 from cli.output.manager_wait import ManagerWait

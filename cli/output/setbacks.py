@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from cli.daemon.errors import CliError
-from cli.flags.service.spec import mode_name
+from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.tasks import slot
 

@@ -1,12 +1,11 @@
 """Shows the steps of a volume's move to another node, or of a restore from a backup."""
 
-import http.client
 from collections.abc import Iterable
 from typing import Any
 
 import click
 
-from cli.daemon.errors import CliError
+from cli.daemon.errors import CliError, HttpError
 from cli.output import format as fmt
 from cli.output.live_line import LiveLine
 
@@ -43,7 +42,7 @@ def show_move(steps: Iterable[dict[str, Any]]) -> None:
         screen.end()
         click.echo(_STOPPED, err=True)
         raise
-    except (OSError, ValueError, http.client.HTTPException) as error:
+    except (OSError, ValueError, HttpError) as error:
         screen.end()
         raise CliError(_LOST) from error
     screen.end()

@@ -3,7 +3,6 @@
 Functions that read a value raise Invalid if it is wrong.
 """
 
-import ipaddress
 import re
 from typing import Any
 
@@ -142,6 +141,8 @@ def published(text: str) -> list[dict[str, Any]]:
 
 def means_all(address: str) -> bool:
     """Whether `address` means all addresses of a node, such as 0.0.0.0 or ""."""
+    import ipaddress  # imported here, because each command imports this module
+
     try:
         return ipaddress.ip_address(address.strip("[]")).is_unspecified
     except ValueError:

@@ -11,6 +11,7 @@ import click
 from cli.flags import types
 from cli.flags.service import options
 from cli.flags.service.flag import Spec, at, relist
+from cli.flags.service.mode import mode_name
 
 
 def created(flags: Mapping[str, Any], present_env: dict[str, str]) -> Spec:
@@ -64,17 +65,6 @@ def updated(spec: Spec, flags: Mapping[str, Any], present_env: dict[str, str]) -
 
 
 _COUNTED = "--replicas is for replicated services and jobs, --max-concurrent only for such jobs"
-_FIELDS = {
-    "Replicated": "replicated",
-    "Global": "global",
-    "ReplicatedJob": "replicated-job",
-    "GlobalJob": "global-job",
-}
-
-
-def mode_name(mode: Spec) -> str:
-    """Return the name of a service's mode on the command line."""
-    return next((name for field, name in _FIELDS.items() if mode.get(field) is not None), "?")
 
 
 def rescale(mode: Spec, flags: Mapping[str, Any]) -> bool:

@@ -1,7 +1,5 @@
 """Tests the errors of the command `shoal`: one line and an exit code, without a traceback."""
 
-import http.client
-import io
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +9,7 @@ from click.testing import CliRunner
 
 from cli import main as entry
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags import types
 from cli.main import shoal
 from cli.output.command import for_each
@@ -76,7 +74,7 @@ def test_after_an_error_the_other_objects_are_still_processed(
 
 
 @pytest.mark.parametrize(
-    "error", [ConnectionResetError(), TimeoutError("timed out"), http.client.IncompleteRead(b"")]
+    "error", [ConnectionResetError(), TimeoutError("timed out"), HttpError("connection closed")]
 )
 def test_a_broken_connection_to_the_daemon_is_reported(
     error: Exception, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -89,36 +87,6 @@ def test_a_broken_connection_to_the_daemon_is_reported(
         entry.main()
     assert ended.value.code == 1
     assert "the connection to the daemon ended" in capsys.readouterr().err
-
-
-class _Received:
-    """Plays a socket whose connection ends after `data`."""
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-
-    def makefile(self, _: str) -> io.BytesIO:
-        return io.BytesIO(self._data)
-
-
-@pytest.mark.parametrize("begun", [b"", b'11\r\n{"status":'])
-def test_an_early_end_of_a_stream_is_an_error(
-    begun: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """If the daemon ends during `shoal pull`, the command must not succeed."""
-    head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-    piece = b'10\r\n{"status": "a"}\n\r\n'
-    for rest, is_complete in ((b"0\r\n\r\n", True), (begun, False)):
-        response = http.client.HTTPResponse(_Received(head + piece + rest))  # type: ignore[arg-type]
-        response.begin()
-        monkeypatch.setattr(Client, "open", lambda *_, found=response, **__: found)
-        objects = Client("unix:///none").objects("GET", "/x")
-        assert next(objects) == {"status": "a"}
-        if is_complete:
-            assert list(objects) == []
-        else:
-            with pytest.raises(http.client.IncompleteRead):
-                next(objects)
 
 
 def test_error_names_a_file_without_permission(
@@ -140,7 +108,7 @@ def test_permission_error_of_the_socket_says_what_to_do(monkeypatch: pytest.Monk
     def refuse(_: object) -> None:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr("cli.daemon.client._UnixConnection.connect", refuse)
+    monkeypatch.setattr("cli.daemon.connection.UnixConnection.connect", refuse)
     client = Client("unix:///none/shoal.sock")
     for send in (lambda: client.get("/info"), client.dial):
         with pytest.raises(

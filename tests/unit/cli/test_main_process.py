@@ -13,6 +13,7 @@ from http.server import BaseHTTPRequestHandler
 import click
 import pytest
 
+from cli import main_help
 from cli.command_table import COMMANDS, SHORT_FORMS
 from cli.main import shoal
 
@@ -49,16 +50,70 @@ def modules_after(code: str) -> set[str]:
     return set(done.stderr.split())
 
 
-def test_the_help_imports_no_command_and_no_http_client() -> None:
-    loaded = modules_after(
-        "from cli.main import shoal; shoal.main(['--help'], standalone_mode=False)"
+def modules_of(*words: str) -> set[str]:
+    """Return the modules that `shoal WORDS` imports, in addition to those of Python's start."""
+    run = (
+        f"sys.argv[1:] = {words!r}; before = set(sys.modules); import shoal\n"
+        "try: shoal.shoal()\n"
+        "except SystemExit as end: assert not end.code\n"
+        "print(*set(sys.modules) - before, file=sys.stderr)"
     )
-    assert not loaded & {"cli.commands.service", "http.client", "asyncio", "msgspec"}
+    # -S: coverage, for example, would import many modules at the start.
+    code = f"import sys; sys.path[:] = {sys.path!r}; {run}"
+    command, env = [sys.executable, "-S", "-c", code], os.environ | {"COLUMNS": "80"}
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return set(done.stderr.split())
 
 
-def test_service_commands_start_without_slow_libraries() -> None:
-    loaded = modules_after("import cli.commands.service")
-    assert not loaded & {"aiohttp", "asyncio", "msgspec", "yaml"}
+def test_the_help_imports_neither_click_nor_a_command() -> None:
+    loaded = modules_of("--help")
+    assert "cli.main_help" in loaded
+    assert not loaded & {"click", "typing", "cli.main", "cli.commands", "common", "shutil"}
+
+
+@pytest.mark.parametrize("columns", ["80", "200", "79"])
+def test_the_help_is_the_same_without_click(columns, monkeypatch, capfd) -> None:
+    monkeypatch.setenv("COLUMNS", columns)
+    monkeypatch.setattr(sys, "argv", ["shoal", "-h"])
+    is_printed = main_help.print_if_asked()
+    printed = capfd.readouterr().out
+    shoal.main(["-h"], "shoal", standalone_mode=False)
+    expected = (False, "") if columns == "79" else (True, capfd.readouterr().out)
+    assert (is_printed, printed) == expected
+
+
+SLOW = {
+    "aiohttp", "asyncio", "dataclasses", "email", "http.client", "logging", "msgspec", "ssl",
+    "subprocess", "tarfile", "tempfile", "yaml", "cli.flags.service.options",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("words", "others"),
+    [
+        ("service ls", {"shutil", "cli.output.tasks", "cli.daemon.terminal"}),
+        ("ps", {"cli.flags.container_options"}),
+        ("images", set()),
+        ("network ls", set()),
+        ("secret ls", set()),
+        ("stack ls", set()),
+    ],
+)
+def test_lists_import_no_slow_modules(words, others, tmp_path) -> None:
+    with socketserver.UnixStreamServer(str(tmp_path / "s"), EmptyDaemon) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            loaded = modules_of("-H", f"unix://{tmp_path}/s", *words.split())
+        finally:
+            server.shutdown()
+    assert "cli.daemon.connection" in loaded
+    assert not loaded & (SLOW | others)
+
+
+class EmptyDaemon(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n[]")
 
 
 def test_all_commands_can_be_imported_without_what_only_linux_has() -> None:

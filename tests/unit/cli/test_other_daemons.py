@@ -209,7 +209,7 @@ def test_no_command_connects_without_the_check() -> None:
     The console's server opens its own connections, so its command checks the daemon first.
     """
     connecting = re.compile(
-        r"HTTPS?Connection|TlsConnection|_connection\(|create_connection|socket\.socket\("
+        r"(HTTPS?|Tcp|Tls|Unix|Ssh)Connection|_connection\(|create_connection|socket\.socket\("
         r"|urllib\.request|aiohttp|\bClient\((?!DEFAULT_HOST)"
     )
     directory = Path(client_module.__file__).parents[1]
@@ -223,6 +223,7 @@ def test_no_command_connects_without_the_check() -> None:
     agent = {"commands/build_session.py"}  # connects to the user's SSH agent
     uninstall = {"commands/uninstall.py"}  # checks whether a daemon listens, and sends nothing
     of_client = {"daemon/client.py", "daemon/ssh.py", "daemon/tls.py", "main.py"}
+    of_client.add("daemon/connection.py")
     of_client.add("machines/login.py")  # gives a subclass of Client another transport
     assert found - console - agent - uninstall == of_client
 

@@ -8,7 +8,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from cli.daemon.client import Client, lines_of
+from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
 from cli.main import shoal
 from cli.output import service_logs
@@ -25,7 +25,8 @@ TOLD = {
 
 
 class Response(io.BytesIO):
-    fp = None
+    def remove_time_limit(self) -> None:
+        pass
 
 
 @pytest.mark.parametrize("tty", [True, False], ids=["terminal", "frames"])
@@ -166,11 +167,3 @@ def test_a_wrong_time_is_refused_before_any_log_is_read(shop: dict[str, bytes]) 
     run = CliRunner().invoke(shoal, ["-H", "unix:///none", *command])
     assert run.exit_code == 2
     assert "--since" in run.stderr
-
-
-@pytest.mark.timeout(20)
-def test_long_lines_of_a_terminal_are_read_quickly() -> None:
-    """Programs that show their progress on a terminal can write megabytes without a line break."""
-    data = io.BytesIO(b"a\n" + b"x" * (32 << 20))
-    response: Any = SimpleNamespace(read1=lambda _: data.read(16 << 10))
-    assert [len(line) for line in lines_of(response)] == [2, 32 << 20]

@@ -1,7 +1,6 @@
 """Tests the output of `shoal top`, and that the terminal is restored at its end."""
 
 import contextlib
-import http.client
 import os
 import pty
 import termios
@@ -10,6 +9,7 @@ from typing import Any
 import pytest
 
 from cli.commands import top
+from cli.daemon.errors import HttpError
 from cli.output.screen import screen
 
 NODES = [
@@ -98,7 +98,7 @@ def test_top_restores_the_terminal_after_an_error(monkeypatch: pytest.MonkeyPatc
 
 def test_top_survives_a_broken_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """A daemon that restarts can end in the middle of an answer."""
-    states = iter([top.ClusterState(NODES, SERVICES, [], {}), http.client.IncompleteRead(b"")])
+    states = iter([top.ClusterState(NODES, SERVICES, [], {}), HttpError("connection closed")])
     footers: list[str] = []
 
     def read(_: object) -> top.ClusterState:
@@ -116,4 +116,4 @@ def test_top_survives_a_broken_connection(monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr(top, "read_state", read)
     top._watch(None, Terminal(), 0)  # type: ignore[arg-type]
-    assert footers[1] == "IncompleteRead(0 bytes read)"
+    assert footers[1] == "connection closed"

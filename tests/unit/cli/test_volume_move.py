@@ -1,6 +1,5 @@
 """Tests the output of `shoal volume move`."""
 
-import http.client
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,7 +8,7 @@ from click.testing import CliRunner
 
 from cli import main as entry
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.daemon.errors import CliError, HttpError
 from cli.output.volume_move import show_move
 
 STEPS: list[dict[str, Any]] = [
@@ -47,7 +46,7 @@ def test_volume_move_fails_with_the_error_of_the_daemon() -> None:
 def test_volume_move_fails_if_the_connection_is_lost() -> None:
     def broken() -> Iterator[dict[str, Any]]:
         yield from STEPS
-        raise http.client.IncompleteRead(b"")
+        raise HttpError("connection closed")
 
     for steps in (broken(), iter(STEPS)):
         with pytest.raises(CliError, match="the connection to the leader is lost"):

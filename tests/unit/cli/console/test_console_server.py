@@ -1,6 +1,5 @@
 """Tests which clients can use the console's server, and that it forwards the daemon's answers."""
 
-import http.client
 import json
 import ssl
 
@@ -13,7 +12,7 @@ from cli.console.server import ConsoleServer
 from cli.console.stack_files import deploy, spec_of
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.daemon.errors import CliError, HttpError
 
 NAME = "<script>alert(1)</script>"
 
@@ -225,7 +224,7 @@ def test_a_built_service_keeps_its_image_unless_its_build_has_changed():
 
 async def test_a_lost_connection_during_a_deployment_is_reported(monkeypatch):
     def lose(*_, **__):
-        raise http.client.IncompleteRead(b"")
+        raise HttpError("connection closed")
 
     monkeypatch.setattr(Client, "get", lose)
     source = "services: {web: {image: web}}"
