@@ -27,7 +27,7 @@ from package import deb_archive
 
 PROJECT = Path(__file__).resolve().parents[1]
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")  # as in package/control
-PROGRAMS = {"shoal": "cli.main", "shoald": "node.main", "shoal-runtime": "worker.runtime.oci.cli"}
+PROGRAMS = {"shoal": "cli.start", "shoald": "node.main", "shoal-runtime": "worker.runtime.oci.cli"}
 
 _PACKAGES = ("cli", "common", "lab", "manager", "node", "worker")
 _MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}

@@ -5,7 +5,6 @@ have packages named `common` or `cli`. In a checkout, they are beside this packa
 search that directory first. Shoal is no library: `import shoal.manager` does not exist.
 """
 
-import gc
 import os
 import sys
 
@@ -15,18 +14,9 @@ CODE = f"{_HERE}/_lib" if os.path.isdir(f"{_HERE}/_lib") else os.path.dirname(_H
 
 def shoal() -> None:
     sys.path.insert(0, CODE)
-    # Imports make many objects and little garbage. Looking for it, during the imports and again at
-    # exit, would take a fifth of a short command's time.
-    gc.set_threshold(50_000)
-    from cli import main_help
+    from cli.start import main
 
-    try:
-        if not main_help.print_if_asked():
-            from cli.main import main
-
-            main()
-    finally:
-        gc.freeze()
+    main()
 
 
 def shoald() -> None:

@@ -129,7 +129,7 @@ def receive(sock: socket.socket, method: str) -> Response:
 
     The response closes `sock`. Only after the status 101, the caller may use it, and closes it.
     """
-    stream = sock.makefile("rb", PIECE)
+    stream = sock.makefile("rb")
     try:
         status, reason, headers = _head(stream)
         while status < 200 and status != _SWITCHING:  # such as 100 Continue
