@@ -18,7 +18,8 @@ class _Kind(NamedTuple):
 
 
 _KINDS = {
-    "amd64": _Kind(("qemu-system-x86_64",), cpu="max", console="ttyS0"),
+    # With a newer CPU, programs copy memory with instructions that QEMU emulates byte by byte.
+    "amd64": _Kind(("qemu-system-x86_64",), cpu="Nehalem", console="ttyS0"),
     "arm64": _Kind(
         ("qemu-system-aarch64", "-machine", "virt"), cpu="cortex-a72", console="ttyAMA0"
     ),
