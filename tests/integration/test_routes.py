@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -138,16 +139,23 @@ def test_users_see_the_routes_and_why_one_does_not_answer(lab: Cluster) -> None:
 
 
 def test_only_named_addresses_may_forward(lab: Cluster) -> None:
-    claims = {"X-Forwarded-For": "192.0.2.9", "X-Forwarded-Proto": "https"}
+    claims = dict.fromkeys(("X-Forwarded-For", "X-Real-IP", "Forwarded"), "192.0.2.9")
+    claims["X-Forwarded-Proto"] = "https"
     own = str(lab.switch.address.ip)
-    for client in clients(lab):
-        seen = client.get("shop.test", headers=claims).text
-        assert f"x-forwarded-for: {own}\r" in seen
-        assert "x-forwarded-proto: http\r" in seen
-        assert "192.0.2.9" not in seen
+
+    def is_not_believed(client: Client, address: str) -> None:
+        for scheme, name in (("http", "shop.test"), ("https", "chat.safe.test")):
+            seen = client.get(name, tls=scheme == "https", headers=claims).text
+            assert f"x-forwarded-for: {address}\r" in seen
+            assert re.findall(r"x-forwarded-proto: (\w+)", seen) == [scheme]
+            assert "192.0.2.9" not in seen
+        assert client.get("chat.safe.test", headers=claims).status == 308
+
+    is_not_believed(clients(lab)[0], own)
     label(lab, PROXY, {"shoal.route.trusted": own})
     everywhere(lab, "trust", lambda one: "192.0.2.9" in one.get("shop.test", headers=claims).text)
     assert clients(lab)[0].get("chat.safe.test", headers=claims).status == 200
+    is_not_believed(Client(lab, ipv6(1)), ipv6(99))
 
 
 def test_tasks_do_not_reach_each_other_on_the_network_of_the_proxy(lab: Cluster) -> None:

@@ -3,7 +3,7 @@
 Names that users chose are only in maps and the list of certificates, never in the configuration.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from common.model.certificates import CHALLENGE_PATH, TOKEN_PATTERN
 from common.model.routes import MARK, NO_ROUTE, NO_TASK, PORTS
@@ -40,38 +40,57 @@ defaults
   balance roundrobin
   http-error status 503 content-type text/plain hdr {MARK} {NO_TASK} string "No task answers.\\n"
 
-frontend routes
-  bind "$HTTP" v6only
-  bind "$HTTPS" v6only ssl crt-list {CRT_LIST} strict-sni alpn h2,http/1.1
+backend unknown
+  http-request return status 404 content-type text/plain hdr {MARK} {NO_ROUTE} \
+string "No route has this name.\\n"
+"""
+
+# HAProxy formats an address slowly, so a connection does that once, instead of `option forwardfor`.
+_FRONTEND = f"""\
   log global
   option httplog
   option dontlog-normal
   option dontlognull
   option http-ignore-probes
   option idle-close-on-response
-  option forwardfor
-  acl trusted var(sess.trusted) -m found
   acl challenge path_beg {CHALLENGE_PATH}
   acl token path_reg '^{CHALLENGE_PATH.replace(".", "[.]")}{TOKEN_PATTERN}$'
   acl account str(thumbprint),map({map_path("acme")}) -m found
-  acl secure var(txn.host),map({map_path("secure")}) -m found
-  acl was_secure req.hdr(X-Forwarded-Proto) -i https
-  tcp-request session set-var(sess.trusted) src,map_ip({map_path("trusted")})
+  tcp-request session set-var(sess.client) src,lower
   http-request return status 200 content-type text/plain lf-string \
 "%[path,field(4,/)].%[str(thumbprint),map({map_path("acme")})]" if challenge token account
-  http-request del-header x-forwarded- -m beg unless trusted
-  http-request del-header forwarded unless trusted
-  http-request del-header x-real-ip unless trusted
   http-request set-var(txn.host) req.hdr(host),field(1,:/),rtrim(.),lower
-  http-request redirect scheme https code 308 if !{{ ssl_fc }} secure !was_secure !challenge
-  http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)] unless trusted was_secure
-  http-request set-var(txn.path) path
-  use_backend %[var(txn.host),concat(,txn.path,/),map_beg({map_path("routes")},unknown)]
+  http-request set-var(txn.path) path"""
 
-backend unknown
-  http-request return status 404 content-type text/plain hdr {MARK} {NO_ROUTE} \
-string "No route has this name.\\n"
-"""
+_TRUST = f"""\
+  acl trusted var(sess.trusted) -m found
+  acl was_secure req.hdr(X-Forwarded-Proto) -i https
+  tcp-request session set-var(sess.trusted) src,map_ip({map_path("trusted")})"""
+
+
+def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
+    """Yield the lines for http or https. `trusts` says whether any address may forward requests.
+
+    Each condition costs about 0.3 % of a request's time, so those with a known result are left out.
+    """
+    tls = f" ssl crt-list {CRT_LIST} strict-sni alpn h2,http/1.1" if scheme == "https" else ""
+    yield from (f"frontend {scheme}", f'  bind "${scheme.upper()}" v6only{tls}', _FRONTEND)
+    if trusts:
+        yield _TRUST
+    for header in ("x-forwarded- -m beg", "forwarded", "x-real-ip"):
+        yield f"  http-request del-header {header}" + " unless trusted" * trusts
+    # From here on, only requests from trusted addresses can be `was_secure`.
+    if not tls:
+        yield f"  acl secure var(txn.host),map({map_path('secure')}) -m found"
+        redirect = "  http-request redirect scheme https code 308 if secure !challenge"
+        yield redirect + " !was_secure" * trusts
+    if trusts:
+        yield f"  http-request set-header X-Forwarded-Proto {scheme} unless was_secure"
+    else:
+        yield f"  http-request add-header X-Forwarded-Proto {scheme}"
+    yield "  http-request add-header X-Forwarded-For %[var(sess.client)]"
+    name = "var(txn.host),concat(,txn.path,/)"
+    yield f"  use_backend %[{name},map_beg({map_path('routes')},unknown)]"
 
 
 def files(state: State, pems: Mapping[str, Pem], token: str, *, ipv6: bool) -> dict[str, bytes]:
@@ -80,6 +99,8 @@ def files(state: State, pems: Mapping[str, Pem], token: str, *, ipv6: bool) -> d
     for name, port in zip(("HTTP", "HTTPS"), PORTS, strict=True):
         lines.append(f"  setenv {name} :{port}" + f",:::{port}" * ipv6)
     lines.append(_FIXED)
+    for scheme in ("http", "https"):
+        lines += _frontend(scheme, trusts=bool(state.maps["trusted"]))
     for backend in (f"r{number}" for number in range(state.size)):
         lines.append(f"backend {backend}")
         lines += (f"  server {at} {at} {SERVER_OPTIONS}" for at in state.servers.get(backend, ()))

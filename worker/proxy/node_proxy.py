@@ -1,7 +1,7 @@
 """Keeps this node's HAProxy in step with the route table.
 
-Changes go through HAProxy's socket, so they cut no connection. If that fails, or the spare backends
-are used up, HAProxy reloads: a new worker process reads new files, while the old one finishes its
+Changes go through HAProxy's socket, so they cut no connection. If that fails, or the configuration
+must change, HAProxy reloads: a new worker process reads new files, while the old one finishes its
 connections. The files exist only for that moment, because they contain keys.
 
 HAProxy continues while no daemon runs. The next daemon reads its state from a file.

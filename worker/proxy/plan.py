@@ -65,7 +65,12 @@ def first_state(wanted: Wanted) -> State:
 
 
 def next_state(old: State, wanted: Wanted) -> State | None:
-    """Return the state for the process that has `old`, or None if it has too few backends."""
+    """Return the state for the process that has `old`, or None if it needs a new configuration.
+
+    It does if it has too few backends, or if the first trusted address comes or the last goes.
+    """
+    if bool(wanted.trusted) != bool(old.maps["trusted"]):
+        return None
     backends, used = {}, old.used
     for route in wanted.routes:
         name = route.host + route.path
