@@ -176,6 +176,8 @@ def _dependencies(source: Path, python: str, arch: str) -> Path:
     )
     # The directory `bin` has programs of the dependencies, which Shoal does not use.
     shutil.rmtree(directory / "bin", ignore_errors=True)
+    for unused in directory.glob("zstandard/_cffi.*.so"):  # 11 MB, which only PyPy would load
+        unused.unlink()
     return directory
 
 
