@@ -7,8 +7,10 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from lab import routes
 from lab.api import wait_until
 from lab.cluster import Cluster
+from lab.vm_machine import VirtualMachine
 
 _ASK = """
 import ssl, sys, urllib.request as web
@@ -21,7 +23,7 @@ _STEADY = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}
 
 
 class Pebble:
-    """`directory` must have ca.pem, and cert.pem and key.pem for the switch's address."""
+    """Keeps its files in `directory`. `ca_file` has the certificate of its own HTTPS server."""
 
     def __init__(self, *, cluster: Cluster, directory: Path, lifetime_s: int) -> None:
         self._cluster = cluster
@@ -34,11 +36,13 @@ class Pebble:
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """Run both servers, and let all machines use this DNS server."""
+        pem = routes.certificate(self.address).decode()
+        self._write("ca.pem", pem.partition("-----BEGIN PRIVATE")[0])
         config = {
             "listenAddress": ":14000",
             "managementListenAddress": ":15000",
-            "certificate": str(self._directory / "cert.pem"),
-            "privateKey": str(self._directory / "key.pem"),
+            "certificate": self.ca_file,
+            "privateKey": self._write("key.pem", pem),
             "httpPort": 80,
             "tlsPort": 443,
             "certificateValidityPeriod": self._lifetime_s,
@@ -51,8 +55,11 @@ class Pebble:
         etc = {"resolv.conf": f"nameserver {self.address}\n", "nsswitch.conf": "hosts: files dns\n"}
         for name, text in etc.items():
             source = self._write(name, text)
-            for machine in self._cluster.machines:  # each has mounts of its own
-                machine.exec("mount", "--bind", source, f"/etc/{name}")
+            for machine in self._cluster.machines:
+                if isinstance(machine, VirtualMachine):
+                    machine.exec("sh", "-c", 'printf %s "$0" >"$1"', text, f"/etc/{name}")
+                else:  # it has this computer's files, but mounts of its own
+                    machine.exec("mount", "--bind", source, f"/etc/{name}")
         with self._server("dns", dns), self._server("pebble", authority):
             wait_until(lambda: bool(self.root() and self._ask(self.url)), "pebble answers", 60)
             harmless = f"http://{self.address}:8055/clear-a", '{"host": "none.test"}'

@@ -4,6 +4,7 @@ import collections
 import contextlib
 import datetime as dt
 import http.client
+import ipaddress
 import os
 import socket
 import ssl
@@ -59,15 +60,19 @@ def service(
 
 
 def certificate(*hosts: str, days: int = 30) -> bytes:
-    """Return a self-signed certificate and its key, as PEM."""
+    """Return a self-signed certificate and its key, as PEM. A host may be an IPv4 address."""
     key, now = ec.generate_private_key(ec.SECP256R1()), dt.datetime.now(dt.UTC)
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "lab")])
     ends = now + dt.timedelta(days=days)
+    names = [
+        x509.IPAddress(ipaddress.IPv4Address(host)) if host[-1].isdecimal() else x509.DNSName(host)
+        for host in hosts
+    ]
     made = (
         x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
         .not_valid_before(min(now, ends) - dt.timedelta(days=1))
         .not_valid_after(ends)
-        .add_extension(x509.SubjectAlternativeName(map(x509.DNSName, hosts)), critical=False)
+        .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .sign(key, hashes.SHA256())
     )
     pem = serialization.Encoding.PEM
@@ -114,12 +119,17 @@ class Client:
         return socket.socket(socket.AF_INET6 if ":" in self._address else socket.AF_INET)
 
     def get(
-        self, name: str, *, tls: bool = False, headers: Mapping[str, str] | None = None
+        self,
+        name: str,
+        *,
+        tls: bool | ssl.SSLContext = False,
+        headers: Mapping[str, str] | None = None,
+        put: str = "",
     ) -> Answer:
         """Request `name`, such as app.test/api. The status is 0 if there is no answer."""
         try:
             with self.connect(name.partition("/")[0], tls=tls) as connection:
-                return ask(connection, name, headers)
+                return ask(connection, name, headers, put)
         except (OSError, http.client.HTTPException) as error:
             return Answer(0, repr(error), "")
 
@@ -173,11 +183,14 @@ class Client:
                 worker.result()
 
 
-def ask(connection: socket.socket, name: str, headers: Mapping[str, str] | None = None) -> Answer:
-    """Send one request. If the answer says so, close `connection`."""
+def ask(
+    connection: socket.socket, name: str, headers: Mapping[str, str] | None = None, put: str = ""
+) -> Answer:
+    """Send GET, or PUT with the body `put`. If the answer says so, close `connection`."""
     host, _, path = name.partition("/")
     lines = "".join(f"{key}: {text}\r\n" for key, text in {"Host": host, **(headers or {})}.items())
-    connection.sendall(f"GET /{path} HTTP/1.1\r\n{lines}\r\n".encode())
+    lines += f"Content-Length: {len(put.encode())}\r\n" if put else ""
+    connection.sendall(f"{'PUT' if put else 'GET'} /{path} HTTP/1.1\r\n{lines}\r\n{put}".encode())
     with http.client.HTTPResponse(connection) as response:
         response.begin()
         answer = Answer(response.status, response.read().decode(), response.headers["Location"])

@@ -16,7 +16,6 @@ from lab import routes
 from lab.api import wait_until
 from lab.pebble import Pebble
 from lab.routes import Client
-from tests.support.certificates import Authority
 
 pytestmark = [
     pytest.mark.root,
@@ -50,7 +49,6 @@ def pebble(cluster, tmp_path_factory):
     routes.load_image(cluster)
     directory = tmp_path_factory.mktemp("pebble")
     made = Pebble(cluster=cluster, directory=directory, lifetime_s=LIFETIME_S)
-    Authority().issue(directory, "pebble", made.address)
     with made.running():
         yield made
 

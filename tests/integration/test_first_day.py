@@ -3,6 +3,8 @@
 import re
 import shlex
 import ssl
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,7 +12,6 @@ import pytest
 from lab import images, routes
 from lab.api import wait_until
 from lab.pebble import Pebble
-from tests.support.certificates import Authority
 from tests.support.ssh_lab import Laptop, rent, small_package
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
@@ -42,7 +43,6 @@ def test_six_steps_lead_from_a_compose_file_to_https(cluster, tmp_path):
         return laptop.shoal("-H", export[1].removeprefix("SHOAL_HOST="), *words)
 
     pebble = Pebble(cluster=cluster, directory=tmp_path, lifetime_s=86400)
-    Authority().issue(tmp_path, "pebble", pebble.address)
     with pebble.running():
         laptop.shoal(*add[1:], "--package", "shoal.deb")
         cluster.load(images.busybox(cluster.directory / "busybox.tar"))  # a lab has no registry
@@ -68,3 +68,23 @@ def test_six_steps_lead_from_a_compose_file_to_https(cluster, tmp_path):
             wait_until(lambda text=text: shows(text), f"each node shows the {text} page", 180)
         assert re.search(rf"{HOST} +shop_web .*valid", shoal(*list_routes[1:]))
         wait_until(lambda: "o problems" in shoal(*why[1:]), "all is well", 180, 1)
+    _restore_brings_the_certificate_back(cluster, tmp_path)
+
+
+def _restore_brings_the_certificate_back(cluster, directory):
+    """All machines are lost, and the authority no longer answers."""
+
+    def shoal(machine, *words):
+        command = [sys.executable, "-m", "cli.main", "-H", machine.host, *words]
+        return subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
+
+    old, key, backup = cluster.machines[0], directory / "key", directory / "backup"
+    certificate = routes.Client(cluster, old.ip).shown_certificate(HOST)
+    assert certificate
+    key.write_bytes(shoal(old, "swarm", "backup-key", "--quiet"))
+    backup.write_bytes(shoal(old, "swarm", "backup"))
+    cluster.each(lambda machine: machine.kill())
+    new = cluster.add_machine()
+    shoal(new, "swarm", "restore", "--key-file", key, backup)
+    client = routes.Client(cluster, new.ip)
+    wait_until(lambda: client.shown_certificate(HOST) == certificate, "it is served again", 180)
