@@ -1,11 +1,6 @@
-"""The demonstration of `make vms`: the main scenario on three virtual machines, then reboots."""
+"""The demonstration of `make vms`: the first day, the main scenario and reboots, on three VMs."""
 
 import contextlib
-import os
-import shlex
-import shutil
-import subprocess
-import sys
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -17,10 +12,8 @@ from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.load import TIMEOUT_S
 from lab.machine import Machine
-from lab.namespaces import LabError
 from lab.scenario import PORT, REPLICAS, SERVICE, Scenario, total
-from lab.vm_image import PROJECT
-from lab.vm_machine import VirtualMachine
+from lab.vms_first_day import FirstDay
 
 _PAUSE_S = 0.05  # time between two requests to the same machine
 
@@ -52,6 +45,7 @@ class _Story:
         self.figures: list[str] = []
         self.failed = 0
         self._cluster = cluster
+        self._first_day = FirstDay(cluster)
         self._scenario = Scenario(cluster, click.echo)
         self._scenario.health_interval = f"{0.5 * patience():g}s"
 
@@ -60,7 +54,17 @@ class _Story:
             self._cluster.prepare(3)
             self._cluster.each(self._boot)
         with self._step("they get Shoal, and become one cluster"):
-            self._join()
+            self._first_day.add_nodes(self._package)
+        with self._first_day.pebble.running():
+            with self._step("they get the shop's base images"):
+                self._first_day.prepare_shop()
+            with self._step("the shop is built, and answers by HTTPS"):
+                self._first_day.deploy_shop()
+            self._operate()
+            with self._step("the shop still has its order"):
+                self._first_day.wait_order_shown()
+
+    def _operate(self) -> None:
         self._scenario.load_images()
         with self._step(f"a service of {REPLICAS} replicas starts"):
             self._scenario.create()
@@ -79,26 +83,6 @@ class _Story:
     def _boot(self, machine: Machine) -> None:
         machine.boot()
         wait_until(lambda: bool(machine.exec("id")), f"{machine.name} accepts a login", 120, 0.5)
-
-    def _join(self) -> None:
-        """Run `shoal node add` outside the machines, with an `ssh` that has their key."""
-        machines = self._cluster.machines
-        assert isinstance(machines[0], VirtualMachine)
-        ssh = self._cluster.directory / "bin/ssh"
-        ssh.parent.mkdir(exist_ok=True)
-        real = shlex.join([shutil.which("ssh") or "ssh", *machines[0].ssh()[1:]])
-        ssh.write_text(f'#!/bin/sh\nexec {real} "$@"\n')
-        ssh.chmod(0o755)
-        words = ["node", "add", "--new-cluster", "--package", str(self._package)]
-        words += [f"root@{machine.ip}" for machine in machines]
-        click.echo(f"$ shoal {' '.join(words)}")
-        path = f"PATH={ssh.parent}:{os.environ['PATH']}"
-        command = ["env", path, sys.executable, "-m", "cli.main", *words]
-        entered = self._cluster.switch.enter(command, PROJECT)
-        if subprocess.run(entered, stdin=subprocess.DEVNULL, check=False).returncode:
-            raise LabError("shoal node add failed")
-        self._cluster.boot(len(machines))  # waits until their sockets are forwarded to here
-        self._cluster.wait_ready(len(machines))
 
     def _lose_power(self) -> None:
         """Switch off the leader's machine, and start it again when its tasks are replaced.
