@@ -184,9 +184,10 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         for name in ("listen_port", "data_path_port"):
             if not 0 < getattr(self, name) < 65536:
                 raise ValueError(f"{name} is {getattr(self, name)}; use a port from 1 to 65535")
-        port = self.listen_addr.partition(":")[2]
-        if ":" in self.listen_addr and not (is_number(port) and 0 < int(port) < 65536):
-            raise ValueError(f"listen_addr is {self.listen_addr!r}; write it as in 0.0.0.0:2378")
+        for name, given in (("listen_addr", self.listen_addr), ("access_addr", self.access_addr)):
+            port = given.partition(":")[2]
+            if ":" in given and not (is_number(port) and 0 < int(port) < 65536):
+                raise ValueError(f"{name} is {given!r}; write it as in 0.0.0.0:2378")
         for name in ("node_pool", "overlay_pool"):
             try:
                 ipaddress.IPv4Network(getattr(self, name))

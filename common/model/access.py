@@ -2,6 +2,7 @@
 
 import datetime as dt
 import enum
+import hashlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -51,6 +52,11 @@ class Caller(Model, frozen=True, kw_only=True):
     def has_stack(self, stack: str) -> bool:
         """Whether the role holds for `stack`. "" stands for objects outside of stacks."""
         return ALL_STACKS in self.stacks or (stack != "" and stack in self.stacks)
+
+    @property
+    def tenant(self) -> str:
+        """Return a name that is equal for all callers with the same stacks."""
+        return hashlib.sha256(",".join(sorted(self.stacks)).encode()).hexdigest()[:16]
 
     @property
     def limit(self) -> str:

@@ -82,7 +82,11 @@ class References:
                 )
         for mount in volume_mounts(task):
             self._check_volume(mount, stack)
-        self._check_image(service, container.image)
+        if (
+            self.needs_registry(container.image)
+            and container.image not in self._caller.proven_images
+        ):
+            self.claims.append(ImageClaim(container.image, pull_credentials.found(service, task)))
         self._check_socket(service)
         self._check_not_backup_of_others(service)
 
@@ -167,11 +171,15 @@ class References:
         if not is_used and (is_template or not owners):
             self.check_name("volume", start, stack)
 
-    def _check_image(self, service: Service, image: str) -> None:
-        """Nodes keep the images of all stacks together, and run them without asking a registry."""
+    def needs_registry(self, image: str) -> bool:
+        """Whether the caller may use `image` only if its registry allows that.
+
+        Nodes keep the images of all stacks together, and run them without asking. Raises Forbidden
+        or Hidden if the caller may not use it at all.
+        """
         caller = self._caller
-        if any(_image(one) == image for one in self._own) or not self._foreign:
-            return
+        if ALL_STACKS in caller.stacks or any(_image(one) == image for one in self._own):
+            return False
         if _IMAGE_ID.fullmatch(image):
             raise refusal(caller, f"name an image by its id, {image[:80]}", "write NAME:TAG")
         name = parse(image)
@@ -180,13 +188,8 @@ class References:
             names = [name, *(other for other in users if other.digest == name.digest)]
             if not name.digest or not all(self._is_own_name(one.path) for one in names):
                 raise Hidden(f"No such image: {image}")
-        elif image not in caller.proven_images and any(
-            login.repository == name.repository
-            for one in self._foreign
-            for login in one.credentials
-        ):
-            auth = pull_credentials.found(service, service.spec.task_template)
-            self.claims.append(ImageClaim(image, auth))
+        logins = (login for one in self._foreign for login in one.credentials)
+        return any(login.repository == name.repository for login in logins)
 
     def _check_socket(self, service: Service) -> None:
         caller, given = self._caller, api_socket.granted(service.spec)

@@ -30,6 +30,11 @@ COMPOSE = {
     "volumes": {"data": {}},
     "secrets": {"key": {"file": "key.txt"}},
 }
+SHARE = """
+import docker
+api = docker.from_env(version="auto").api
+print(api.post(f"{api.base_url}/shoal/images/share?name=blog_x&image=web:1").text)
+"""
 SDK = """
 import docker, sys
 client = docker.from_env(version="auto")
@@ -151,6 +156,39 @@ def test_the_sdk_and_shoals_own_commands_work(ci: Holder) -> None:
         assert "rival" not in ci.does(*SHOAL, *words)
 
 
+def test_a_stack_is_built_without_the_caches_and_images_of_others(ci: Holder) -> None:
+    source = ci.home / "app"
+    source.mkdir()
+    service = {"build": ".", "deploy": {"placement": {"constraints": ["node.hostname==m1"]}}}
+    (source / "compose.yaml").write_text(json.dumps({"services": {"app": service}}))
+    deploy = "stack", "deploy", "--resolve-image=never", "-c", f"{source}/compose.yaml"
+    builder = Holder(ci.lab, ci.home, "builder", "--role", "deploy", "--stack", "blog")
+    first = ci.lab.machines[0]
+
+    def dockerfile(*lines: str) -> None:
+        (source / "Dockerfile").write_text("\n".join(lines))
+
+    base, cached = f"FROM {images.web_name(1)}", "RUN --mount=type=cache,target=/c"
+    dockerfile(base, f"{cached} touch /c/of-admin")
+    root(ci.lab, *deploy, "wiki")
+    foreign = first.api.get("/services/wiki_app")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    for lines, words in (
+        ([f"FROM {foreign}"], "No such image"),
+        ([base, f"COPY --from={foreign} / /x"], "No such image"),
+        ([base, "ADD http://127.0.0.1:1/x /x"], "needs the role admin"),
+        ([base, "RUN --network=host true"], "network.host is not allowed"),
+    ):
+        dockerfile(*lines)
+        assert words in builder.fails(*SHOAL, *deploy, "blog", at=first)
+    dockerfile(base, f"{cached} test ! -e /c/of-admin")
+    assert "blog_app: built in" in builder.does(*SHOAL, *deploy, "blog", at=first)
+    assert "unchanged" in builder.does(*SHOAL, *deploy, "blog", at=first)
+    for words in (["build", "-t", images.web_name(1)], ["build", "--network=host"]):
+        assert "needs the role admin" in builder.fails(*SHOAL, *words, "app", at=first)
+    assert "No such image" in builder.does(sys.executable, "-c", SHARE, at=first)
+    root(ci.lab, "access", "rm", "builder")
+
+
 def test_a_client_cannot_name_itself_in_a_header(ci: Holder) -> None:
     forged = json.dumps({"Name": "x", "Via": "user", "Role": "admin", "Stacks": ["*"]})
     for machine in ci.lab.machines:
@@ -172,10 +210,19 @@ def test_revoking_ends_open_streams_on_all_managers(ci: Holder, debian: str) -> 
         stream.communicate(timeout=120)
 
 
+def test_a_stream_ends_when_its_certificate_expires(ci: Holder) -> None:
+    # Whether the request begins before the end or after it, it must not go on.
+    brief = Holder(ci.lab, ci.home, "brief", "--role", "view", "--days", str(8 / 86400))
+    brief.run(*SHOAL, "events")
+    assert "expired" in brief.fails(*SHOAL, "service", "ls").lower()
+    assert "(expired)" in root(ci.lab, "access", "ls")
+    root(ci.lab, "access", "rm", "brief")
+
+
 def test_the_port_opens_again_after_a_restart_and_closes_with_the_last_access(ci: Holder) -> None:
     second = ci.lab.machines[1]
     second.stop_daemon()
     second.start_daemon()
     wait_until(lambda: ci.run(*SHOAL, "service", "ls")[0] == 0, "the certificate works again", 120)
-    root(ci.lab, "access", "rm", "ci")
+    root(ci.lab, "access", "rm", *root(ci.lab, "access", "ls", "-q").split())
     wait_until(lambda: not any(map(listens, ci.lab.machines)), "the port is closed", 60)

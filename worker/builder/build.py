@@ -146,7 +146,8 @@ class Builder:
 
     async def _cache(self, request: Request, created: dt.datetime | None, report: Report) -> Cache:
         sources = await self._sources(request, report)
-        return Cache(self._images, self._clock, sources, request.fresh, created)
+        tenant = "" if request.tenant is None else request.tenant.id
+        return Cache(self._images, self._clock, sources, request.fresh, created, tenant=tenant)
 
     def _remove(self, workspace: Workspace) -> None:
         """Remove the files of a build in the background."""
@@ -161,12 +162,13 @@ class Builder:
         found = []
         for name in request.cache_from:
             try:
-                try:
-                    found.append(of_image(self._images, name))
-                except NotFound:
-                    auth = await request.client.credentials(parse(name))
-                    pulled = await self._images.pull(name, auth, request.platform)
-                    found.append(of_image(self._images, pulled.id))
+                if request.tenant is None or not request.tenant.needs_registry(name):
+                    with contextlib.suppress(NotFound):
+                        found.append(of_image(self._images, name))
+                        continue
+                auth = await request.client.credentials(parse(name))
+                pulled = await self._images.pull(name, auth, request.platform)
+                found.append(of_image(self._images, pulled.id))
             except ShoalError as error:
                 await report({"stream": f"[Warning] --cache-from {name} is left out: {error}\n"})
         return found

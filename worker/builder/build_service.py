@@ -5,7 +5,7 @@ import contextlib
 import logging
 import shutil
 import tempfile
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 REGULAR, MOUNT = "regular", "exec.cachemount"
 _SHRINK_S = 600.0
 _SHARE = 10  # the build cache may use 1/10 of the disk
+_REMEMBERED = 1000  # images of tenants, which share them right after the build
 _STEPS = 1000  # number of steps that the cache should have at most after a build
 
 log = logging.getLogger(__name__)
@@ -87,6 +88,11 @@ class Builds:
         self._under_way: set[asyncio.Task[str]] = set()
         self._builder: Builder | None = None
         self._shrunk = 0.0
+        self._of_tenants: deque[tuple[str, str]] = deque(maxlen=_REMEMBERED)  # tenant, image id
+
+    def was_built_by(self, tenant: str, image: str) -> bool:
+        """Whether the image with this id is the result of a recent build of that tenant."""
+        return (tenant, image) in self._of_tenants
 
     async def open(self) -> None:
         """Remove the containers and files that interrupted builds of an earlier daemon left behind.
@@ -132,7 +138,10 @@ class Builds:
         self._under_way.add(building)
         building.add_done_callback(self._under_way.discard)
         try:
-            return await asyncio.shield(building)
+            image = await asyncio.shield(building)
+            if request.tenant is not None:
+                self._of_tenants.append((request.tenant.id, image))
+            return image
         finally:
             _cancel(building)
             await asyncio.wait((building,))

@@ -63,7 +63,8 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
     def mounts(self) -> RunMounts:
         """Return a new, empty list for the mounts of one RUN instruction."""
         directories = self.context.directories
-        namespace = self.built_in.cache_namespace
+        namespace, tenant = self.built_in.cache_namespace, self.request.tenant
+        namespace = namespace if tenant is None else f"{tenant.id}/{namespace}"
         return RunMounts(self.workspace, self.caches, self.request.host, directories, namespace)
 
     async def image(self, name: str, platform: str, output: StageOutput) -> State:
@@ -80,9 +81,11 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
         return self.chosen[name, wanted]
 
     async def _image(self, name: str, wanted: str, output: StageOutput) -> State:
+        tenant = self.request.tenant
+        must_pull = tenant is not None and tenant.needs_registry(name)
         if is_digest(name):  # an id, which no registry knows
             return of_image(self.images, name)
-        if not self.request.pull:
+        if not (self.request.pull or must_pull):
             with contextlib.suppress(NotFound):
                 image = self.images.get(name)
                 own = manifest.Platform(

@@ -7,6 +7,7 @@ every later step again.
 """
 
 import datetime as dt
+import hashlib
 import json
 from collections.abc import Callable, Sequence
 
@@ -30,13 +31,17 @@ class Cache:
         sources: Sequence[State],
         fresh: bool,
         created: dt.datetime | None = None,
+        *,
+        tenant: str = "",
     ) -> None:
         """Prepare the build cache for one build.
 
         `sources`: the images of --cache-from, whose steps can also be reused. `fresh`: reuse
-        nothing. `created`: the time for all steps, if the build uses a fixed time.
+        nothing. `created`: the time for all steps, if the build uses a fixed time. `tenant`:
+        only builds with the same value share results.
         """
-        self._time = f" # {created.isoformat()}" if created is not None else ""
+        self._suffix = f" # {created.isoformat()}" if created is not None else ""
+        self._tenant = tenant
         self._images = images
         self._clock = clock
         self._sources = sources
@@ -78,7 +83,9 @@ class Cache:
         return None
 
     def _key(self, before: State, told: str, depends: Sequence[object] | None) -> str:
-        return image_state.key(before, told + self._time, depends)
+        key = image_state.key(before, told + self._suffix, depends)
+        # Not in `told`, where the text of a Dockerfile could imitate it.
+        return hashlib.sha256(f"{self._tenant} {key}".encode()).hexdigest() if self._tenant else key
 
     async def keep(
         self, before: State, told: str, made: State, depends: Sequence[object] | None = None

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -73,6 +73,17 @@ Ask = Callable[[Collection[str]], AsyncIterator[bytes]]
 Take = Callable[[int], Awaitable[None]]
 
 
+class Tenant(NamedTuple):
+    """A user of the builder who shares no cache with others, and must not reach the host.
+
+    `needs_registry` says whether the node's copy of an image may be somebody else's. It raises
+    ShoalError for an image that the tenant may not use.
+    """
+
+    id: str
+    needs_registry: Callable[[str], bool]
+
+
 class Request(msgspec.Struct, frozen=True, kw_only=True):
     """A request for a build.
 
@@ -107,4 +118,5 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     client: BuildSession = ClientWithLogins()
     take: Take | None = None
     keep: bool = True
+    tenant: Tenant | None = None
     notes: tuple[str, ...] = ()  # lines for the user about parts of the request that are ignored

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from common.errors import Invalid
+from common.errors import Forbidden, Invalid
 from common.printable import printable
 from worker.builder import (
     context_paths,
@@ -255,6 +255,11 @@ class StageBuilder:
     ) -> list[copy_sources.Source]:
         found, proxies = [], self._shared.images.proxies
         for url in filter(is_url, do.sources if do.add else ()):
+            if self._shared.request.tenant is not None:
+                raise Forbidden(
+                    "ADD of a URL needs the role admin, because the daemon downloads from its "
+                    "host's network; download the file in a RUN instruction"
+                )
             directory, name = self._shared.workspace.new(), ""
             if (wanted := repository(url)) is not None:
                 wanted = wanted.with_flags(do.checksum, do.keep_git)

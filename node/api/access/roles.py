@@ -20,7 +20,7 @@ _VIEW = """
     GET /containers/{id}/top, GET /containers/{id}/stats,
     GET /shoal/problems, GET /shoal/history, GET /shoal/watch, GET /shoal/usage,
     GET /shoal/usage-history, GET /shoal/route-traffic, GET /shoal/certificates,
-    GET /shoal/volume-homes, GET /shoal/audit
+    GET /shoal/acme, GET /shoal/volume-homes, GET /shoal/audit
 """
 _DEPLOY = """
     POST /services/create, POST /services/{id}/update, DELETE /services/{id},
@@ -32,7 +32,8 @@ _DEPLOY = """
     POST /services/{id}/exec, POST /shoal/exec/{id}/start, GET /shoal/exec/{id}/stream,
     POST /shoal/exec/{id}/resize, GET /shoal/exec/{id}/json,
     POST /containers/{id}/exec, POST /exec/{id}/start, POST /exec/{id}/resize, GET /exec/{id}/json,
-    POST /auth, GET /distribution/{name:.+}/json
+    POST /auth, GET /distribution/{name:.+}/json,
+    POST /build, POST /session, POST /shoal/images/share
 """
 _ADMIN = """
     POST /containers/create, DELETE /containers/{id}, POST /containers/{id}/start,
@@ -44,7 +45,7 @@ _ADMIN = """
     GET /containers/{id}/export, POST /commit, GET /images/json, POST /images/create,
     POST /images/load, GET /images/get, GET /images/{name:.+}/get, GET /images/{name:.+}/json,
     GET /images/{name:.+}/history, POST /images/{name:.+}/tag, DELETE /images/{name:.+},
-    POST /build, POST /grpc, POST /session, POST /build/cancel, POST /shoal/images/share,
+    POST /grpc, POST /build/cancel,
     POST /networks/{id}/connect, POST /networks/{id}/disconnect, POST /volumes/create,
     PUT /volumes/{name}, DELETE /volumes/{name}, PUT /shoal/volumes/{name}/home,
     DELETE /shoal/volumes/{name}/home, POST /shoal/volumes/{name}/move,
@@ -53,7 +54,7 @@ _ADMIN = """
     GET /shoal/swarm/backup, POST /shoal/swarm/backup-key, POST /shoal/swarm/restore,
     GET /shoal/access, POST /shoal/access, DELETE /shoal/access/{name}, DELETE /nodes/{id},
     POST /nodes/{id}/update, POST /nodes/{id}/rebalance, GET /shoal/nodes/{id}/volumes,
-    POST /shoal/network/probe, POST /shoal/certificates/{host}/renew, GET /shoal/acme,
+    POST /shoal/network/probe, POST /shoal/certificates/{host}/renew,
     POST /shoal/acme/enable, POST /shoal/acme/disable, GET /images/search,
     POST /images/{name:.+}/push, POST /containers/prune, POST /images/prune, POST /volumes/prune,
     POST /networks/prune, POST /build/prune, GET /system/df, GET /metrics,

@@ -2,8 +2,10 @@
 
 from aiohttp import web
 
-from common.docker.image_reference import SHARED_HOST, is_shared, parse
-from common.errors import Invalid, NoLeader, Unavailable
+from common.docker.image_reference import SHARED_HOST, Reference, is_shared, parse
+from common.errors import Hidden, Invalid, NoLeader, Unavailable
+from common.model.access import Caller
+from common.model.caller import acting_as, restricted_caller
 from node.api.cluster.on_leader import catch_up, require_manager
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
@@ -15,6 +17,24 @@ class ShareRoutes:
 
     def routes(self) -> list[Route]:
         return [Route("POST", "/shoal/images/share", self.share, endless=True)]
+
+    def _check_own(self, caller: Caller, given: list[str], name: Reference | None) -> None:
+        """Raise Hidden unless `caller` has built the images, or may use the shared one."""
+        # Imported on first use, because only managers need it.
+        from manager.access.references import References
+
+        with acting_as(None):
+            view = require_manager(self._daemon).store.view()
+        references = References(view, view, caller)
+        if name is None:
+            references.needs_registry(given[0])
+            return
+        references.check_name("shared image", name.path, caller.stacks[0])
+        for image in given:
+            if not self._daemon.builds.was_built_by(caller.tenant, image):
+                raise Hidden(
+                    f"No such image: {image[:80]}; {caller.name} can share its builds only"
+                )
 
     async def share(self, request: web.Request) -> web.StreamResponse:
         """Bring an image to a majority of the managers, and return its shared name.
@@ -37,6 +57,8 @@ class ShareRoutes:
         check_nodes(manager)
         name = parse(f"{SHARED_HOST}/{path}" if path else given[0])
         tag = f":{name.tag}" if name.tag and ":" in (path or given[0].partition("@")[0]) else ""
+        if caller := restricted_caller():
+            self._check_own(caller, given, name if path else None)
         async with images.incoming.keeping_files():
             if path:
                 name = await images.name_shared(given, name)

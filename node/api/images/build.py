@@ -14,10 +14,13 @@ from msgspec.structs import replace
 from common.asyncio_tasks import race
 from common.docker.image_reference import Reference, parse
 from common.errors import Invalid, ShoalError, machine_errors
+from common.model.access import AccessRole
+from common.model.caller import restricted_caller
 from common.model.container import HostConfig
 from common.model.image import RegistryAuth
 from common.model.task import Ulimit
 from node.api.images.buildkit import BuildKit, Report, remote
+from node.api.images.tenants import confined
 from node.api.server import params
 from node.api.server.backend import Backend
 from node.api.server.route import Route
@@ -42,10 +45,15 @@ class BuildRoutes:
     async def build(self, request: web.Request) -> web.StreamResponse:
         """Build an image. The build is cancelled if its client disconnects."""
         wanted = asked(request)
+        caller = restricted_caller()
         if request.query.get("version") == "2":
+            if caller is not None:
+                raise caller.lacks(AccessRole.ADMIN)
             return await _streamed(request, partial(self._kit.build, request, wanted))
         params.refuse(request, "outputs")
         wanted = replace(wanted, remote=remote(request))
+        if caller is not None:
+            wanted = confined(self._daemon, wanted, caller)
         if session := request.query.get("session"):
             given = ClientWithLogins(_credentials(request), await self._kit.client(session))
             wanted = replace(wanted, client=given)

@@ -1,0 +1,39 @@
+"""Limits the builds of callers with the role `deploy`, so that they reach only their stacks."""
+
+from msgspec.structs import replace
+
+from common.errors import Forbidden
+from common.model.access import Caller
+from common.model.caller import acting_as
+from node.api.cluster.on_leader import require_manager
+from node.api.server.backend import Backend
+from worker.builder.request import Request, Tenant
+
+
+def confined(daemon: Backend, wanted: Request, caller: Caller) -> Request:
+    """Return the build with its tenant. Raises Forbidden for what needs the role admin."""
+    host = wanted.host
+    for what, is_asked in {
+        # The tasks of all stacks find their images by these names.
+        "tag images of a node (`build:` in a stack needs no tag)": wanted.names,
+        "let the daemon download a build context": wanted.remote,
+        "choose the network of a build": wanted.allowed
+        or host.network_mode not in ("default", "none"),
+        "set the cgroup, ulimits or security options of a build": host.cgroup_parent
+        or host.ulimits
+        or host.security_opt,
+    }.items():
+        if is_asked:
+            raise Forbidden(f"{caller.name} may not {what}: that needs the role admin")
+    tenant = Tenant(caller.tenant, lambda name: needs_registry(daemon, name, caller))
+    return replace(wanted, tenant=tenant)
+
+
+def needs_registry(daemon: Backend, image: str, caller: Caller) -> bool:
+    """Whether `caller` must get `image` from its registry. Raises Forbidden, Hidden, Invalid."""
+    # Imported on first use, because only managers need it.
+    from manager.access.references import References
+
+    with acting_as(None):
+        view = require_manager(daemon).store.view()
+    return References(view, view, caller).needs_registry(image)
