@@ -5,9 +5,10 @@ from aiohttp import web
 from common.docker.image_reference import SHARED_HOST, Reference, is_shared, parse
 from common.errors import Hidden, Invalid, NoLeader, Unavailable
 from common.model.access import Caller
-from common.model.caller import acting_as, restricted_caller
+from common.model.caller import restricted_caller
 from node.api.cluster.on_leader import catch_up, require_manager
 from node.api.server.backend import Backend
+from node.api.server.own_stacks import references
 from node.api.server.route import Route, json_response
 
 
@@ -20,16 +21,11 @@ class ShareRoutes:
 
     def _check_own(self, caller: Caller, given: list[str], name: Reference | None) -> None:
         """Raise Hidden unless `caller` has built the images, or may use the shared one."""
-        # Imported on first use, because only managers need it.
-        from manager.access.references import References
-
-        with acting_as(None):
-            view = require_manager(self._daemon).store.view()
-        references = References(view, view, caller)
+        allowed = references(self._daemon, caller)
         if name is None:
-            references.needs_registry(given[0])
+            allowed.needs_registry(given[0])
             return
-        references.check_name("shared image", name.path, caller.stacks[0])
+        allowed.check_name("shared image", name.path, caller.stacks[0])
         for image in given:
             if not self._daemon.builds.was_built_by(caller.tenant, image):
                 raise Hidden(

@@ -4,9 +4,8 @@ from msgspec.structs import replace
 
 from common.errors import Forbidden
 from common.model.access import Caller
-from common.model.caller import acting_as
-from node.api.cluster.on_leader import require_manager
 from node.api.server.backend import Backend
+from node.api.server.own_stacks import references
 from worker.builder.request import Request, Tenant
 
 
@@ -25,15 +24,5 @@ def confined(daemon: Backend, wanted: Request, caller: Caller) -> Request:
     }.items():
         if is_asked:
             raise Forbidden(f"{caller.name} may not {what}: that needs the role admin")
-    tenant = Tenant(caller.tenant, lambda name: needs_registry(daemon, name, caller))
+    tenant = Tenant(caller.tenant, lambda name: references(daemon, caller).needs_registry(name))
     return replace(wanted, tenant=tenant)
-
-
-def needs_registry(daemon: Backend, image: str, caller: Caller) -> bool:
-    """Whether `caller` must get `image` from its registry. Raises Forbidden, Hidden, Invalid."""
-    # Imported on first use, because only managers need it.
-    from manager.access.references import References
-
-    with acting_as(None):
-        view = require_manager(daemon).store.view()
-    return References(view, view, caller).needs_registry(image)

@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING
 
 from common.errors import Hidden, NotManager
+from common.model.access import Caller
 from common.model.caller import acting_as, restricted_caller
 from common.model.task import Task
 from node.api.server.backend import Backend
@@ -10,6 +11,7 @@ from worker.engine.model.container import Container
 from worker.engine.model.rebuild_record import TASK_LABEL
 
 if TYPE_CHECKING:
+    from manager.access.references import References
     from manager.store.view import View
 
 
@@ -33,9 +35,21 @@ def check_exec(daemon: Backend, task: Task | None, *, privileged: bool = False) 
         raise Hidden("No such exec instance or task")
     if privileged:
         raise ownership.refusal(caller, "run a privileged command")
+    judge.check_exec(_whole_view(daemon), task, caller)
+
+
+def references(daemon: Backend, caller: Caller) -> "References":
+    """Return what checks the names and images that `caller` may use now."""
+    # Imported on first use, because only managers need it.
+    from manager.access.references import References
+
+    view = _whole_view(daemon)
+    return References(view, view, caller)
+
+
+def _whole_view(daemon: Backend) -> "View":
     with acting_as(None):
-        view = _view(daemon)
-    judge.check_exec(view, task, caller)
+        return _view(daemon)
 
 
 def _view(daemon: Backend) -> "View":
