@@ -14,6 +14,7 @@ BOX = "box:1"
 REGISTRY = "127.0.0.1:5000"  # on the loopback of the lab machine
 PULLED = f"{REGISTRY}/pulled:1"
 DATA = "".join(hashlib.sha256(bytes([n])).hexdigest() + "\n" for n in range(200))
+LOGGED = "the container's output is in its log"
 _SERVE = "trap exit TERM; echo kept >/kept; seq 300; sleep 9999 & wait"
 _LINES = "".join(f"{n}\n" for n in range(1, 301))
 _DOCKERFILE = f"FROM {BOX}\nCOPY data /data\nRUN cp /data /copy && rm /data\n"
@@ -80,9 +81,11 @@ def _works(api: Api) -> bool:
     script = "cat /kept; grep -c /etc/v /proc/mounts; ping -c 1 old >/dev/null && echo reached"
     if _state(api) != "running":
         return False
-    wait_until(lambda: _has_logged(api), "the container's output is in its log", 10, 0.01)
-    if (said := execute(api, "c", script)).split() != ["kept", "1", "reached"]:
-        raise LabError(f"`{script}` says {said!r}")
+    try:
+        wait_until(lambda: _has_logged(api), LOGGED, 10, 0.01)
+    finally:  # this error comes first, because some faults may lose output
+        if (said := execute(api, "c", script)).split() != ["kept", "1", "reached"]:
+            raise LabError(f"`{script}` says {said!r}")
     return True
 
 

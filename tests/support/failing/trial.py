@@ -170,6 +170,9 @@ class Bench:
             problems.append("the daemon has ended")
             self._restart()
         problems += self._finish(operation, request, error)
+        if case.fault == "kill" and case.call.startswith("shim"):
+            # The manual allows this loss, because a lab's run directory is on a disk.
+            problems = [line for line in problems if operations.LOGGED not in line]
         for path, size in logged.items():
             with path.open(errors="replace") as log:
                 log.seek(size)
