@@ -377,8 +377,9 @@ def user_mount(point: MountPoint, nodev: bool = False) -> dict[str, Any]:
         # Of two opposites, keep the later one. The built-in runtime would keep the stricter one.
         last = {
             "ro" if option == "rw" else option.removeprefix("no").partition("=")[0]: option
-            for option in ("nosuid", "nodev", "noexec", *point.options)
+            for option in ("nosuid", "nodev", *point.options)
         }
+        last.setdefault("exec", "noexec")
         return _mount(point.destination, "tmpfs", list(last.values()))
     options = ["rbind" if point.recursive else "bind", point.propagation or "rprivate"]
     options += ["ro"] * point.read_only + ["nodev"] * nodev
