@@ -118,6 +118,13 @@ INTENDED = (
     Intended("`--link`", "--link", r"Links: Docker: \['c\d:al'\]; Shoal: \['ID:al'\]"),
     Intended("capabilities in `shoal service`", r"^shoal (?s:.*--cap-.*--cap-)",
              r"ContainerSpec.Capability(Add|Drop): "),
+    Intended("`shoal service update`", r"^shoal (?s:.*)--group(-add)? (\w+) (?s:.*)--group-add \2 ",
+             r"ContainerSpec.Groups: "),
+    Intended("`shoal service update`", r"^shoal (?s:.*)--(secret|config)-add",
+             "update.*error: Docker: .*conflicting target.*; Shoal: None"),
+    Intended("what could never start", "--privileged", _REFUSED + "Devices: /dev/absent"),
+    Intended("`--ulimit nofile=100:200`", "nofile=100:200",
+             r"TASK: limits: Docker: (.*)files 200 200(.*); Shoal: \1files 100 200\2$"),
 )  # fmt: skip
 
 # Scripts and SDKs look for these words in errors. Where Docker has them, Shoal must have them.
