@@ -20,10 +20,11 @@ _TASK = """container_spec resources restart_policy placement force_update runtim
     log_driver"""
 _CONTAINER = """image labels command args hostname env dir user groups privileges init tty
     open_stdin read_only mounts stop_signal stop_grace_period healthcheck hosts dns_config secrets
-    configs isolation sysctls capability_drop ulimits oom_score_adj"""
+    configs isolation sysctls capability_drop ulimits oom_score_adj api_socket"""
 _MOUNT = "type source target read_only consistency volume_options tmpfs_options"
-_PORT = "name protocol target_port published_port publish_mode"
-_NETWORK = "name labels driver scope internal attachable enable_ipv6 ipam options check_duplicate"
+_PORT = "name protocol target_port published_port publish_mode host_ip"
+_NETWORK = """name labels driver scope internal attachable enable_ipv4 enable_ipv6 ipam options
+    check_duplicate"""
 _NETWORK_OPTIONS = {ENCRYPTED, "com.docker.network.driver.mtu"}
 _LABELS = {
     labels.DEPENDS_ON, labels.LOSS_GRACE, labels.AUTOSCALE, labels.AUTOSCALE_CPU,
@@ -35,6 +36,7 @@ _LABELS = {
 }  # fmt: skip
 # The other drivers make the daemon connect to an address or socket of its host.
 _LOG_DRIVERS = ("", "json-file", "local", "none")
+_LOG_OPTIONS = ("max-size", "max-file", "compress", "mode", "max-buffer-size", "tag")
 # A published port gets the connections that were meant for SSH, for DNS or for the daemon.
 _HOST_PORTS = {22, 53, 2375, 2376, 2377, 4789, 4790}
 _PRIORITIES = ("rtprio", "rttime", "nice")  # ulimits that let a process starve its host
@@ -59,8 +61,9 @@ def _beyond_task(spec: TaskSpec, stack: str) -> Iterator[str]:
         yield f"the runtime {spec.runtime[:80]}"
     if spec.log_driver is not None and spec.log_driver.name not in _LOG_DRIVERS:
         yield f"the log driver {spec.log_driver.name[:80]}"
-    if spec.log_driver is not None and not spec.log_driver.name and spec.log_driver.options:
-        yield "options for the node's log driver"
+    for name in spec.log_driver.options if spec.log_driver and not spec.log_driver.name else ():
+        if name not in _LOG_OPTIONS:  # the node's default driver may be one of the others
+            yield f"the log option {name[:80]} without a driver"
     for wish in spec.networks:
         yield from _fields(wish, "target aliases")
     if spec.container_spec is not None:

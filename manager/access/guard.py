@@ -4,14 +4,14 @@ import re
 
 from common.errors import ShoalError
 from common.model.access import Caller
-from common.model.service import Service
 from manager.access.judge import judge
 from manager.access.ownership import stack_of
 from manager.access.scope import ScopedView
 from manager.audit.changes import record_changes
+from manager.specs.stacks import KINDS
 from manager.store.view import Tx, View
 
-_NAMED = re.compile(r"\b(service|stack) ('?)([A-Za-z0-9][\w.-]*\w|\w)\2")
+_NAMED = re.compile(r"(?:\b(service|stack|network|secret|config)s?:? )?(\w(?:[\w.-]*\w)?)")
 
 
 class AccessGuard:
@@ -26,16 +26,21 @@ class AccessGuard:
         record_changes(tx, caller)
 
     def censor(self, before: View, error: ShoalError, caller: Caller) -> None:
-        """Remove the names of other stacks and their services from the error of a transaction."""
+        """Remove the names of other stacks and their objects from the error of a transaction."""
         if caller.is_admin or not error.args:
             return
-        hidden = set()
-        for service in before.all(Service):
-            if not caller.has_stack(stack := stack_of(before, service)):
-                hidden |= {("service", service.spec.name), ("stack", stack)}
+        scoped, hidden = ScopedView(before, caller), set()
+        for kind in KINDS:
+            for part in before.all(kind):
+                if scoped.shown(part) is None:
+                    hidden |= {part.spec.name, stack_of(before, part)}
 
         def shown(found: re.Match[str]) -> str:
-            return f"another {found[1]}" if (found[1], found[3]) in hidden else found[0]
+            kind, name = found.groups()
+            # A name without an underscore or its kind may be an ordinary word.
+            if name not in hidden or not (kind or "_" in name):
+                return found[0]
+            return f"another {kind}" if kind else "(hidden)"
 
         text = re.sub(r"; did you mean \S+\?", "", str(error.args[0]))
         error.args = (_NAMED.sub(shown, text), *error.args[1:])

@@ -11,7 +11,7 @@ from common.errors import Forbidden, Hidden
 from common.model import routes
 from common.model.access import AccessRole, Caller, UnprovenImages
 from common.model.base import Object
-from common.model.extension_labels import BACKUP_OF, STACK
+from common.model.extension_labels import BACKUP_BEFORE, BACKUP_OF, STACK
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
@@ -39,6 +39,8 @@ def judge(before: View, after: View, events: Iterable[Event], caller: Caller) ->
                 _check_owner(view, object, caller, is_new=view is after)
         if new is not None:
             _check_content(references, old, new, caller)
+        if isinstance(old, Service) and isinstance(new, Service):
+            _check_succession(references, after, old, new, caller)
     if references.claims:
         raise UnprovenImages(caller, references.claims)
 
@@ -103,8 +105,36 @@ def _check_content(references: References, old: Object | None, new: Object, call
     elif isinstance(new, Network):
         for found in allow_list.beyond_network(new.spec) if old is None else ():
             raise refusal(caller, f"use {found} in network {name}")
-    elif isinstance(new, Secret) and old is None and new.spec.kept_by:
+    elif isinstance(new, Secret) and new.spec.kept_by and new.spec != getattr(old, "spec", None):
+        # Also for new labels, by which a driver may choose what it returns.
         raise refusal(caller, f"use a driver for secret {name}")
+
+
+def _check_succession(
+    references: References, view: View, old: Service, new: Service, caller: Caller
+) -> None:
+    """Raise Forbidden if the change of a service gives `caller` what its earlier specs have."""
+    name = new.spec.name
+    if new.pending_delete:
+        # With this job gone, the label shoal.backup.by of others may mean another one.
+        for other in view.all(Service) if new.spec.mode.is_job else ():
+            if not other.pending_delete and caller.has_stack(stack_of(view, other)):
+                references.check_backup_job(other, without=name)
+    if _runs_the_same(old.spec, new.spec):
+        return
+    # Earlier tasks run beside the new ones, and a failed update brings the earlier spec back.
+    tasks = view.find(Task, service_id=new.id)
+    live = {id(task.spec): task.spec for task in tasks if not task.status.state.has_ended}
+    running = [replace(old.spec, task_template=spec) for spec in live.values()]
+    try:
+        for spec in (old.spec, new.previous_spec or old.spec, *running):
+            for found in allow_list.beyond_service(spec):
+                raise refusal(caller, f"use {found}")
+            references.check_socket(spec)
+        for spec in running if BACKUP_BEFORE in new.spec.labels else ():  # it is an exec
+            references.check_service(replace(new, spec=spec))
+    except (Forbidden, Hidden) as error:
+        raise Forbidden(f"service {name} has rights from an admin, and {error}") from None
 
 
 def _check_service(references: References, service: Service, caller: Caller) -> None:

@@ -16,12 +16,13 @@ from common.model.mounts import Mount
 from common.model.network import ON_EVERY_NODE, Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
-from common.model.service import Service
+from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec
 from common.model.volume import ClusterVolume
 from manager.access.ownership import may_use, refusal, stack_of
 from manager.specs import api_socket, extensions, pull_credentials, stacks
 from manager.specs.backup_names import backup_name, restore_name
+from manager.specs.backup_template import template_of
 from manager.specs.local_volumes import volume_mounts
 from manager.store.view import View
 
@@ -87,7 +88,8 @@ class References:
             and container.image not in self._caller.proven_images
         ):
             self.claims.append(ImageClaim(container.image, pull_credentials.found(service, task)))
-        self._check_socket(service)
+        self.check_socket(service.spec)
+        self.check_backup_job(service)
         self._check_not_backup_of_others(service)
 
     def _named(
@@ -116,16 +118,27 @@ class References:
         others: list[tuple[type[Object], str]] = [(Secret, wishes.cert)]
         others += [(Service, one.name) for one in near]
         others += [(Service, one.name) for one in wishes.depends_on]
-        others += [(Service, wishes.backup.by)] if wishes.backup else []
         for kind, name in (one for one in others if one[1]):
             named = [
                 o for each in extensions.candidates(spec, name) for o in view.find(kind, name=each)
             ]
             if named:
                 yield kind.__name__.lower(), name, named[0]
-            elif wishes.backup and name == wishes.backup.by:
-                # A job of that name may come later, with credentials for the backups of others.
-                yield "service", name, None
+
+    def check_backup_job(self, service: Service, *, without: str = "") -> None:
+        """Raise Hidden unless `service` may run the job that its label shoal.backup.by means.
+
+        `without`: check only if the label has meant this job until now.
+        """
+        by, stack = service.spec.labels.get(BACKUP_BY, "").strip(), stack_of(self._after, service)
+        if not by or (without and without.lower() not in extensions.candidates(service.spec, by)):
+            return
+        job = template_of(self._after, service)
+        if job is None or not may_use(self._after, self._caller, job, stack):
+            raise Hidden(
+                f"job {by} for the backups of {service.spec.name} not found; keep it in the stack, "
+                f"or give one outside of it the label {OPEN_TO}={stack}"
+            )
 
     def _check_volume(self, mount: Mount, stack: str) -> None:
         """A volume belongs to the stack in its label, which it gets from its first service."""
@@ -168,8 +181,10 @@ class References:
             owners.discard("")  # an admin has given the stack a volume without a label
         if not all(map(caller.has_stack, owners)) or (not owners and is_mounted_by(self._foreign)):
             raise refusal(caller, f"use volume {name}, which is not one of stack {stack}")
-        if not is_used and (is_template or not owners):
-            self.check_name("volume", start, stack)
+        # Until it exists on a node, a volume is only a name, which others could use later.
+        is_new = not is_used and (is_template or not owners)
+        if is_new and not caller.has_stack("") and not ("_" in start and self._is_own_name(start)):
+            raise refusal(caller, f"create the volume {name}", f"begin its name with {stack}_")
 
     def needs_registry(self, image: str) -> bool:
         """Whether the caller may use `image` only if its registry allows that.
@@ -191,18 +206,19 @@ class References:
         logins = (login for one in self._foreign for login in one.credentials)
         return any(login.repository == name.repository for login in logins)
 
-    def _check_socket(self, service: Service) -> None:
-        caller, given = self._caller, api_socket.granted(service.spec)
+    def check_socket(self, spec: ServiceSpec) -> None:
+        """Raise Forbidden if the label shoal.api grants more than the caller has."""
+        caller, given = self._caller, api_socket.granted(spec)
         if given is None:
             return
         if not caller.role.includes(given.role):
-            raise refusal(caller, f"give service {service.spec.name} the role {given.role.value}")
+            raise refusal(caller, f"give service {spec.name} the role {given.role.value}")
         for stack in given.stacks:
             if not caller.has_stack(stack):
                 which = "all stacks" if stack == ALL_STACKS else f"stack {stack}"
                 raise refusal(
                     caller,
-                    f"give service {service.spec.name} a role for {which}",
+                    f"give service {spec.name} a role for {which}",
                     f"set the label shoal.api.stacks={','.join(caller.stacks)}",
                 )
 

@@ -21,6 +21,7 @@ from manager.api.services import put_changed, put_new
 from manager.control.chunked import for_each_in_chunks
 from manager.specs import extensions, homes, local_volumes
 from manager.specs.backup_names import backup_name
+from manager.specs.backup_template import template_of
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.volume_backups.backup_spec import backup_job, volumes_of
@@ -146,17 +147,6 @@ class BackupJobs:
             task = replace(spec.task_template, force_update=forced)
             job = put_changed(tx, job, replace(spec, task_template=task), now)
         tx.put(replace(job, credentials=template.credentials))
-
-
-def template_of(view: View, service: Service) -> Service | None:
-    """Return the job that is the template for backups of `service`, or None."""
-    found = extensions.parse_stored(service.spec).backup
-    if found is not None:
-        for name in extensions.candidates(service.spec, found.by):
-            for template in view.find(Service, name=name):
-                if template.spec.mode.is_job and not template.pending_delete:
-                    return template
-    return None
 
 
 def job_of(view: View, service: str, name: str) -> Service | None:

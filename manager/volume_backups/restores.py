@@ -25,10 +25,11 @@ from manager.local_volumes.move_plan import COPYING
 from manager.local_volumes.volume_moves import Prepared, Progress, VolumeMoves, stack_notes
 from manager.specs import homes, local_volumes
 from manager.specs.backup_names import restore_name
+from manager.specs.backup_template import template_of
 from manager.specs.homes import name_of
 from manager.specs.node_release import LOCAL_VOLUMES, VOLUME_HOMES, check_managers, check_release
 from manager.store.store import Store, Tx, View
-from manager.volume_backups.backup_jobs import job_of, template_of
+from manager.volume_backups.backup_jobs import job_of
 from manager.volume_backups.backup_spec import restore_job, volumes_of
 
 

@@ -67,6 +67,7 @@ LABELS = {
     "shoal.privileged": "on",
     "shoal.api": "deploy",
     "shoal.api.stacks": "shop,blog",
+    "shoal.open_to": "shop,blog",
     "shoal.publish.at": "10.0.0.0/8",
     "shoal.backup": "30 3 * * *",
     "shoal.backup.by": "restic",

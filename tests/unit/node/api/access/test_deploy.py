@@ -42,7 +42,12 @@ ESCAPES = [
     (volume("rival_data"), "not one of stack shop"),
     (volume("shop_lent"), "not one of stack shop"),
     (volume("shop_loose"), "not one of stack shop"),
-    (volume("later_data"), "looks like one of another stack"),
+    (volume("later_data"), "begin its name with shop_"),
+    (volume("pgdata"), "begin its name with shop_"),
+    ({"labels": {"shoal.api": "admin"}}, "the role admin"),
+    ({"labels": {"shoal.api": "discover"}}, "a role for all stacks"),
+    ({"labels": {"shoal.api": "view", "shoal.api.stacks": "rival"}}, "a role for stack rival"),
+    ({"task": {"LogDriver": {"Options": {"syslog-address": "unix:///x"}}}}, "syslog-address"),
     (volume("shop_x", Labels={STACK: "rival"}), "for stack rival"),
     (volume('{{"rival"}}_data'), "begin its name with shop_"),
     (volume('shop_{{"host"}}'), "has a driver or options"),
@@ -69,7 +74,8 @@ ESCAPES = [
 ]
 HARMLESS = [
     volume("shop_data"), volume("shop_fresh"), volume("shop_db-{{.Task.Slot}}"), volume(""),
-    volume("plain"), on("shop_net"), secret("shop_key"), {"Env": ["A=b"], "User": "0"},
+    {"labels": {"shoal.api": "deploy"}}, {"task": {"LogDriver": {"Options": {"max-size": "1m"}}}},
+    on("shop_net"), secret("shop_key"), {"Env": ["A=b"], "User": "0"},
     {"Mounts": [{"Type": "tmpfs", "Target": "/tmp"}]}, {"Sysctls": {"net.core.somaxconn": "1024"}},
     {"Privileges": {"CredentialSpec": None, "SELinuxContext": None, "NoNewPrivileges": False}},
     {"labels": {"shoal.depends_on": "web"}}, {"CapabilityDrop": ["ALL"]},
@@ -130,7 +136,7 @@ async def test_no_accepted_spec_gives_a_container_anything_of_the_host_or_of_oth
             for mount in host.mounts or ():
                 assert mount.type in ("volume", "tmpfs"), chosen
                 if mount.source:
-                    assert mount.source in ("shop_data", "shop_fresh", "shop_db-1", "plain")
+                    assert mount.source in ("shop_data", "shop_fresh", "shop_db-1")
                     assert mount.volume_options.labels[STACK] == "shop"
                     assert mount.volume_options.driver_config is None
     assert accepted > 10
@@ -161,7 +167,8 @@ async def test_an_admins_service_in_the_stack_can_be_scaled_but_not_taken_over(a
     version = {"Name": "shop_key", "Labels": {STACK: "shop"}, "Data": encoded("new")}
     assert (await api.call("deploy", "POST", "/secrets/shop_key/versions", version))[0] == 403
     assert (await api.update("deploy", "shop_agent", scale))[0] == 200
-    assert (await api.update("deploy", "shop_agent", unbind))[0] == 200
+    assert (await api.update("deploy", "shop_agent", unbind))[0] == 403
+    assert (await api.update("admin", "shop_agent", unbind))[0] == 200
     assert (await api.update("deploy", "shop_agent", len, "&rollback=previous"))[0] == 403
 
 
@@ -228,6 +235,33 @@ async def test_the_job_that_backs_up_another_stack_cannot_be_changed(api):
     assert (status, "backs up another stack" in text) == (403, True)
 
 
+async def test_a_job_of_the_stack_cannot_stand_in_for_a_foreign_one(api):
+    def job(name, stack):
+        return service(name, stack) | {"Mode": {"ReplicatedJob": {}}}
+
+    def back_up(spec):
+        spec["Labels"].update({"shoal.backup": "0 3 * * *", "shoal.backup.by": "restic"})
+
+    await api.admin("POST", "/services/create", job("restic", "rival"))
+    assert (await api.deploy(service("shop_restic")))[0] == 201  # no job, so the label skips it
+    assert (await api.update("deploy", "shop_web", back_up))[0] == 404
+    await api.admin("DELETE", "/services/shop_restic")
+    assert (await api.deploy(job("shop_restic", "shop")))[0] == 201
+    assert (await api.update("deploy", "shop_web", back_up))[0] == 200
+    assert (await api.call("deploy", "DELETE", "/services/shop_restic"))[0] == 404
+    assert (await api.call("deploy", "DELETE", "/shoal/stacks/shop"))[0] == 200
+
+
+async def test_a_secret_with_a_driver_keeps_its_labels(api):
+    spec = {"Name": "shop_vault", "Labels": {STACK: "shop"}, "Driver": {"Name": "vault"}}
+    assert (await api.call("deploy", "POST", "/secrets/create", spec))[0] == 403
+    await api.admin("POST", "/secrets/create", spec)
+    version = (await api.admin("GET", "/secrets/shop_vault"))["Version"]["Index"]
+    spec["Labels"]["path"] = "root"
+    path = f"/secrets/shop_vault/update?version={version}"
+    assert (await api.call("deploy", "POST", path, spec))[0] == 403
+
+
 async def test_errors_name_no_service_of_another_stack(api):
     port = {"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}}
     await api.admin("POST", "/services/create", service("rival_x", "rival") | port)
@@ -235,3 +269,8 @@ async def test_errors_name_no_service_of_another_stack(api):
         status, text = await api.deploy(spec)
         assert status >= 400
         assert "rival" not in text
+    subnet = {"Driver": "overlay", "IPAM": {"Config": [{"Subnet": "10.9.0.0/24"}]}}
+    await api.admin("POST", "/networks/create", subnet | {"Name": "rival_b"})
+    own = subnet | {"Name": "shop_b", "Labels": {STACK: "shop"}}
+    status, text = await api.call("deploy", "POST", "/networks/create", own)
+    assert (status >= 400, "rival" in text) == (True, False)
