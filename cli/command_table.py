@@ -35,6 +35,7 @@ COMMANDS = {
         "completion:completion",
         "Print a script that completes commands in your shell.",
     ),
+    "migrate": ("migrate:migrate", "Move stacks from Docker to Shoal, and back."),
     "check": ("check:check", "Check whether Shoal can run on this machine."),
     "uninstall": ("uninstall:uninstall", "Delete all data of Shoal on this machine."),
 }

@@ -25,6 +25,7 @@ PRIVILEGED = "shoal.privileged"
 API = "shoal.api"
 API_STACKS = "shoal.api.stacks"
 PUBLISH_AT = "shoal.publish.at"
+PUBLISH_OVER = "shoal.publish.over"
 ROUTE = "shoal.route"
 ROUTE_CERT = "shoal.route.cert"
 ROUTE_TRUSTED = "shoal.route.trusted"  # on the proxy's service: who may send X-Forwarded-For

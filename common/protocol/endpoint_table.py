@@ -93,13 +93,15 @@ class PublishedPort(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A port that a service publishes on all nodes.
 
     The port is open only at those addresses of a node that are in the ranges `at`. UNSET means all
-    addresses.
+    addresses. With `over`, the port is shared with another program, which gets the requests only
+    while the service has no active task.
     """
 
     protocol: str  # tcp or udp
     published: int
     target: int
     at: tuple[str, ...] | UnsetType = UNSET
+    over: bool | UnsetType = UNSET
 
 
 class ServiceEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="service"):

@@ -46,7 +46,7 @@ from manager.routes import proxy_service
 from manager.specs import api_socket, defaults, extensions, pull_credentials, revisions
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.lookup import check_version, find_network, resolve
-from manager.specs.node_release import ACCESS, BACKUPS, TIMES, check_managers
+from manager.specs.node_release import ACCESS, BACKUPS, SHARED_PORTS, TIMES, check_managers
 from manager.specs.swarm_reading import as_swarm_reads
 from manager.store.store import Store, Tx, View
 
@@ -430,6 +430,8 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     if extensions.has_newer_times(spec.labels):
         check_managers(view, TIMES, "time zones, and durations such as 2d,")
     api_socket.check_releases(view, spec, view.get(Service, service_id))
+    if extension_labels.PUBLISH_OVER in spec.labels:
+        check_managers(view, SHARED_PORTS, "ports that are shared with other programs")
     spec = secret_versions.resolved(view, spec, service_id)
     wanted = spec.task_template.networks or spec.networks
     validate.networks(wanted)

@@ -216,10 +216,14 @@ def shares_image(task: Task, other: Task) -> bool:
 
 def ingress_ports(service: Service) -> tuple[PublishedPort, ...]:
     """Return the ports that `service` publishes in ingress mode."""
-    at = extensions.parse_stored(service.spec).publish_at or UNSET
+    wishes = extensions.parse_stored(service.spec)
     return tuple(
         PublishedPort(
-            protocol=port.protocol, published=port.published_port, target=port.target_port, at=at
+            protocol=port.protocol,
+            published=port.published_port,
+            target=port.target_port,
+            at=wishes.publish_at or UNSET,
+            over=wishes.publish_over or UNSET,
         )
         for port in service.endpoint.ports
         if port.publish_mode == "ingress" and port.published_port

@@ -116,6 +116,7 @@ class ServiceExtensions:
     - `rebalance`: whether running tasks may be moved; None means the default
     - `loss_grace`: how long a node may be down before its tasks are replaced
     - `publish_at`: the node addresses at which published ports answer; if empty, all addresses
+    - `publish_over`: whether published ports also answer if another program has them
     - `before_backup`: a command to run in the service's containers before a backup
     - `restore`: a command for the job that restores a backup
     - `backup_of`: the service that a job backs up or restores, if the cluster created the job
@@ -139,6 +140,7 @@ class ServiceExtensions:
     depends_on: tuple[Dependency, ...] = ()
     loss_grace: dt.timedelta = dt.timedelta()
     publish_at: tuple[str, ...] = ()
+    publish_over: bool = False
     backup: Backup | None = None
     before_backup: str = ""
     restore: str = ""
@@ -507,6 +509,7 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.API: ("api", text),
     extension_labels.API_STACKS: ("api", text),
     extension_labels.PUBLISH_AT: ("publish_at", ranges),
+    extension_labels.PUBLISH_OVER: ("publish_over", switch),
     extension_labels.BACKUP: ("backup_cron", schedule),
     extension_labels.BACKUP_BY: ("backup_by", text),
     extension_labels.BACKUP_BEFORE: ("before_backup", text),

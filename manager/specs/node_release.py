@@ -14,6 +14,7 @@ ROUTES = "0.3.0"  # first release that knows the labels shoal.route…, and runs
 VOLUME_HOMES = "0.3.0"  # first release that stores homes of volumes, and knows shoal.volumes
 ACCESS = "0.3.0"  # first release that knows roles, and the label shoal.open_to
 API_SOCKETS = "0.3.0"  # first release that knows the labels shoal.api…
+SHARED_PORTS = "0.3.0"  # first release that knows the label shoal.publish.over
 SHARED_IMAGES = "0.3.0"  # first release that gets images named shoal.invalid/… from other nodes
 
 

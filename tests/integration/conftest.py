@@ -41,6 +41,7 @@ LONG = (
     "test_guides.py",
     "test_stack_builds.py",
     "test_certificates.py",
+    "test_migrate.py",
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
 SHORT = ("test_engine_", "test_oci_")

@@ -69,6 +69,7 @@ LABELS = {
     "shoal.api.stacks": "shop,blog",
     "shoal.open_to": "shop,blog",
     "shoal.publish.at": "10.0.0.0/8",
+    "shoal.publish.over": "on",
     "shoal.backup": "30 3 * * *",
     "shoal.backup.by": "restic",
     "shoal.backup.before": "pg_dump -f /data/dump",

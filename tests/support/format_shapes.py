@@ -147,6 +147,8 @@ class _Structs:
     def _field(self, field: inspect.Field) -> Json:
         default = _default(field)
         found = {"type": self._type(field.type)}
+        if default is NODEFAULT and not field.required:  # this is how msgspec shows UNSET
+            return found | {"optional": True}
         return found if default is NODEFAULT else found | {"default": plain(default)}
 
 
@@ -314,7 +316,7 @@ class _Comparison:
         for name, field in new["fields"].items():
             if name in old["fields"]:
                 continue
-            if "default" not in field:
+            if "default" not in field and "optional" not in field:
                 yield _at((*path, name), "the new field has no default")
             elif old.get("closed") and not is_settings:
                 yield _at((*path, name), "the field is new, and the release refuses unknown fields")

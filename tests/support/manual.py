@@ -4,9 +4,11 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-# test_first_day.py types the commands of first-day.md, on machines with sshd.
+# test_first_day.py types the commands of first-day.md, on machines with sshd, and test_migrate.py
+# those of from-docker.md, on machines with dockerd.
+_ELSEWHERE = ("first-day", "from-docker")
 GUIDES = {path.stem: path for path in sorted(ROOT.glob("docs/guides/*.md"))}
-PAGES = {"README": ROOT / "README.md"} | {n: p for n, p in GUIDES.items() if n != "first-day"}
+PAGES = {"README": ROOT / "README.md"} | {n: p for n, p in GUIDES.items() if n not in _ELSEWHERE}
 REGISTRY = "localhost:5001"
 
 # Lab machines share this computer's files, so nothing else is ever typed.

@@ -343,6 +343,11 @@ class Table:
             if port.at
         }
 
+    def shared(self) -> set[tuple[str, int]]:
+        """Return the published ports that answer even if another program has them."""
+        ports = (port for service in self._narrow.values() for port in service.ports)
+        return {(port.protocol, port.published) for port in ports if port.over}
+
     def named(self, network_id: str, name: str) -> list[NetworkItem]:
         """Return the services and endpoints that have the DNS name `name` on the network.
 
@@ -370,7 +375,8 @@ def _discard(index: dict, outer: object, inner: str) -> None:  # type: ignore[ty
 
 
 def _is_narrow(service: ServiceEntry) -> bool:
-    return any(port.at for port in service.ports)
+    """Whether a port of `service` does not answer at all addresses, or not at all times."""
+    return any(port.at or port.over for port in service.ports)
 
 
 def _names(item: NetworkItem) -> Iterator[tuple[str, str]]:

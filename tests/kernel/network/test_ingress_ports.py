@@ -263,6 +263,26 @@ async def test_a_port_that_a_program_uses_on_one_node_answers_on_others(
     assert (await ask(client, first.address, 8080)).keys() == {"web.10"}
 
 
+async def test_a_shared_port_goes_to_the_other_program_while_no_task_is_active(
+    make_lab: MakeLab,
+) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    (node,) = lab.nodes
+    web = await published(lab, 1)
+    shared = tuple(msgspec.structs.replace(port, over=True) for port in PORTS)
+    await lab.put(msgspec.structs.replace(web.entry, ports=shared))
+    outside = msgspec.structs.replace(web.replicas[0].sandbox, netns=f"/run/netns/{node.netns}")
+    await lab.serve(outside, "process", 8080)
+    for is_active, name in ((True, "web.10"), (False, "process"), (True, "web.10")):
+        await lab.put(msgspec.structs.replace(web.replicas[0].backend, active=is_active))
+        for _ in range(2):
+            assert (await ask(f"{lab.prefix}-client", node.address, 8080)).keys() == {name}
+            assert await node.networks.audit() == []
+            assert node.networks.warnings == ()
+            await lab.restart(node)
+
+
 async def test_a_host_port_can_be_random_or_limited_to_one_address(make_lab: MakeLab) -> None:
     lab = await make_lab(1)
     (node,) = lab.nodes

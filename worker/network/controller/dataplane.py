@@ -139,7 +139,7 @@ class DataPlane:
         self._table6 = NatTable(channel=self._filter, names=names6, flows=self.flows)
         self.sandboxes.open(Isolator(self._bridge), self._table, self._table6)
         self._published = PortPublisher(self._ports, self._table)
-        published6 = PortPublisher(self._ports, self._table6, "::")
+        published6 = self._published6 = PortPublisher(self._ports, self._table6, "::")
         self._entry6 = IngressIPv6(
             home=self._home,
             names=self._names,
@@ -512,7 +512,8 @@ class DataPlane:
         self.flows.add(Stale(gone=gone | self._entry6.addresses_of(gone)))
 
     def _narrow(self, table: Table) -> None:
-        """Make published ports answer only at the addresses that their services allow."""
+        """Make published ports answer only where and when their services allow it."""
+        self._published.shared = self._published6.shared = table.shared()
         ports = table.narrow()
         for family in (self._table, self._table6):
             family.narrow(ports)

@@ -45,6 +45,7 @@ _EVERYWHERE: Narrow = {}
 
 _REPLY = b"\x01"
 _MARK_BASE = 0x10000
+_BEFORE_IPTABLES = 1  # the first chain that redirects a connection wins; Docker may have the port
 _PORT_KEY = ((nft.PROTOCOL, 1), (nft.SERVICE, 2))
 _LOOPBACK = {False: ip_network("127.0.0.0/8"), True: ip_network("::1/128")}
 
@@ -125,10 +126,10 @@ def ruleset(
         *guards.wrong_addresses(names, subnets),
         *(guards.overlay_port(names, vxlan, sources) if vxlan else ()),
         *_steer(names),
-        nft.add_base_chain(table, "pre", "nat", nft.PREROUTING, nft.DSTNAT),
+        nft.add_base_chain(table, "pre", "nat", nft.PREROUTING, nft.DSTNAT - _BEFORE_IPTABLES),
         *_pass_by(names, "pre", narrow),
         *_enter(names, "pre"),
-        nft.add_base_chain(table, "out", "nat", nft.OUTPUT, nft.OUTNAT),
+        nft.add_base_chain(table, "out", "nat", nft.OUTPUT, nft.OUTNAT - _BEFORE_IPTABLES),
         *_pass_by(names, "out", narrow),
         *_enter(names, "out"),
         nft.add_base_chain(table, "inp", "filter", nft.INPUT, nft.FILTER),

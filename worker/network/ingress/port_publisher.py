@@ -2,6 +2,10 @@
 
 A port stays with the program or container that already uses it on this node. The other nodes still
 answer requests to the port.
+
+A *shared* port (label shoal.publish.over) is redirected whoever has it, but only while its service
+has active tasks. It is not reserved, so that the other program can open it again. In this way, a
+port passes from Docker to Shoal and back without a gap.
 """
 
 from collections.abc import Iterable, Mapping
@@ -27,6 +31,7 @@ class PortPublisher:
         self._host = host
         # published port -> error text: why the port does not answer on this node
         self._taken: dict[Port, str] = {}
+        self.shared: set[Port] = set()  # takes effect when these ports are published next
 
     def publish(self, gone: Iterable[Port], wanted: Backends) -> None:
         """Stop publishing the ports in `gone`, and publish those of `wanted` that are free."""
@@ -34,7 +39,9 @@ class PortPublisher:
         for key in gone:
             self._ports.unpublish(*key, self._host)
             self._taken.pop(key, None)
-        ours = {key: backends for key, backends in wanted.items() if self._hold(key)}
+        for key in wanted:
+            self._hold(key)
+        ours = self.answered(wanted)
         self._machine.publish(gone | (wanted.keys() - ours.keys()), ours)
 
     def renew(self, wanted: Backends) -> None:
@@ -43,10 +50,18 @@ class PortPublisher:
 
     def answered(self, wanted: Backends) -> dict[Port, set[tuple[str, int]]]:
         """Return the ports in `wanted` that are published on this node."""
-        return {key: backends for key, backends in wanted.items() if key not in self._taken}
+        return {
+            key: backends
+            for key, backends in wanted.items()
+            if key not in self._taken and (backends or key not in self.shared)
+        }
 
     def _hold(self, port: Port) -> bool:
-        holder = self._ports.publish(*port, self._host)
+        holder = ""
+        if port in self.shared:
+            self._ports.unpublish(*port, self._host)
+        else:
+            holder = self._ports.publish(*port, self._host)
         if holder:
             self._taken[port] = holder
         else:

@@ -1,0 +1,226 @@
+"""Shows the compose projects of this machine's Docker as services that can move.
+
+The containers name their compose files, from which the specs come. A container's labels cannot
+change, so a move marks it by a new name, which also has its restart policy: that is set to "no",
+or the database would start with the next boot.
+"""
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError
+from cli.migrate import specs
+from cli.migrate.state import Cluster, Json, Old, Part, Place, Record, Task, World, labels
+from common.compose import project, stack
+from common.errors import Invalid
+from common.model.extension_labels import DEPENDS_ON, STACK
+
+PROJECT = "com.docker.compose.project"
+_SERVICE = "com.docker.compose.service"
+_MARKED = re.compile(r"/?(.+)\.in-shoal\.([a-z-]+)\.(\d+)")
+
+
+def stop(docker: Client, container: Json) -> None:
+    """Mark a container, and stop it for good. Safe to repeat."""
+    path = f"/containers/{container['Id']}"
+    if not _MARKED.fullmatch(container["Name"]):
+        policy = container["HostConfig"]["RestartPolicy"]
+        mark = f".in-shoal.{policy['Name'] or 'no'}.{policy['MaximumRetryCount']}"
+        docker.post(f"{path}/rename", name=container["Name"].lstrip("/") + mark)
+    docker.post(f"{path}/update", {"RestartPolicy": {"Name": "no"}})
+    docker.call("POST", f"{path}/stop", patient=True)
+
+
+def start(docker: Client, container: Json) -> None:
+    """Undo `stop`. Safe to repeat."""
+    path, marked = f"/containers/{container['Id']}", _MARKED.fullmatch(container["Name"])
+    if marked:
+        policy = {"Name": marked[2], "MaximumRetryCount": int(marked[3])}
+        docker.post(f"{path}/update", {"RestartPolicy": policy})
+    docker.post(f"{path}/start")
+    if marked:
+        docker.post(f"{path}/rename", name=marked[1])
+
+
+@dataclass
+class _Files:
+    """What the compose files of a project say."""
+
+    services: dict[str, Json] = field(default_factory=dict)
+    parts: list[Part] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+
+class Projects:
+    """Reads the containers each time, and the files of each project once."""
+
+    def __init__(self, docker: Client, node: str) -> None:
+        self._docker = docker
+        self._node = node
+        self._files: dict[str, _Files] = {}
+
+    def added_to(self, world: World) -> World:
+        """Return `world` with the projects, and a task for each container outside the swarm."""
+        groups: dict[tuple[str, str], list[Json]] = defaultdict(list)
+        tasks = []
+        for container in self._containers():
+            own = labels(container["Config"])
+            if PROJECT in own and own.get("com.docker.compose.oneoff") != "True":
+                groups[own[PROJECT], f"{own[PROJECT]}_{own[_SERVICE]}"].append(container)
+            else:
+                tasks.append(self._task(f"container {container['Name'][1:]}", 0, container))
+        olds, parts = dict(world.old), dict(world.old_parts)
+        problems: dict[str, list[str]] = {}
+        live = {name for (_, name), found in groups.items() if any(map(_takes_part, found))}
+        for (name, service), found in sorted(groups.items()):
+            if name not in self._files:
+                newest = max(
+                    (c for (p, _), cs in groups.items() if p == name for c in cs), key=_age
+                )
+                self._files[name] = _read(name, labels(newest["Config"]))
+            files = self._files[name]
+            mine = problems.setdefault(name, list(files.problems))
+            parts = {(part.kind, part.name): part for part in files.parts} | parts
+            found = list(filter(_takes_part, found)) or found
+            tasks += [self._task(service, slot, one) for slot, one in enumerate(found, 1)]
+            if service in olds:
+                mine.append(f"{service}: is both in the swarm and in a compose project: remove one")
+            elif service in files.services:
+                olds[service] = old = self._old(name, files.services[service], found, live)
+                if service in live and old.record is None:
+                    mine += (f"{service}: {text}" for text in mismatches(old.spec, found[0]))
+            elif service in live and not files.problems:
+                mine.append(f"{service}: is not in the compose file: remove its container")
+        return replace(
+            world,
+            docker=Cluster(world.docker.nodes, (*world.docker.tasks, *tasks)),
+            old=olds,
+            old_parts=parts,
+            problems=problems,
+            notes={name: self._files[name].notes for name in problems},
+        )
+
+    def _containers(self) -> Iterator[Json]:
+        for listed in sorted(self._docker.get("/containers/json", all=True), key=lambda c: c["Id"]):
+            if "com.docker.swarm.task.id" not in labels(listed):
+                try:
+                    yield self._docker.get(f"/containers/{listed['Id']}/json")
+                except ApiError as error:
+                    if error.status != 404:
+                        raise
+
+    def _task(self, service: str, slot: int, container: Json) -> Task:
+        state = container["State"]
+        health = (state.get("Health") or {}).get("Status", "healthy")
+        if not state["Running"]:
+            word = "failed" if state["ExitCode"] else "complete"
+        else:
+            word = "running" if health == "healthy" and not state["Restarting"] else "starting"
+        files = specs.written(_mounts(container))
+        return Task(
+            service, slot, self._node, word, state["Running"], error=state["Error"], files=files
+        )
+
+    def _old(self, name: str, given: Json, containers: list[Json], live: set[str]) -> Old:
+        template, own = given["TaskTemplate"], {STACK: name}
+        box = template["ContainerSpec"]
+        box = box | {"Image": containers[0]["Config"]["Image"], "Labels": labels(box) | own}
+        own = own | labels(given)
+        waits = own.pop(DEPENDS_ON, "").split(",")  # nothing can wait for what is left out
+        if waits := [w for w in waits if {w.split(":")[0], f"{name}_{w.split(':')[0]}"} & live]:
+            own[DEPENDS_ON] = ",".join(waits)
+        spec = given | {"Labels": own, "TaskTemplate": template | {"ContainerSpec": box}}
+        spec["Mode"] = {"Replicated": {"Replicas": len(containers)}}
+        marked = [bool(_MARKED.fullmatch(one["Name"])) for one in containers]
+        places = tuple(Place(slot + 1, self._node) for slot in range(len(containers)))
+        return Old(
+            name=given["Name"],
+            stack=name,
+            spec=specs.for_shoal(spec, {}, []),
+            record=Record(places) if any(marked) else None,
+            is_stopped=all(marked) and all(map(_is_stopped, containers)),
+            containers=tuple(containers),
+        )
+
+
+def _age(container: Json) -> str:
+    return str(container["Created"])
+
+
+def _takes_part(container: Json) -> bool:
+    return bool(container["State"]["Running"] or _MARKED.fullmatch(container["Name"]))
+
+
+def _is_stopped(container: Json) -> bool:
+    policy = container["HostConfig"]["RestartPolicy"]["Name"]
+    return not container["State"]["Running"] and policy in ("", "no")
+
+
+def _mounts(container: Json) -> list[Json]:
+    """Return the mounts of a container as those of a service."""
+    return [
+        {
+            "Type": mount["Type"],
+            "Source": mount.get("Name") or mount["Source"],
+            "Target": mount["Destination"],
+            "ReadOnly": not mount["RW"],
+        }
+        for mount in container["Mounts"] or ()
+        if mount["Type"] != "tmpfs"
+    ]
+
+
+def mismatches(spec: Json, container: Json) -> Iterator[str]:
+    """Yield where a service of `spec` would have other files or variables than `container`."""
+    given = {os.path.normpath(m["Target"]): m for m in specs.container(spec).get("Mounts") or ()}
+    paths = {mount["Destination"]: mount["Source"] for mount in container["Mounts"] or ()}
+    for mount in _mounts(container):
+        source, target = mount["Source"], mount["Target"]
+        wanted = given.get(target, {}).get("Source", "")
+        if source in specs.DOCKER_SOCKETS or os.path.normpath(wanted) == os.path.normpath(source):
+            continue
+        if wanted or not re.fullmatch("[0-9a-f]{64}", source):
+            if wanted or not mount["ReadOnly"]:  # the others are secrets and configs
+                yield f"has {source} at {target}, unlike its compose file: run `docker compose up`"
+        elif any(Path(paths[target]).glob("*")):
+            yield (
+                f"has files in an anonymous volume: in the compose file, mount a volume at "
+                f"{target} with `external: true` and `name: {source}`"
+            )
+    present = set(container["Config"]["Env"] or ())
+    for text in specs.container(spec).get("Env") or ():
+        if "=" in text and text not in present:
+            yield (
+                f"variable {text.partition('=')[0]} would get another value: set the variables "
+                "that `docker compose up` had, or run that again"
+            )
+
+
+def _read(name: str, own: dict[str, str]) -> _Files:
+    """Read the files that the labels `own` of a container name."""
+
+    def paths(label: str) -> tuple[Path, ...]:
+        return tuple(map(Path, filter(None, own.get(f"{PROJECT}.{label}", "").split(","))))
+
+    directory = Path(own.get(f"{PROJECT}.working_dir", "/"))
+    request = project.Request(directory, paths("config_files"), paths("environment_file"), name)
+    if not request.files or project.STDIN in request.files:
+        return _Files(problems=[f"{name}: its containers name no file: run `docker compose up`"])
+    try:
+        found = project.load(request, dict(os.environ), Path.read_bytes)
+        spec = stack.stack(found, name, ("*",))
+    except Invalid as error:
+        return _Files(problems=[f"{name}: {line.strip()}" for line in str(error).splitlines()])
+    parts = [
+        Part(kind, part["Name"], part | {"Labels": labels(part) | {STACK: name}})
+        for kind in ("network", "config", "secret")
+        for part in spec.get(f"{kind.capitalize()}s") or ()
+    ]
+    services = {service["Name"]: service for service in spec["Services"]}
+    return _Files(services, parts, notes=[f"{name}: {note}" for note in found.notes])

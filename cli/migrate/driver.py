@@ -1,0 +1,203 @@
+"""Does the steps of a move. After each round of steps, it reads both clusters again."""
+
+import base64
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+
+from cli.daemon.client import Client
+from cli.daemon.credentials import credentials
+from cli.daemon.errors import ApiError, CliError
+from cli.migrate import compose, helpers, obstacles, specs, steps
+from cli.migrate.read import Reader
+from cli.migrate.state import SOURCE, Json, Old, Record, World, labels
+from cli.migrate.steps import Do, Done, Step
+
+SETTLE_S = 3.0  # no API tells when all nodes have changed their rules for a port
+WARM_UP_S = 30.0
+REPEATS_MAX = 10  # of one step; more mean that somebody undoes it
+
+Obstacles = Callable[[World, Sequence[str]], Iterator[str]]
+Decide = Callable[[World, Sequence[str], Done], list[Step]]
+
+
+def refusals(shoal: Client, world: World, stacks: Sequence[str]) -> Iterator[str]:
+    """Yield why the stacks cannot move: `obstacles`, and what Shoal's managers would refuse."""
+    yield from obstacles.to_shoal(world, stacks)
+    olds = steps.members(world, stacks)
+    records = {old.name: steps.record_of(world, old, olds) or Record(()) for old in olds}
+    for stack in stacks:
+        coming = [old for old in olds if old.stack == stack and old.name not in world.new]
+        body: Json = {"Name": stack, "Networks": [], "Configs": [], "Secrets": []}
+        body["Services"] = [
+            specs.started(old.spec, records[old.name], world.shoal.nodes, is_open=False)
+            for old in coming
+        ]
+        for kind, name in steps.missing_parts(world, coming):
+            spec = world.old_parts[kind, name].spec
+            body[f"{kind.capitalize()}s"].append(_with_data(kind, spec, b"unknown"))
+        try:
+            if coming:
+                shoal.post(f"/shoal/stacks/{stack}", body, dryRun=True, prune=False)
+        except ApiError as error:
+            yield str(error)
+
+
+def _with_data(kind: str, spec: Json, data: bytes) -> Json:
+    return spec | {"Data": base64.b64encode(data).decode()} if _lacks_data(kind, spec) else spec
+
+
+def _lacks_data(kind: str, spec: Json) -> bool:
+    return kind == "secret" and not spec.get("Driver") and not spec.get("Data")
+
+
+class Driver:
+    """Moves stacks. `say` gets a line for each step. `timeout_s` limits each wait."""
+
+    def __init__(
+        self,
+        docker: Client,
+        shoal: Client,
+        say: Callable[[str], object],
+        timeout_s: float,
+        *,
+        with_login: bool = False,
+    ) -> None:
+        self._docker = docker
+        self._shoal = shoal
+        self._say = say
+        self._timeout_s = timeout_s
+        self._with_login = with_login
+        self._reader = Reader(docker, shoal)
+        self._done: Counter[Step] = Counter()
+        self._is_back = False
+
+    def move(self, stacks: Sequence[str]) -> None:
+        """Move the stacks to Shoal. Raises CliError."""
+        world = self._reader.world()
+        _refuse(refusals(self._shoal, world, stacks))
+        for line in obstacles.differences(world, stacks):
+            self._say(f"Note: {line}")
+        self._run(stacks, obstacles.to_shoal, steps.forward)
+
+    def back(self, stacks: Sequence[str]) -> None:
+        """Move the stacks back to Docker. Raises CliError."""
+        self._is_back = True
+        _refuse(obstacles.to_docker(self._reader.world(), stacks))
+        self._run(stacks, obstacles.to_docker, steps.backward)
+
+    def _run(self, stacks: Sequence[str], against: Obstacles, decide: Decide) -> None:
+        for client in (self._shoal, *[self._docker] * self._reader.is_manager):
+            helpers.remove_left(client)
+        since = time.monotonic()
+        while True:
+            world = self._reader.world()
+            _refuse(against(world, stacks))
+            todo = decide(world, stacks, self._done)
+            if not todo:
+                return
+            waited_s = time.monotonic() - since
+            if todo[0].do not in (Do.WAIT, Do.WARM_UP):
+                self._do_all(world, todo)
+                since = time.monotonic()
+            elif waited_s > WARM_UP_S and (late := [s for s in todo if s.do is Do.WARM_UP]):
+                self._done.update(late)
+            elif waited_s > self._timeout_s:
+                names = " ".join(stacks)
+                lines = (f"{step.name}: {step.text}" for step in todo)
+                last = (
+                    f"gave up after {self._timeout_s:g} s: `shoal migrate move {names}` goes on to "
+                    f"Shoal, `shoal migrate back {names}` to Docker"
+                )
+                _refuse(iter((*lines, last)))
+            else:
+                time.sleep(helpers.POLL_S)
+
+    def _do_all(self, world: World, todo: list[Step]) -> None:
+        parts = [world.old_parts[s.where, s.name] for s in todo if s.do is Do.CREATE_PART]
+        ids = {part.name: part.source for part in parts if _lacks_data(part.kind, part.spec)}
+        data = helpers.secret_data(self._docker, ids, self._timeout_s) if ids else {}
+        for step in todo:
+            self._done[step] += 1
+            if self._done[step] > REPEATS_MAX:
+                raise CliError(f"{step.name}: {step.text} again and again: who else changes it?")
+            try:
+                self._do(world, step, data)
+            except ApiError as error:
+                if "out of sequence" not in str(error):
+                    raise CliError(f"{step.name}: {error}") from error
+                # The object has changed since it was read, so decide again.
+                if step.do in (Do.RETRY_OLD, Do.RETRY_NEW):
+                    del self._done[step]
+                return
+            if step.text:
+                self._say(f"{step.name}: {step.text}")
+
+    def _do(self, world: World, step: Step, data: dict[str, bytes]) -> None:
+        shoal, name = self._shoal, step.name
+        match step.do:
+            case Do.CHECK_VOLUME:
+                self._check_volume(name, step.where)
+            case Do.CHECK_IMAGE:
+                login = self._login(step.spec)
+                helpers.check_image(shoal, step.spec, step.where, login, self._timeout_s)
+            case Do.LABEL_NODE:
+                node = shoal.get(f"/nodes/{world.shoal.nodes[name].id}")
+                spec = node["Spec"] | {"Labels": step.spec | labels(node["Spec"])}
+                shoal.post(f"/nodes/{node['ID']}/update", spec, version=node["Version"]["Index"])
+            case Do.CREATE_PART:
+                part = world.old_parts[step.where, name]
+                spec = part.spec | {"Labels": labels(part.spec) | {SOURCE: part.source}}
+                shoal.post(
+                    f"/{part.kind}s/create", _with_data(part.kind, spec, data.get(name, b""))
+                )
+            case Do.REMOVE_PART:
+                shoal.delete(f"/{step.where}s/{world.new_parts[step.where, name].source}")
+            case Do.PUT:
+                self._put(world, step.spec)
+            case Do.RETRY_NEW:
+                self._put(world, specs.forced(world.new[name].spec))
+            case Do.REMOVE:
+                shoal.delete(f"/services/{world.new[name].id}")
+            case Do.SETTLE:
+                time.sleep(SETTLE_S)
+            case _:
+                self._change_old(world, world.old[name], step)
+
+    def _check_volume(self, volume: str, node: str) -> None:
+        if reason := helpers.check_volume(self._shoal, volume, node, self._timeout_s):
+            remedy = "run `shoal migrate node` there"
+            if self._is_back:
+                remedy = "Docker would start without the present files"
+            raise CliError(f"{reason}: {remedy}")
+
+    def _login(self, spec: Json) -> dict[str, str]:
+        return credentials(specs.container(spec)["Image"]) if self._with_login else {}
+
+    def _put(self, world: World, spec: Json) -> None:
+        new, login = world.new.get(spec["Name"]), self._login(spec)
+        if new is None:
+            self._shoal.post("/services/create", spec, login)
+        else:
+            self._shoal.post(f"/services/{new.id}/update", spec, login, version=new.version)
+
+    def _change_old(self, world: World, old: Old, step: Step) -> None:
+        if old.service is None:
+            for container in old.containers:
+                (compose.stop if step.do is Do.STOP_OLD else compose.start)(self._docker, container)
+            return
+        spec = old.service["Spec"]
+        if step.do is Do.STOP_OLD:
+            spec = specs.stopped_in_docker(spec, step.record)
+        elif step.do is Do.START_OLD:
+            # Docker knows no homes: without a constraint, it would start on any node.
+            spec = specs.pinned(specs.resumed(spec), step.record, world.docker.nodes)
+        else:
+            spec = specs.forced(spec)
+        version = old.service["Version"]["Index"]
+        self._docker.post(f"/services/{old.service['ID']}/update", spec, version=version)
+
+
+def _refuse(lines: Iterator[str]) -> None:
+    if found := list(dict.fromkeys(lines)):
+        raise CliError("\nError: ".join(found))

@@ -1,0 +1,181 @@
+"""Runs short-lived services that find out what no API tells.
+
+Their image has no programs, only links to those of the machine, which they mount read-only. So it
+fits each architecture, and comes from no registry.
+"""
+
+import contextlib
+import io
+import json
+import tarfile
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from cli.daemon.client import Client, lines_of
+from cli.daemon.errors import CliError
+from cli.migrate import specs
+from cli.migrate.state import HELPER, Json, labels
+
+IMAGE = "localhost/shoal-migrate"  # a node that lacks it does not ask a public registry
+NAME = "shoal-migrate-helper"
+POLL_S = 0.2
+_PROGRAMS = ("bin", "sbin", "lib", "lib64", "usr")
+_MISSING = "/shoal-migrate-starts-nothing"
+_ENDED = ("complete", "failed", "rejected")
+_DIFFERS = 3
+# In the image of a node, DOCKER and SHOAL are the directories of its volumes. Volumes that have the
+# same options in both are in MOUNTED.
+_SAME = f"""\
+case " $MOUNTED " in *" $1 "*) [ -d "$SHOAL/$1" ] && exit 0;; esac
+[ "$SHOAL/$1/_data" -ef "$DOCKER/$1/_data" ] || exit {_DIFFERS}
+"""
+
+
+def put_image(client: Client, variables: Mapping[str, str]) -> str:
+    """Create the image of the helpers, with these environment variables. Return its id."""
+    data = io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w") as tar:
+        for name in _PROGRAMS:
+            link = tarfile.TarInfo(name)
+            link.type, link.linkname = tarfile.SYMTYPE, f"host/{name}"
+            tar.addfile(link)
+    changes = [f'ENV {name}="{value}"' for name, value in variables.items()]
+    query: dict[str, object] = {"fromSrc": "-", "repo": IMAGE, "changes": changes}
+    send_tar(client, "/images/create", data.getvalue(), query)
+    return str(client.get(f"/images/{IMAGE}/json")["Id"])
+
+
+def send_tar(
+    client: Client, path: str, body: bytes | Iterator[bytes], query: dict[str, object]
+) -> None:
+    """Send an archive, and wait for the result. Raises CliError."""
+    answer = client.open(
+        "POST", path, query=query, body=body, content_type="application/x-tar", patient=True
+    )
+    for line in map(json.loads, filter(bytes.strip, lines_of(answer))):
+        if line.get("error"):
+            raise CliError(line["error"])
+
+
+def program_mounts() -> list[Json]:
+    """Return the mounts that give a container on this machine the machine's programs."""
+    return [_bind(f"/{name}", f"/host/{name}") for name in _PROGRAMS if Path("/", name).exists()]
+
+
+def _bind(source: str, target: str) -> Json:
+    return {"Type": "bind", "Source": source, "Target": target, "ReadOnly": True}
+
+
+def remove_left(client: Client) -> None:
+    """Remove the helpers that a command left when it was killed."""
+    for service in client.get("/services"):
+        if HELPER in labels(service["Spec"]):
+            client.delete(f"/services/{service['ID']}")
+
+
+def check_volume(shoal: Client, volume: str, node: str, timeout_s: float) -> str:
+    """Return "" if Shoal and Docker have the same files as `volume` on `node`, or else a reason."""
+    command = ["chroot", "/host", "/bin/sh", "-c", _SAME, "sh", volume]
+    box = {"Image": IMAGE, "Command": command, "Mounts": [_bind("/", "/host")]}
+    template = {"ContainerSpec": box, "Placement": {"Constraints": [f"node.hostname=={node}"]}}
+    with _task(shoal, template, _ENDED, timeout_s) as status:
+        error = status.get("Err") or status["State"]
+    if status["State"] == "complete":
+        return ""
+    if (status.get("ContainerStatus") or {}).get("ExitCode") == _DIFFERS:
+        return f"volume {volume} of {node} is not the same in Docker and Shoal"
+    if status["State"] == "rejected" and "shoal-migrate" in error:  # the image is missing
+        return f"volume {volume} of {node} was not taken over"
+    raise CliError(f"cannot check volume {volume} on {node}: {error}")
+
+
+def check_image(
+    shoal: Client, spec: Json, node: str, login: Mapping[str, str], timeout_s: float
+) -> None:
+    """Let `node` get the image of a service, and start nothing. Raises CliError if it cannot.
+
+    The helper has the service's constraints and reservations, so these are checked, too.
+    """
+    given = spec["TaskTemplate"]
+    placement = {"Constraints": [*specs.constraints(spec), f"node.hostname=={node}"]}
+    box = {"Image": specs.container(spec)["Image"], "Command": [_MISSING]}
+    template = {"ContainerSpec": box, "Placement": placement, "Resources": given.get("Resources")}
+    with _task(shoal, template, _ENDED, timeout_s, login) as status:
+        error = status.get("Err") or status["State"]
+    if _MISSING not in error:
+        remedy = ": run `shoal migrate node` there, or give --with-registry-auth"
+        remedy *= status["State"] == "rejected"
+        raise CliError(f"{spec['Name']}: cannot start on {node}: {error}{remedy}")
+
+
+def secret_data(docker: Client, ids: Mapping[str, str], timeout_s: float) -> dict[str, bytes]:
+    """Return the data of Docker's secrets, by name. `ids` has their ids. Raises CliError.
+
+    Docker gives it only to tasks, but root can read the files of a task on this machine.
+    """
+    files = [
+        {
+            "SecretID": id,
+            "SecretName": name,
+            "File": {"Name": id, "UID": "0", "GID": "0", "Mode": 0o400},
+        }
+        for name, id in ids.items()
+    ]
+    box = {
+        "Image": docker_image(docker),
+        "Command": ["sleep", "600"],
+        "StopSignal": "SIGKILL",
+        "Mounts": program_mounts(),
+        "Secrets": files,
+    }
+    here = f"node.id=={docker.get('/info')['Swarm']['NodeID']}"
+    template = {"ContainerSpec": box, "Placement": {"Constraints": [here]}}
+    with _task(docker, template, ("running", *_ENDED), timeout_s) as status:
+        if status["State"] != "running":
+            raise CliError(
+                "cannot read Docker's secrets, as no task starts on this manager "
+                f"({status.get('Err')}): is it drained? See: docker node ls"
+            )
+        container = docker.get(f"/containers/{status['ContainerStatus']['ContainerID']}/json")
+        return {name: read_secret(container["State"]["Pid"], id) for name, id in ids.items()}
+
+
+def read_secret(pid: int, name: str) -> bytes:
+    return Path(f"/proc/{pid}/root/run/secrets/{name}").read_bytes()
+
+
+def docker_image(docker: Client) -> str:
+    """Return the id of the helpers' image in Docker, which pulls no ids. Create it if needed."""
+    found = docker.get("/images/json", filters={"reference": [IMAGE]})
+    return str(found[0]["Id"]) if found else put_image(docker, {})
+
+
+@contextlib.contextmanager
+def _task(
+    client: Client,
+    template: Json,
+    until: Collection[str],
+    timeout_s: float,
+    login: Mapping[str, str] | None = None,
+) -> Iterator[Json]:
+    """Run one task, and give its status once its state is in `until`, or no node takes it."""
+    template = template | {"RestartPolicy": {"Condition": "none"}}
+    spec = {"Name": NAME, "Labels": {HELPER: ""}, "TaskTemplate": template}
+    id = client.post("/services/create", spec, login)["ID"]
+    try:
+        end = time.monotonic() + timeout_s
+        while not (found := _reached(client.get("/tasks", filters={"service": [id]}), until)):
+            if time.monotonic() > end:
+                raise CliError(f"a task of {NAME} did not start within {timeout_s:g} s")
+            time.sleep(POLL_S)
+        yield found
+    finally:
+        client.delete(f"/services/{id}")
+
+
+def _reached(tasks: Sequence[Json], until: Collection[str]) -> Json | None:
+    for status in (task["Status"] for task in tasks):
+        if status["State"] in until or (status["State"] == "pending" and status.get("Err")):
+            return dict(status)
+    return None

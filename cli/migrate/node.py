@@ -1,0 +1,163 @@
+"""Takes over the images and volumes that Docker has on this machine.
+
+A volume is not copied: the directory of Shoal's volume is a link to Docker's. So there is only one
+copy of the files, which is never out of date in either cluster, and a move takes no longer for a
+large volume. To Shoal it is a plain volume, so it gets a home.
+"""
+
+import errno
+import hashlib
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError
+from cli.migrate import helpers
+from cli.migrate.compose import PROJECT
+from cli.migrate.state import HELPER, SOURCE, Json, labels
+from common.disk.files import sync_directory
+
+_ANONYMOUS = "com.docker.volume.anonymous"  # with this label, `volume prune` would remove it
+Say = Callable[[str], object]
+
+
+def take_over(docker: Client, shoal: Client, say: Say) -> list[str]:
+    """Take over all images and volumes that can be, and return a line for each of the others."""
+    problems = list(_copy_images(docker, shoal, say))
+    volumes = sorted(docker.get("/volumes")["Volumes"] or (), key=lambda each: each["Name"])
+    roots = {"DOCKER": docker, "SHOAL": shoal}
+    variables = {
+        name: f"{one.get('/info')['DockerRootDir']}/volumes" for name, one in roots.items()
+    }
+    linked, mounted = [], []
+    for volume in filter(_is_wanted(docker), volumes):
+        name = volume["Name"]
+        try:
+            if volume["Driver"] == "local" and not volume.get("Options"):
+                _link(shoal, volume)
+                linked.append(name)
+                say(f"volume {name}: used where it is, {volume['Mountpoint']}")
+            else:
+                _create_same(shoal, volume)
+                mounted.append(name)
+                say(f"volume {name}: created with the same driver and options")
+        except CliError as error:
+            problems.append(f"volume {name}: {error}")
+    _hold(docker, linked)
+    helpers.put_image(shoal, variables | {"MOUNTED": " ".join(mounted)})
+    return problems
+
+
+def _is_wanted(docker: Client) -> Callable[[Json], bool]:
+    """Return a test that leaves out anonymous volumes, unless a compose project has them."""
+    containers = docker.get("/containers/json", all=True, filters={"label": [PROJECT]})
+    used = {mount.get("Name") for each in containers for mount in each["Mounts"] or ()}
+
+    def is_wanted(volume: Json) -> bool:
+        is_named = not re.fullmatch("[0-9a-f]{64}", volume["Name"])
+        return "ClusterVolume" not in volume and (is_named or volume["Name"] in used)
+
+    return is_wanted
+
+
+def _copy_images(docker: Client, shoal: Client, say: Say) -> Iterator[str]:
+    def tags(client: Client) -> dict[str, str]:
+        found = client.get("/images/json")
+        return {tag: image["Id"] for image in found for tag in image.get("RepoTags") or ()}
+
+    here, copied, same = tags(shoal), 0, 0
+    for tag, id in sorted(tags(docker).items()):
+        if tag.startswith(("<none>", f"{helpers.IMAGE}:")):
+            continue
+        if here.get(tag) == id:
+            same += 1
+            continue
+        try:
+            helpers.send_tar(shoal, "/images/load", _saved(docker, tag), {})
+        except CliError as error:
+            yield f"image {tag}: {error}"
+        else:
+            copied += 1
+            if tag in here:
+                say(f"image {tag}: Docker's replaces {here[tag][:19]}")
+    say(f"images: {copied} copied, {same} here already")
+
+
+def _saved(docker: Client, tag: str) -> Iterator[bytes]:
+    with docker.open("GET", "/images/get", query={"names": tag}, patient=True) as archive:
+        while piece := archive.read(1 << 20):
+            yield piece
+
+
+def _link(shoal: Client, volume: Json) -> None:
+    """Give Shoal a volume whose directory is that of Docker's `volume`. Safe to repeat."""
+    name, files = volume["Name"], Path(volume["Mountpoint"])
+    own = {key: text for key, text in labels(volume).items() if key != _ANONYMOUS}
+    # If the volume exists, Shoal returns it as it is.
+    made = shoal.post("/volumes/create", {"Name": name, "Labels": own | {SOURCE: str(files)}})
+    place = Path(made["Mountpoint"])
+    if not place.parent.is_dir():
+        raise CliError(f"{place.parent} is missing: give -H the daemon of this machine")
+    if place.is_symlink() and place.readlink() == files:
+        return
+    other = CliError(
+        f"Shoal has other files under this name; if not needed: shoal volume rm {name}"
+    )
+    is_used = shoal.get("/containers/json", all=True, filters={"volume": [name]})
+    if SOURCE not in labels(made) or place.is_symlink() or is_used:
+        raise other
+    try:
+        place.rmdir()  # cannot delete files
+    except OSError as error:
+        if error.errno != errno.ENOENT:
+            raise other from error
+    place.symlink_to(files)
+    sync_directory(place.parent)
+
+
+def _create_same(shoal: Client, volume: Json) -> None:
+    given = volume.get("Options") or {}
+    request = {"Name": volume["Name"], "Driver": volume["Driver"], "DriverOpts": given}
+    shoal.post("/volumes/create", request | {"Labels": labels(volume)})
+
+
+def _hold(docker: Client, volumes: list[str]) -> None:
+    """Run a container that only mounts `volumes`.
+
+    After a move, they would be unused for Docker, and a nightly `docker system prune --volumes`
+    would delete the database. That command spares only the volumes of running containers.
+    """
+    if not volumes:
+        return
+    name = f"shoal-migrate-volumes-{hashlib.sha256(' '.join(volumes).encode()).hexdigest()[:8]}"
+    mounts = [
+        {
+            "Type": "volume",
+            "Source": volume,
+            "Target": f"/volumes/{volume}",
+            "ReadOnly": True,
+            "VolumeOptions": {"NoCopy": True},
+        }
+        for volume in volumes
+    ]
+    host = {
+        "Mounts": [*helpers.program_mounts(), *mounts],
+        "NetworkMode": "none",
+        "RestartPolicy": {"Name": "always"},
+    }
+    request = {
+        "Image": helpers.docker_image(docker),
+        "Cmd": ["sleep", "3650d"],
+        "User": "65534",
+        "StopSignal": "SIGKILL",
+        "Labels": {HELPER: ""},
+        "HostConfig": host,
+    }
+    found = docker.get("/containers/json", all=True, filters={"label": [HELPER]})
+    earlier = [each["Id"] for each in found if f"/{name}" not in each["Names"]]
+    if len(earlier) == len(found):
+        docker.post("/containers/create", request, name=name)
+    docker.post(f"/containers/{name}/start")
+    for id in earlier:
+        docker.delete(f"/containers/{id}", force=True)

@@ -1,0 +1,243 @@
+"""Reads and rewrites the specs of services for a move. No function changes its arguments."""
+
+import copy
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from cli.daemon.client import DEFAULT_HOST
+from cli.migrate.state import RECORD, STOPPED, Json, Place, Record, labels
+from common.model.extension_labels import (
+    AUTOSCALE,
+    BACKUP,
+    PUBLISH_AT,
+    PUBLISH_OVER,
+    VOLUMES,
+)
+
+# Stops a global service. In Docker, it also keeps `service scale` from starting a second database.
+NOWHERE = "node.id==stopped-by-shoal-migrate"
+NO_ADDRESS = "0.0.0.0/32"  # as the value of PUBLISH_AT, it leaves the ports to Docker
+DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
+SHOAL_SOCKET = DEFAULT_HOST.removeprefix("unix://")
+_REMOTE = ("nfs", "nfs4", "cifs", "smb3", "ceph")
+_TEMPLATE = re.compile(r"\{\{\s*\.([\w.]+)\s*\}\}")
+
+
+def container(spec: Json) -> Json:
+    found: Json = spec["TaskTemplate"].get("ContainerSpec") or {}
+    return found
+
+
+def networks(spec: Json) -> list[Json]:
+    return spec["TaskTemplate"].get("Networks") or spec.get("Networks") or []
+
+
+def constraints(spec: Json) -> list[str]:
+    return (spec["TaskTemplate"].get("Placement") or {}).get("Constraints") or []
+
+
+def parts(spec: Json) -> list[tuple[str, str]]:
+    """Return kind and name of the networks, configs and secrets that a service uses."""
+    found = [("network", network["Target"]) for network in networks(spec)]
+    for kind in ("Config", "Secret"):
+        found += [
+            (kind.lower(), ref[f"{kind}Name"]) for ref in container(spec).get(f"{kind}s") or ()
+        ]
+    return found
+
+
+def replicas(spec: Json) -> int | None:
+    """Return the number of replicas; None for a global service or a job."""
+    mode = spec.get("Mode") or {"Replicated": {}}
+    return int(mode["Replicated"].get("Replicas", 1)) if "Replicated" in mode else None
+
+
+def is_job(spec: Json) -> bool:
+    return bool({"ReplicatedJob", "GlobalJob"} & (spec.get("Mode") or {}).keys())
+
+
+def ports(spec: Json, mode: str = "ingress") -> list[Json]:
+    found = (spec.get("EndpointSpec") or {}).get("Ports") or ()
+    return [port for port in found if (port.get("PublishMode") or "ingress") == mode]
+
+
+def data_mounts(spec: Json) -> list[Json]:
+    """Return the mounts with files that outlive a task: named volumes, and writable binds."""
+
+    def has_data(mount: Json) -> bool:
+        if mount.get("Type") == "bind":
+            return not mount.get("ReadOnly") and mount["Source"] not in (
+                *DOCKER_SOCKETS,
+                SHOAL_SOCKET,
+            )
+        is_memory = _driver(mount)[1].get("type") == "tmpfs"
+        return bool(mount.get("Source")) and not is_memory
+
+    return list(filter(has_data, container(spec).get("Mounts") or ()))
+
+
+def written(mounts: Iterable[Json]) -> frozenset[str]:
+    """Return the sources of the writable mounts."""
+    return frozenset(m["Source"] for m in mounts if m.get("Source") and not m.get("ReadOnly"))
+
+
+def _driver(mount: Json) -> tuple[str, dict[str, str]]:
+    config = (mount.get("VolumeOptions") or {}).get("DriverConfig") or {}
+    return config.get("Name") or "local", config.get("Options") or {}
+
+
+def plain_volumes(spec: Json) -> list[str]:
+    """Return the volumes that a node creates empty if it lacks them. Names may be templates."""
+    return [
+        mount["Source"]
+        for mount in data_mounts(spec)
+        if mount.get("Type") != "bind" and _driver(mount) == ("local", {})
+    ]
+
+
+def volume_at(source: str, spec: Json, place: Place) -> str:
+    """Fill in the template in a volume's name. Ids stay, as they differ between the clusters."""
+    known = {"Service.Name": spec["Name"], "Node.Hostname": place.node}
+    known["Task.Slot"] = str(place.slot or "{{.Task.Slot}}")
+    return _TEMPLATE.sub(lambda found: known.get(found[1], found[0]), source)
+
+
+def volumes_on_nodes(spec: Json, record: Record) -> set[tuple[str, str]]:
+    """Return node and name of the volumes that the tasks in `record` had."""
+    sources = [mount["Source"] for mount in data_mounts(spec) if mount.get("Type") != "bind"]
+    return {(at.node, volume_at(name, spec, at)) for at in record.places for name in sources}
+
+
+def why_exclusive(spec: Json) -> str:
+    """Return what keeps a service from running in both clusters at once, or ""."""
+    for mount in data_mounts(spec):
+        return f"{'directory' if mount.get('Type') == 'bind' else 'volume'} {mount['Source']}"
+    if any(port.get("PublishedPort") for port in ports(spec, "host")):
+        return "a port with mode=host"
+    return "the host's network" if ("network", "host") in parts(spec) else ""
+
+
+def for_shoal(spec: Json, names: Mapping[str, str], assigned: list[Json]) -> Json:
+    """Return a spec of Docker's as Shoal needs it.
+
+    `names` has the names of Docker's networks and nodes by id, `assigned` the service's ports.
+    """
+    spec = copy.deepcopy(spec)
+    for network in networks(spec):
+        network["Target"] = names.get(network["Target"], network["Target"])
+    for kind in ("Config", "Secret"):
+        for ref in container(spec).get(f"{kind}s") or ():
+            ref[f"{kind}ID"] = ""
+    for mount in container(spec).get("Mounts") or ():
+        if mount.get("Type") == "bind" and mount["Source"] in DOCKER_SOCKETS:
+            mount["Source"] = SHOAL_SOCKET
+    for index, text in enumerate(found := constraints(spec)):
+        if (by_id := re.fullmatch(r"\s*node\.id\s*([=!]=)\s*(\w+)\s*", text)) and by_id[2] in names:
+            found[index] = f"node.hostname{by_id[1]}{names[by_id[2]]}"
+    given = {(port.get("Protocol"), port.get("PublishedPort")) for port in ports(spec)}
+    chosen = [
+        port for port in assigned if (port["Protocol"], port.get("PublishedPort")) not in given
+    ]
+    for port in ports(spec):  # clients know the numbers that Docker has chosen
+        same = [one for one in chosen if one | {"PublishedPort": 0} == port | {"PublishedPort": 0}]
+        if same and not port.get("PublishedPort"):
+            chosen.remove(same[0])
+            port["PublishedPort"] = same[0].get("PublishedPort", 0)
+    return spec
+
+
+def pins(spec: Json, record: Record, nodes: Iterable[str]) -> list[str]:
+    """Return constraints that keep a service on those of `nodes` that have its files."""
+
+    def is_remote(mount: Json) -> bool:
+        driver, options = _driver(mount)
+        return driver != "local" or options.get("type") in _REMOTE
+
+    if not replicas(spec) or all(map(is_remote, data_mounts(spec))):
+        return []
+    if len(record.nodes) == 1:
+        return [f"node.hostname=={record.nodes[0]}"]
+    return [f"node.hostname!={node}" for node in sorted(nodes) if node not in record.nodes]
+
+
+def pinned(spec: Json, record: Record, nodes: Iterable[str]) -> Json:
+    """Return `spec` with its `pins`. No node gets more tasks than one of them had."""
+    new = [text for text in pins(spec, record, nodes) if text not in constraints(spec)]
+    spec = _constrained(spec, [*constraints(spec), *new])
+    if len(record.nodes) > 1 and replicas(spec) and data_mounts(spec):
+        most = max(Counter(place.node for place in record.places).values())
+        placement = spec["TaskTemplate"].setdefault("Placement", {})
+        placement["MaxReplicas"] = placement.get("MaxReplicas") or most
+    return spec
+
+
+def started(spec: Json, record: Record, nodes: Iterable[str], *, is_open: bool) -> Json:
+    """Return the spec with which a service runs in Shoal. Docker keeps ports until `is_open`."""
+    added = {RECORD: record.text()}
+    if ports(spec):
+        added[PUBLISH_OVER] = "on"
+        if not is_open and not ports(spec, "host"):
+            added[PUBLISH_AT] = NO_ADDRESS
+    if plain_volumes(spec) and replicas(spec) == 1:
+        added[VOLUMES] = labels(spec).get(VOLUMES, "home")
+    return pinned(spec, record, nodes) | {"Labels": labels(spec) | added}
+
+
+def is_closed(spec: Json) -> bool:
+    return labels(spec).get(PUBLISH_AT) == NO_ADDRESS
+
+
+def opened(spec: Json, original: Json) -> Json:
+    """Return `spec` with its ports open where those of `original` are."""
+    kept = {name: text for name, text in labels(spec).items() if name != PUBLISH_AT}
+    own = {name: text for name, text in labels(original).items() if name == PUBLISH_AT}
+    return spec | {"Labels": kept | own}
+
+
+def stopped_in_shoal(spec: Json) -> Json:
+    """Return `spec` without tasks, and without labels that would make Shoal start some."""
+    kept = {k: text for k, text in labels(spec).items() if not k.startswith((AUTOSCALE, BACKUP))}
+    spec = spec | {"Labels": kept | {STOPPED: ""}}
+    if replicas(spec) is None:
+        return _constrained(spec, [*constraints(spec), NOWHERE])
+    return _scaled(spec, 0)
+
+
+def stopped_in_docker(spec: Json, record: Record) -> Json:
+    """Return `spec` without tasks. `resumed` undoes that."""
+    spec = resumed(spec)
+    added = {STOPPED: str(replicas(spec) or 0), RECORD: record.text()}
+    spec = _constrained(spec, [*constraints(spec), NOWHERE])
+    return _scaled(spec, 0) | {"Labels": labels(spec) | added}
+
+
+def is_marked(spec: Json) -> bool:
+    return STOPPED in labels(spec)
+
+
+def resumed(spec: Json) -> Json:
+    """Return the spec that a service of Docker had before it was stopped."""
+    if (count := labels(spec).get(STOPPED)) is None:
+        return spec
+    spec = _constrained(spec, [text for text in constraints(spec) if text != NOWHERE])
+    kept = {name: text for name, text in labels(spec).items() if name not in (STOPPED, RECORD)}
+    return _scaled(spec, int(count) if count.isdecimal() else 0) | {"Labels": kept}
+
+
+def forced(spec: Json) -> Json:
+    """Return `spec` so that its tasks are replaced."""
+    template = spec["TaskTemplate"]
+    return spec | {"TaskTemplate": template | {"ForceUpdate": template.get("ForceUpdate", 0) + 1}}
+
+
+def _scaled(spec: Json, count: int) -> Json:
+    return spec if replicas(spec) is None else spec | {"Mode": {"Replicated": {"Replicas": count}}}
+
+
+def _constrained(spec: Json, texts: list[str]) -> Json:
+    spec = copy.deepcopy(spec)
+    placement = spec["TaskTemplate"].get("Placement") or {}
+    placement.pop("Constraints", None)
+    spec["TaskTemplate"]["Placement"] = placement | ({"Constraints": texts} if texts else {})
+    return spec

@@ -1,0 +1,339 @@
+"""Decides on the next steps of a move, and of a move back. Does no I/O.
+
+Names reach only services of the same cluster, so the services of a stack move together:
+
+1. Services that may run twice start in the new cluster. The old one keeps the published ports.
+2. *Exclusive* services, such as those with volumes, stop in the old cluster. Each starts in the new
+   one when the old one reports that its tasks have ended.
+3. When all services run in the new cluster, it gets the ports.
+4. The rest stops in the old cluster: first the services with ports, which finish their requests.
+"""
+
+import enum
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from cli.migrate import specs
+from cli.migrate.state import (
+    SOURCE,
+    Cluster,
+    Json,
+    Old,
+    Place,
+    Record,
+    Task,
+    World,
+    labels,
+    record_in,
+)
+from common.model.extension_labels import DEPENDS_ON, PUBLISH_OVER
+
+
+class Do(enum.Enum):
+    CHECK_VOLUME = enum.auto()  # that both clusters have the same directory for it on the node
+    CHECK_IMAGE = enum.auto()  # that the node takes a task of the service, and has its image
+    LABEL_NODE = enum.auto()
+    CREATE_PART = enum.auto()
+    REMOVE_PART = enum.auto()
+    PUT = enum.auto()  # create or update a service in Shoal
+    REMOVE = enum.auto()
+    STOP_OLD = enum.auto()
+    START_OLD = enum.auto()
+    RETRY_OLD = enum.auto()
+    RETRY_NEW = enum.auto()
+    SETTLE = enum.auto()  # give all nodes time to learn who answers the ports
+    WARM_UP = enum.auto()  # like WAIT, but only for a while
+    WAIT = enum.auto()
+
+
+@dataclass(frozen=True)
+class Step:
+    do: Do
+    name: str = ""
+    where: str = ""  # a node, or the kind of a part
+    text: str = field(default="", compare=False)  # for the user
+    spec: Json = field(default_factory=dict, compare=False)
+    record: Record = field(default=Record(()), compare=False)
+
+
+# Steps of this call that leave no trace in the clusters. It is harmless to repeat them.
+Done = Collection[Step]
+
+
+def members(world: World, stacks: Iterable[str]) -> list[Old]:
+    """Return the services that move. Those that have done their work would do it again."""
+    return [old for old in world.of(stacks) if old.name in world.new or not has_ended(world, old)]
+
+
+def has_ended(world: World, old: Old) -> bool:
+    """Whether a job, or a service that is not restarted, has run and is over."""
+    tasks = world.docker.tasks_of(old.name)
+    if old.record is not None or any(task.may_run or task.state == "pending" for task in tasks):
+        return False
+    if specs.is_job(old.spec):
+        job = old.spec["Mode"].get("ReplicatedJob")
+        return job is None or job.get("TotalCompletions", job.get("MaxConcurrent", 1)) != 0
+    condition = (old.spec["TaskTemplate"].get("RestartPolicy") or {}).get("Condition", "any")
+    is_over = bool(tasks) and tasks[-1].state == "complete" and condition != "any"
+    return is_over or bool(old.containers)
+
+
+def is_exclusive(world: World, old: Old) -> bool:
+    new = world.new.get(old.name)
+    return bool(specs.why_exclusive(old.spec) or (new and specs.why_exclusive(new.spec)))
+
+
+def record_of(world: World, old: Old, others: Sequence[Old]) -> Record | None:
+    """Return where the tasks of `old` belong, or None if that is not known."""
+    if old.record is not None:
+        return old.record
+    running = [t for t in world.docker.tasks_of(old.name) if t.is_wanted and t.state == "running"]
+    now = Record(tuple(sorted(Place(task.slot, task.node) for task in running)))
+    is_whole = specs.replicas(old.spec) in (None, len(running))
+    noted = record_in(world.new[old.name].spec) if old.name in world.new else None
+    # Without its database, a service may fail in Docker, and get to a node without its files.
+    has_begun = any(other.record is not None for other in others)
+    if noted is not None and (has_begun or not is_whole):
+        return noted
+    return now if is_whole else None
+
+
+def forward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
+    """Return the next steps to Shoal; none at the end. Call `obstacles.to_shoal` first."""
+    everything = members(world, stacks)
+    olds = [old for old in everything if not specs.is_job(old.spec)]
+    records = {old.name: record_of(world, old, olds) or Record(()) for old in olds}
+    if steps := _prepare(world, everything, records, done):
+        return steps
+    exclusive = [old for old in olds if is_exclusive(world, old)]
+    free = [old for old in olds if old not in exclusive]
+
+    def start(old: Old) -> Step:
+        spec = specs.started(
+            old.spec, records[old.name], world.shoal.nodes, is_open=old in exclusive
+        )
+        return Step(Do.PUT, old.name, text="starts in Shoal", spec=spec)
+
+    def stop(some: Iterable[Old]) -> list[Step]:
+        return [
+            Step(Do.STOP_OLD, old.name, text="stops in Docker", record=records[old.name])
+            for old in some
+            if not old.is_stopped
+        ]
+
+    counts = {old.name: _wanted(world.new[old.name].spec, records[old.name]) for old in olds}
+    if steps := [start(old) for old in free if world.new[old.name].is_stopped]:
+        return steps
+    if steps := stop(exclusive):
+        is_first = all(old.record is None for old in exclusive)
+        return (is_first and _warm_up(world.shoal, "Shoal", free, counts, done)) or steps
+    if held := [old for old in exclusive if world.new[old.name].is_stopped]:
+        ready = [old for old in held if not _users(world.docker, old)]
+        return list(map(start, ready)) or _ending(world.docker, "Docker", held)
+    if steps := _running(world.shoal, "Shoal", counts, Do.RETRY_NEW, done):
+        return steps
+    if steps := [
+        Step(Do.PUT, old.name, text="Shoal answers its ports", spec=specs.opened(spec, old.spec))
+        for old in olds
+        if specs.is_closed(spec := world.new[old.name].spec)
+    ]:
+        return steps
+    front = [old for old in free if specs.ports(old.spec)]
+    if steps := stop(front):
+        return steps if Step(Do.SETTLE) in done else [Step(Do.SETTLE)]
+    return _gone(world.docker, "Docker", front) or stop(free) or _gone(world.docker, "Docker", free)
+
+
+def _prepare(world: World, olds: list[Old], records: dict[str, Record], done: Done) -> list[Step]:
+    """Return the steps that come before any task starts or stops."""
+    news = {old.name: world.new.get(old.name) for old in olds}
+    coming = [old for old in olds if (new := news[old.name]) is None or new.is_stopped]
+    exclusive = [old for old in coming if old.name in records and is_exclusive(world, old)]
+    if steps := _check_volumes(exclusive, records, done):
+        return steps
+    if steps := [
+        Step(Do.LABEL_NODE, name, text="gets its labels from Docker", spec=node.labels)
+        for name, node in sorted(world.docker.nodes.items())
+        if coming and name in world.shoal.nodes
+        if node.labels.keys() - world.shoal.nodes[name].labels.keys()
+    ]:
+        return steps
+    images = [
+        Step(Do.CHECK_IMAGE, old.name, node, spec=old.spec)
+        for old in exclusive
+        for node in records[old.name].nodes
+    ]
+    if steps := [step for step in images if step not in done]:
+        return steps
+    if missing := missing_parts(world, coming):
+        return [Step(Do.CREATE_PART, name, kind, f"{kind} is created") for kind, name in missing]
+    steps = []
+    for old in sorted(coming, key=lambda old: old.name in records):  # labels may name jobs
+        new, record = news[old.name], records.get(old.name, Record(()))
+        if new is None or record_in(new.spec) != record:
+            spec = specs.started(old.spec, record, world.shoal.nodes, is_open=False)
+            spec = specs.stopped_in_shoal(spec) if old.name in records else spec
+            steps.append(Step(Do.PUT, old.name, text="is created in Shoal", spec=spec))
+    return steps
+
+
+def missing_parts(world: World, olds: Iterable[Old]) -> list[tuple[str, str]]:
+    """Return kind and name of the networks, configs and secrets that Shoal lacks for `olds`."""
+    used = {key for old in olds for key in specs.parts(old.spec)}
+    return sorted(used & (world.old_parts.keys() - world.new_parts.keys()))
+
+
+def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
+    """Return the next steps back to Docker; none at the end. Call `obstacles.to_docker` first."""
+    everything = members(world, stacks)
+    olds = [old for old in everything if not specs.is_job(old.spec)]
+    exclusive = [old for old in olds if is_exclusive(world, old)]
+    free = [old for old in olds if old not in exclusive]
+    records = {old.name: old.record for old in olds if old.record is not None}
+    held = [old for old in exclusive if old.name in records]
+    live = {
+        old.name: new.spec
+        for old in olds
+        if (new := world.new.get(old.name)) is not None and not new.is_stopped
+    }
+
+    def start(old: Old) -> Step:
+        return Step(Do.START_OLD, old.name, text="starts in Docker", record=records[old.name])
+
+    def stop(some: Iterable[Old]) -> list[Step]:
+        return [
+            Step(
+                Do.PUT, old.name, text="stops in Shoal", spec=specs.stopped_in_shoal(live[old.name])
+            )
+            for old in some
+            if old.name in live
+        ]
+
+    if steps := _check_volumes(held, records, done):
+        return steps
+    if steps := [  # `stack deploy` removes the label
+        Step(Do.PUT, name, spec=spec | {"Labels": labels(spec) | {PUBLISH_OVER: "on"}})
+        for name, spec in live.items()
+        if specs.ports(spec) and labels(spec).get(PUBLISH_OVER) != "on"
+    ]:
+        return [*steps, Step(Do.SETTLE, "labels")]
+    if steps := [start(old) for old in free if old.name in records]:
+        return steps
+    counts = {old.name: _wanted(old.spec, record_of(world, old, olds)) for old in olds}
+    if steps := stop(exclusive):
+        is_first = len(steps) == len(exclusive)
+        return (is_first and _warm_up(world.docker, "Docker", free, counts, done)) or steps
+    if held:
+        ready = [old for old in held if not _users(world.shoal, old)]
+        return list(map(start, ready)) or _ending(world.shoal, "Shoal", held)
+    if steps := _running(world.docker, "Docker", counts, Do.RETRY_OLD, done):
+        return steps
+    front = [old for old in free if specs.ports(live.get(old.name, old.spec))]
+    if steps := stop(front):
+        # With exclusive services in Docker, those that are left in Shoal cannot do their work.
+        return steps if exclusive or Step(Do.SETTLE) in done else [Step(Do.SETTLE)]
+    if (
+        steps := _gone(world.shoal, "Shoal", front)
+        or stop(free)
+        or _gone(world.shoal, "Shoal", free)
+    ):
+        return steps
+    return _clean_up(world, everything)
+
+
+def _clean_up(world: World, olds: list[Old]) -> list[Step]:
+    """Return the steps that remove from Shoal what a move has created for `olds`."""
+    if there := [old.name for old in olds if old.name in world.new]:
+        return [Step(Do.REMOVE, name, text="is removed from Shoal") for name in there]
+    ours = {key for old in olds for key in specs.parts(old.spec)}
+    used = {key for new in world.new.values() for key in specs.parts(new.spec)}
+    return [
+        Step(Do.REMOVE_PART, name, kind, f"{kind} is removed from Shoal")
+        for kind, name in sorted((ours - used) & world.new_parts.keys())
+        if SOURCE in labels(world.new_parts[kind, name].spec)
+    ]
+
+
+def _check_volumes(olds: Iterable[Old], records: dict[str, Record], done: Done) -> list[Step]:
+    found = {pair for old in olds for pair in specs.volumes_on_nodes(old.spec, records[old.name])}
+    steps = (Step(Do.CHECK_VOLUME, volume, node) for node, volume in sorted(found))
+    return [step for step in steps if step not in done]
+
+
+def _wanted(spec: Json, record: Record | None) -> int:
+    count = specs.replicas(spec)
+    return len(record.places if record else ()) if count is None else count
+
+
+def _users(cluster: Cluster, old: Old) -> list[str]:
+    """Return the nodes on which `cluster` may still run the service, or write to its volumes."""
+    files = specs.written(specs.data_mounts(old.spec))
+
+    def uses(task: Task) -> bool:
+        if task.service == old.name:
+            return task.may_run or task.is_wanted
+        # A directory counts only for tasks that are ending, such as those of a removed service.
+        shared = [name for name in task.files & files if name[0] != "/" or not task.is_wanted]
+        return task.may_run and bool(shared)
+
+    return [task.node for task in cluster.tasks if uses(task)]
+
+
+def _ending(cluster: Cluster, side: str, olds: Iterable[Old]) -> list[Step]:
+    return [
+        Step(Do.WAIT, old.name, text=f"has not ended in {side} on {_users(cluster, old)[0]}")
+        for old in olds
+    ]
+
+
+def _gone(cluster: Cluster, side: str, olds: Iterable[Old]) -> list[Step]:
+    return [
+        Step(Do.WAIT, old.name, text=f"has not ended in {side}")
+        for old in olds
+        if any(task.may_run and task.is_reachable for task in cluster.tasks_of(old.name))
+    ]
+
+
+def _lack(cluster: Cluster, side: str, name: str, count: int) -> str:
+    """Return why a service does not run `count` tasks, or "" if it does."""
+    tasks = cluster.tasks_of(name)
+    running = sum(t.is_wanted and t.is_reachable and t.state == "running" for t in tasks)
+    error = next((f": {task.error}" for task in reversed(tasks) if task.error), "")
+    return f"runs {running} of {count} tasks in {side}{error}" if running < count else ""
+
+
+def _warm_up(
+    cluster: Cluster, side: str, olds: list[Old], counts: dict[str, int], done: Done
+) -> list[Step]:
+    """Wait for services before their database stops. Some cannot become healthy without it.
+
+    A service whose containers do not even start would make the whole stack fail, so it has to.
+    """
+    steps = []
+    for old in olds:
+        lack = _lack(cluster, side, old.name, counts[old.name])
+        states = {task.state for task in cluster.tasks_of(old.name)}
+        if not lack or states & {"failed", "complete"} or DEPENDS_ON in labels(old.spec):
+            continue
+        if not states & {"starting", "running"}:
+            steps.append(Step(Do.WAIT, old.name, text=lack))
+        elif Step(Do.WARM_UP, old.name) not in done:
+            steps.append(Step(Do.WARM_UP, old.name, text=lack))
+    return steps
+
+
+def _running(
+    cluster: Cluster, side: str, counts: dict[str, int], retry: Do, done: Done
+) -> list[Step]:
+    """Wait until all services run. Those that have given up without their database start again."""
+    waits, retries = [], []
+    for name, count in counts.items():
+        if lack := _lack(cluster, side, name, count):
+            waits.append(Step(Do.WAIT, name, text=lack))
+            tasks = cluster.tasks_of(name)
+            ended = [task for task in tasks if task.state in ("failed", "complete")]
+            coming = [task for task in tasks if task.is_wanted and task not in ended]
+            if ended and len(coming) < count and Step(retry, name) not in done:
+                retries.append(Step(retry, name, text=f"starts again in {side}"))
+    # The others first: what has given up may need them.
+    return retries if len(retries) == len(waits) else waits

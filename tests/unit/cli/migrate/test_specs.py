@@ -1,0 +1,83 @@
+"""Tests how specs change on their way to Shoal, and which stacks may not go."""
+
+import pytest
+
+from cli.daemon.errors import CliError
+from cli.migrate import obstacles, specs
+from cli.migrate.state import RECORD, Cluster, Json, New, Old, Place, Record, World, record_in
+from tests.unit.cli.migrate.clusters import NODES, service
+
+TWO = Record((Place(1, "m1"), Place(2, "m3")))
+NFS = {"VolumeOptions": {"DriverConfig": {"Name": "local", "Options": {"type": "nfs"}}}}
+
+
+def mounting(mount: Json) -> Json:
+    spec = service("db")
+    specs.container(spec)["Mounts"] = [mount]
+    return spec
+
+
+def test_ids_of_docker_become_names_and_chosen_ports_stay() -> None:
+    spec = mounting({"Type": "bind", "Source": "/var/run/docker.sock"})
+    spec["TaskTemplate"]["Placement"] = {"Constraints": ["node.id != abc", "node.role==worker"]}
+    port = {"Protocol": "tcp", "TargetPort": 80, "PublishMode": "ingress"}
+    spec["EndpointSpec"] = {"Ports": [port, port | {"PublishedPort": 80}]}
+    assigned = [port | {"PublishedPort": number} for number in (80, 30001)]
+    made = specs.for_shoal(spec, {"abc": "m1", "docker-net": "net"}, assigned)
+    assert specs.constraints(made) == ["node.hostname!=m1", "node.role==worker"]
+    assert specs.parts(made) == [("network", "net"), ("secret", "pw")]
+    assert [one["PublishedPort"] for one in specs.ports(made)] == [30001, 80]
+    assert specs.container(made)["Mounts"][0]["Source"] == "/run/shoal/shoal.sock"
+    assert not specs.why_exclusive(made)
+
+
+@pytest.mark.parametrize(
+    ("mount", "why", "pins"),
+    [
+        ({"Type": "volume", "Source": "v"}, "volume v", ["node.hostname!=m2"]),
+        ({"Type": "volume", "Source": "v", "ReadOnly": True}, "volume v", ["node.hostname!=m2"]),
+        ({"Type": "volume", "Source": "v", **NFS}, "volume v", []),
+        ({"Type": "bind", "Source": "/srv"}, "directory /srv", ["node.hostname!=m2"]),
+        ({"Type": "bind", "Source": "/srv", "ReadOnly": True}, "", []),
+        ({"Type": "volume"}, "", []),
+        ({"Type": "tmpfs"}, "", []),
+    ],
+)
+def test_services_with_files_run_once_and_stay_with_them(
+    mount: Json, why: str, pins: list[str]
+) -> None:
+    assert specs.why_exclusive(mounting(mount)) == why
+    assert specs.pins(mounting(mount), TWO, NODES) == pins
+
+
+def test_replicas_that_had_a_volume_each_do_not_share_one() -> None:
+    made = specs.pinned(mounting({"Type": "volume", "Source": "v"}), TWO, NODES)
+    assert made["TaskTemplate"]["Placement"]["MaxReplicas"] == 1
+
+
+def test_a_damaged_record_is_an_error() -> None:
+    with pytest.raises(CliError, match=f"shop_db: label {RECORD} = '7' is damaged"):
+        record_in(service("db", Labels={RECORD: "7"}))
+
+
+def refusal(spec: Json, **new: New) -> str:
+    old = Old("shop_db", "shop", spec, TWO)
+    world = World(Cluster({}, ()), Cluster({}, ()), {old.name: old}, new)
+    return "".join(obstacles.to_shoal(world, ["shop"]))
+
+
+@pytest.mark.parametrize(
+    ("source", "error"),
+    [
+        ("v-{{.Service.ID}}", "would get another name in Shoal"),
+        ("v-{{.Task.Slot}}", "cannot bring each replica back"),
+    ],
+)
+def test_volumes_that_a_task_might_not_find_are_refused(source: str, error: str) -> None:
+    assert error in refusal(mounting({"Type": "volume", "Source": source}))
+    assert not refusal(mounting({"Type": "volume", "Source": "v-{{ .Node.Hostname }}"}))
+
+
+def test_a_database_that_was_started_in_docker_again_is_reported() -> None:
+    spec = service("db", volume="data")
+    assert "is started in both clusters" in refusal(spec, shop_db=New("id", 1, spec))
