@@ -12,6 +12,7 @@ from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
+from tests.integration.test_main_job import TRAEFIK
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
@@ -187,6 +188,32 @@ def test_a_stack_is_built_without_the_caches_and_images_of_others(ci: Holder) ->
         assert "needs the role admin" in builder.fails(*SHOAL, *words, "app", at=first)
     assert "No such image" in builder.does(sys.executable, "-c", SHARE, at=first)
     root(ci.lab, "access", "rm", "builder")
+
+
+@pytest.mark.skipif(TRAEFIK is None, reason="traefik is not installed")
+def test_traefik_finds_the_services_of_its_stack(ci: Holder) -> None:
+    proxy = Holder(ci.lab, ci.home, "proxy", "--role", "discover", "--stack", "shop")
+    label = "--label-add=traefik.http.services.{}.loadbalancer.server.port=80"
+    for name in ("shop", "rival"):
+        root(
+            ci.lab,
+            "service",
+            "update",
+            "--no-resolve-image",
+            "-d",
+            label.format(name),
+            f"{name}_web",
+        )
+    flags = [f"--providers.swarm.tls.{part}=proxy/{part}.pem" for part in ("ca", "cert", "key")]
+    flags += [f"--providers.swarm.endpoint=tcp://{ci.lab.machines[1].ip}:2376"]
+    flags += ["--providers.swarm.refreshSeconds=1", "--global.checkNewVersion=false"]
+    flags += ["--api.insecure", "--entrypoints.traefik.address=127.0.0.1:8080"]
+    ask = "busybox", "wget", "-qO-", "http://127.0.0.1:8080/api/http/services"
+    # It ends with the lab's switch, in whose namespaces it runs.
+    proxy.does("sh", "-c", '"$@" >traefik.log 2>&1 &', "sh", str(TRAEFIK), *flags)
+    wait_until(lambda: '"url":"http://10.' in proxy.run(*ask)[1], "Traefik has a task", 120)
+    found = proxy.does(*ask)
+    assert ("shop@swarm" in found, "rival" in found) == (True, False)
 
 
 def test_a_client_cannot_name_itself_in_a_header(ci: Holder) -> None:
