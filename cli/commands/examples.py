@@ -22,6 +22,7 @@ EXAMPLES = {
     "service inspect": "shoal service inspect --pretty web",
     "service rm": "shoal service rm web",
     "service scale": "shoal service scale web=5 api=2",
+    "service refresh": "shoal service refresh shop_web shop_app",
     "service rollback": "shoal service rollback --to 3 web",
     "service logs": "shoal service logs -f --tail 20 web",
     "service exec": "shoal service exec -it web.2 sh",

@@ -26,6 +26,7 @@ _ELSEWHERE = {
     **{name: f"service_show:{name}" for name in ("ps", "inspect", "logs", "history")},
     "exec": "service_exec:exec_in_service",
     "rebalance": "rebalance:rebalance_services",
+    "refresh": "service_refresh:refresh_services",
 }
 
 

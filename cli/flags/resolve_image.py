@@ -1,6 +1,7 @@
 """Looks up the digests of images, and writes them into specs, so that all nodes run the same image.
 
-If no digest is known, the spec keeps the tag, and the user gets a warning.
+If no digest is known, the spec keeps the tag, and the user gets a warning. A command that nobody
+watches can require the digest instead.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -18,7 +19,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 Spec = dict[str, Any]
 Pinned = tuple[str, list[Spec] | None]
 
-RESOLVE = ("always", "changed", "never")
+RESOLVE = ("always", "changed", "never", "require")
 
 
 def no_resolve_option(command: F) -> F:
@@ -39,14 +40,19 @@ def resolve_option(command: F) -> F:
         default="always",
         show_default=True,
         help="When to look up which image a tag means now: always, only for changed names, or "
-        "never.",
+        "never. require is like always, but stops with an error if a lookup fails.",
     )(command)
 
 
-def pin(client: Client, template: Spec) -> None:
-    """Look up the image of a task template, and store its digest and platforms in the template."""
+def pin(client: Client, template: Spec, *, required: bool = False) -> None:
+    """Look up the image of a task template, and store its digest and platforms in the template.
+
+    If that fails, warn; with `required`, raise CliError.
+    """
     image = template["ContainerSpec"]["Image"]
     told = _ask(client, image)
+    if isinstance(told, CliError) and required:
+        raise _refusal(image, told)
     if isinstance(told, CliError):
         _warn(_warning(image, told))
     else:
@@ -62,9 +68,10 @@ def pin_all(
 ) -> None:
     """Write the digests of images into the specs of a stack's services.
 
-    `when` is "always", "changed" or "never". If the image of a service has the same name as before,
-    "changed" keeps the digest of the last deployment, without asking the registry. "always" keeps
-    this digest only if the registry returns none. `warn` takes the warnings, if it is given.
+    `when` is one of `RESOLVE`. If the image of a service has the same name as before, "changed"
+    keeps the digest of the last deployment, without asking the registry. "always" keeps this digest
+    only if the registry returns none; "require" then raises CliError. `warn` takes the warnings,
+    if it is given.
     """
     if when == "never":
         return
@@ -79,6 +86,8 @@ def pin_all(
         last = (before.get("ContainerSpec") or {}).get("Image", "")
         is_same = "@" in last and short_image(last) == _familiar(image)
         told = None if is_same and when == "changed" else ask(image)
+        if isinstance(told, CliError) and when == "require":
+            raise _refusal(image, told)
         if is_same and not isinstance(told, tuple):
             told = last, (before.get("Placement") or {}).get("Platforms")
         if isinstance(told, tuple):
@@ -130,6 +139,10 @@ def _put(template: Spec, image: str, platforms: list[Spec] | None) -> None:
 
 def _warn(text: str) -> None:
     click.echo(f"Warning: {text}", err=True)
+
+
+def _refusal(image: str, error: CliError) -> CliError:
+    return CliError(f"cannot look up {image}, so nothing was changed: {error}")
 
 
 def _warning(image: str, error: CliError) -> str:

@@ -15,7 +15,7 @@ from manager.diagnosis import label_advice, path_problems, update_advice, volume
 from manager.diagnosis.advice import Advice, command, counted, listed
 from manager.diagnosis.placement_advice import nowhere
 from manager.diagnosis.survey import Survey
-from manager.diagnosis.task_advice import advice_for, waits
+from manager.diagnosis.task_advice import advice_for, after_end, last_ended, waits
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited
 from manager.orchestrator.restart import may_restart
@@ -183,7 +183,7 @@ def service_problems(
     """Yield a problem if an update or rollback is paused or stuck, or if too few tasks are running.
 
     Tasks that wait for their files, or run without them, are a problem of their own. Jobs need no
-    running tasks, but theirs must not be stuck.
+    running tasks, but theirs must not be stuck, and their last run must not have failed.
     """
     if service.pending_delete:
         return
@@ -211,6 +211,9 @@ def service_problems(
         count = sum(map(waits, tasks)) - explained
         if count and not (advice := advice_for(survey, service, tasks)).passes:
             yield _advised(service, f"has {counted(count, 'waiting task')}", advice)
+        elif not running and (ended := last_ended(view, service, tasks)) is not None:
+            advice = after_end(view, service, tasks, ended)
+            yield _advised(service, "its last run has failed", advice, ended.status.timestamp)
     elif running + explained < wanted:
         yield _too_few(survey, service, tasks, status, history)
     elif not wanted and service.spec.mode.global_ is not None:

@@ -65,7 +65,7 @@ def _causes(survey: Survey, service: Service, tasks: Sequence[Task]) -> Iterator
         said = f"{group[0].status.err} ({counted(len(group), 'task')})"
         yield Advice((said, *found.reasons), found.ways, found.passes)
     yield from _on_lost_nodes(view, service, tasks)
-    if (ended := _last_ended(view, service, tasks)) is not None:
+    if (ended := last_ended(view, service, tasks)) is not None:
         yield after_end(view, service, tasks, ended)
     coming = [task for task in waiting if task.status.state.has_node or not task.status.err]
     if coming:
@@ -118,7 +118,7 @@ def for_dependencies(view: View, service: Service) -> Advice:
 def _is_stuck(view: View, service: Service) -> bool:
     """Whether tasks of `service` fail, or have no place. Waiting for a service does not count."""
     tasks = view.find(Task, service_id=service.id)
-    return _last_ended(view, service, tasks) is not None or any(
+    return last_ended(view, service, tasks) is not None or any(
         waits(task) and task.status.err and not task.waits_for and not task.status.state.has_node
         for task in tasks
     )
@@ -169,7 +169,7 @@ def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Itera
         yield Advice((f"it has tasks on a node that is down: {listed(down)}",), tuple(ways))
 
 
-def _last_ended(view: View, service: Service, tasks: Sequence[Task]) -> Task | None:
+def last_ended(view: View, service: Service, tasks: Sequence[Task]) -> Task | None:
     """Return the last task that ended by itself, and that no task has followed that ran.
 
     If the service has been changed since, and a new task is on its way, the end does not count.

@@ -42,6 +42,8 @@ LONG = (
     "test_stack_builds.py",
     "test_certificates.py",
     "test_migrate.py",
+    "test_api_socket.py",
+    "test_delivery_recipes.py",
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
 SHORT = ("test_engine_", "test_oci_")

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
+from cli.daemon.errors import ApiError, CliError
 from cli.flags.resolve_image import pin, pin_all, short_image
 
 OLD, NEW = (f"sha256:{digit * 64}" for digit in "ab")
@@ -126,3 +126,9 @@ def test_warning_contains_the_registry_s_own_error(
 ) -> None:
     pin(Daemon(), spec(given)["TaskTemplate"])
     assert says in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["none:1", "gone:1"])
+def test_a_required_lookup_fails_even_if_an_earlier_digest_is_known(name: str) -> None:
+    with pytest.raises(CliError, match=f"cannot look up {name}, so nothing was changed"):
+        pin_all(Daemon(spec(f"{name}@{OLD}")), [spec(name)], "s", "require")

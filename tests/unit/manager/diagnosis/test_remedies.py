@@ -312,6 +312,15 @@ SITUATIONS = {
         "--label-add db=1 m2",
         1,
     ),
+    "failed job": (
+        [
+            fails("task: non-zero exit (1)"),
+            f"{WEB} --mode replicated-job --restart-condition none web:1",
+            CURED,
+        ],
+        "its last run has failed | the last task that failed, on m",
+        1,
+    ),
     "job without a node": (
         [f"{WEB} --mode replicated-job --reserve-cpu 5 web:1"],
         "has 1 waiting task",
