@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from cli.daemon.client import Client, lines_of
+from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.migrate import specs
 from cli.migrate.state import HELPER, Json, labels
@@ -50,12 +50,13 @@ def send_tar(
     client: Client, path: str, body: bytes | Iterator[bytes], query: dict[str, object]
 ) -> None:
     """Send an archive, and wait for the result. Raises CliError."""
-    answer = client.open(
-        "POST", path, query=query, body=body, content_type="application/x-tar", patient=True
-    )
-    for line in map(json.loads, filter(bytes.strip, lines_of(answer))):
-        if line.get("error"):
-            raise CliError(line["error"])
+    kind = "application/x-tar"
+    with client.open(
+        "POST", path, query=query, body=body, content_type=kind, patient=True
+    ) as lines:
+        for line in map(json.loads, filter(bytes.strip, lines)):
+            if line.get("error"):
+                raise CliError(line["error"])
 
 
 def program_mounts() -> list[Json]:
