@@ -39,6 +39,7 @@ LONG = (
     "test_node_add.py",
     "test_first_day.py",
     "test_guides.py",
+    "test_access.py",
     "test_stack_builds.py",
     "test_certificates.py",
     "test_migrate.py",

@@ -414,7 +414,7 @@ def test_every_command_and_option_has_a_help() -> None:
             if isinstance(option, click.Option) and not option.hidden:
                 assert option.help, f"{line}: {option.opts}"
 
-    walk(shoal, click.Context(shoal), [])
+    walk(shoal, click.Context(shoal, **shoal.context_settings), [])
 
 
 def test_help_breaks_no_line_within_a_command_or_option() -> None:

@@ -14,7 +14,7 @@ def test_example_in_the_help_uses_existing_commands_and_options(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command: click.Command | None = shoal
-    ctx = click.Context(shoal)
+    ctx = click.Context(shoal, **shoal.context_settings)
     program, *words = shlex.split(EXAMPLES[path])
     assert program == "shoal"
     monkeypatch.setattr(click.File, "convert", lambda self, value, param, ctx: value)

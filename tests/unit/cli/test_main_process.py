@@ -35,7 +35,7 @@ ANSWERS = {
 
 
 def test_the_table_of_commands_agrees_with_the_commands() -> None:
-    ctx = click.Context(shoal)
+    ctx = click.Context(shoal, **shoal.context_settings)
     found = {name: shoal.get_command(ctx, name) for name in COMMANDS}
     texts = {name: text for name, (_, text) in COMMANDS.items()}
     assert {name: command.get_short_help_str(60) for name, command in found.items()} == texts

@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -46,6 +47,11 @@ def test_a_man_page_shows_text_as_it_is() -> None:
     assert [line.strip() for line in done.stdout.splitlines() if line.strip() in lines] == lines * 2
 
 
-def test_the_reference_is_current() -> None:
-    path = Path(__file__).parents[3] / "docs/reference/commands.md"
-    assert path.read_text() == manual.markdown(list(manual.pages())), "run: make reference"
+def test_the_reference_is_current(tmp_path: Path) -> None:
+    """In a new process, because a click command keeps the help option of its first context."""
+    root, fresh = Path(__file__).parents[3], tmp_path / "commands.md"
+    subprocess.run(
+        [sys.executable, "-m", "package.manual", "markdown", fresh], cwd=root, check=True
+    )
+    stored = root / "docs/reference/commands.md"
+    assert stored.read_text() == fresh.read_text(), "run: make reference"
