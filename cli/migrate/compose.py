@@ -78,7 +78,10 @@ class Projects:
         olds, parts = dict(world.old), dict(world.old_parts)
         problems: dict[str, list[str]] = {}
         live = {name for (_, name), found in groups.items() if any(map(_takes_part, found))}
+        shown = {name for name, service in groups if service in live or service in world.new}
         for (name, service), found in sorted(groups.items()):
+            if name not in shown:  # its files may be long gone
+                continue
             if name not in self._files:
                 newest = max(
                     (c for (p, _), cs in groups.items() if p == name for c in cs), key=_age
@@ -93,8 +96,9 @@ class Projects:
                 mine.append(f"{service}: is both in the swarm and in a compose project: remove one")
             elif service in files.services:
                 olds[service] = old = self._old(name, files.services[service], found, live)
-                if service in live and old.record is None:
-                    mine += (f"{service}: {text}" for text in mismatches(old.spec, found[0]))
+                check = _mismatches if old.record is None else _changed_mounts
+                if service in live:
+                    mine += (f"{service}: {text}" for text in check(old.spec, found[0]))
             elif service in live and not files.problems:
                 mine.append(f"{service}: is not in the compose file: remove its container")
         return replace(
@@ -176,21 +180,36 @@ def _mounts(container: Json) -> list[Json]:
     ]
 
 
-def mismatches(spec: Json, container: Json) -> Iterator[str]:
-    """Yield where a service of `spec` would have other files or variables than `container`."""
-    given = {os.path.normpath(m["Target"]): m for m in specs.container(spec).get("Mounts") or ()}
-    paths = {mount["Destination"]: mount["Source"] for mount in container["Mounts"] or ()}
+def _sources(spec: Json) -> dict[str, str]:
+    """Return the sources of a service's mounts by their targets, without anonymous volumes."""
+    mounts = (mount for mount in specs.container(spec).get("Mounts") or () if mount.get("Source"))
+    return {
+        os.path.normpath(mount["Target"]): os.path.normpath(mount["Source"]) for mount in mounts
+    }
+
+
+def _changed_mounts(spec: Json, container: Json) -> Iterator[str]:
+    """Yield where a service of `spec` mounts something else than `container`."""
+    wanted = _sources(spec)
     for mount in _mounts(container):
-        source, target = mount["Source"], mount["Target"]
-        wanted = given.get(target, {}).get("Source", "")
-        if source in specs.DOCKER_SOCKETS or os.path.normpath(wanted) == os.path.normpath(source):
+        source, target = os.path.normpath(mount["Source"]), mount["Target"]
+        if source not in specs.DOCKER_SOCKETS and wanted.get(target, source) != source:
+            yield f"has {source} at {target}, unlike its compose file: write that there"
+
+
+def _mismatches(spec: Json, container: Json) -> Iterator[str]:
+    """Yield where a service of `spec` would have other files or variables than `container`."""
+    yield from _changed_mounts(spec, container)
+    for mount in container["Mounts"] or ():
+        source, target = mount.get("Name") or mount["Source"], mount["Destination"]
+        # Compose mounts secrets and configs read-only.
+        if target in _sources(spec) or not mount["RW"] or mount["Type"] == "tmpfs":
             continue
-        if wanted or not re.fullmatch("[0-9a-f]{64}", source):
-            if wanted or not mount["ReadOnly"]:  # the others are secrets and configs
-                yield f"has {source} at {target}, unlike its compose file: run `docker compose up`"
-        elif any(Path(paths[target]).glob("*")):
+        if not re.fullmatch("[0-9a-f]{64}", source):
+            yield f"has {source} at {target}, unlike its compose file: write that there"
+        elif any(Path(mount["Source"]).glob("*")):
             yield (
-                f"has files in an anonymous volume: in the compose file, mount a volume at "
+                "has files in an anonymous volume: in the compose file, mount a volume at "
                 f"{target} with `external: true` and `name: {source}`"
             )
     present = set(container["Config"]["Env"] or ())

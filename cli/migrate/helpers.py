@@ -86,7 +86,7 @@ def check_volume(shoal: Client, volume: str, node: str, timeout_s: float) -> str
         return ""
     if (status.get("ContainerStatus") or {}).get("ExitCode") == _DIFFERS:
         return f"volume {volume} of {node} is not the same in Docker and Shoal"
-    if status["State"] == "rejected" and "shoal-migrate" in error:  # the image is missing
+    if status["State"] == "rejected" and "localhost" in error:  # it tried to pull IMAGE
         return f"volume {volume} of {node} was not taken over"
     raise CliError(f"cannot check volume {volume} on {node}: {error}")
 

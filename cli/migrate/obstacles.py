@@ -9,6 +9,11 @@ from cli.migrate import specs, steps
 from cli.migrate.state import SOURCE, Cluster, Old, Record, World, labels, record_in
 from common.model.extension_labels import BACKUP_OF, STACK
 
+NO_MANAGER = (
+    "Docker is no manager of its swarm here: for the swarm's stacks, run this on a node that "
+    "`docker node ls` shows as one"
+)
+
 
 def to_shoal(world: World, stacks: Sequence[str]) -> Iterator[str]:
     """Yield the reasons why a move cannot begin or go on."""
@@ -133,7 +138,9 @@ def _of_files(world: World, old: Old, record: Record) -> Iterator[str]:
 
 def _in_either_direction(world: World, stacks: Sequence[str], olds: list[Old]) -> Iterator[str]:
     for stack in stacks:
-        if stack not in world.stacks:
+        if stack not in world.stacks and world.is_on_worker:
+            yield NO_MANAGER
+        elif stack not in world.stacks:
             known = ", ".join(world.stacks) or "none"
             yield f"Docker has no stack or compose project {stack}; it has {known}"
         yield from world.problems.get(stack, ())

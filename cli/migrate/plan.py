@@ -17,7 +17,7 @@ class Plan(NamedTuple):
 
 def plan(shoal: Client, world: World, stacks: Sequence[str]) -> Plan:
     """Return the plan to move `stacks` together or, without any, each stack by itself."""
-    found = Plan([], [], [])
+    found = Plan([], [obstacles.NO_MANAGER] if world.is_on_worker and not stacks else [], [])
     for group in [stacks] if stacks else [[stack] for stack in world.stacks]:
         moving = steps.members(world, group)
         for old in world.of(group):

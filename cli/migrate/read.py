@@ -33,8 +33,9 @@ class Reader:
     def __init__(self, docker: Client, shoal: Client) -> None:
         self._docker = docker
         self._shoal = shoal
-        self.info: Json = docker.get("/info")
-        self.is_manager = bool(self.info["Swarm"].get("ControlAvailable"))
+        swarm = docker.get("/info")["Swarm"]
+        self.is_manager = bool(swarm.get("ControlAvailable"))
+        self._is_in_swarm = swarm.get("LocalNodeState") != "inactive"
         node = shoal.get("/info")["Swarm"]
         if not node.get("ControlAvailable"):
             raise CliError(
@@ -62,6 +63,7 @@ class Reader:
             homes={(home["Service"], home["Volume"]): home["Node"] for home in homes},
             docker=Cluster({self._here: Node("", True, {})}, ()),
             old={},
+            is_on_worker=self._is_in_swarm and not self.is_manager,
         )
         return self._projects.added_to(self._with_swarm(world) if self.is_manager else world)
 

@@ -147,6 +147,7 @@ class World:
     # By stack: what was wrong, or worth a note, when its compose files were read
     problems: Mapping[str, list[str]] = field(default_factory=dict)
     notes: Mapping[str, list[str]] = field(default_factory=dict)
+    is_on_worker: bool = False  # of Docker's swarm, whose stacks are then missing
 
     @property
     def stacks(self) -> list[str]:

@@ -97,6 +97,14 @@ def test_other_files_or_variables_than_in_the_compose_file_are_refused(
     assert "variable MODE would get another value" in variable
 
 
+def test_a_container_does_not_start_again_if_the_file_names_other_data_now(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    compose.stop(docker, docker.db)
+    (tmp_path / "compose.yaml").write_text(FILE.replace("data:/data", "/srv/db:/data"))
+    [problem] = docker.world().problems["blog"]
+    assert "has blog_data at /data, unlike its compose file" in problem
+
+
 @pytest.mark.parametrize(("stops", "starts"), list(itertools.product(range(1, 4), range(3))))
 def test_a_container_gets_its_name_and_policy_back_after_kills(
     tmp_path: Path, stops: int, starts: int

@@ -81,3 +81,8 @@ def test_volumes_that_a_task_might_not_find_are_refused(source: str, error: str)
 def test_a_database_that_was_started_in_docker_again_is_reported() -> None:
     spec = service("db", volume="data")
     assert "is started in both clusters" in refusal(spec, shop_db=New("id", 1, spec))
+
+
+def test_on_a_worker_of_docker_the_error_names_the_managers() -> None:
+    world = World(Cluster({}, ()), Cluster({}, ()), {}, {}, is_on_worker=True)
+    assert list(obstacles.to_shoal(world, ["shop"])) == [obstacles.NO_MANAGER]
