@@ -58,7 +58,7 @@ _REFUSED = {
     "pre_stop": "do it when the process gets its stop signal",
     "provider": _TAKE_OUT,
     "models": _TAKE_OUT,
-    "use_api_socket": "bind the socket under volumes:, and keep the service on managers",
+    "use_api_socket": "give the service the label shoal.api under deploy:, such as shoal.api: view",
     "annotations": _TAKE_OUT,
 } | dict.fromkeys(("device_cgroup_rules", "uts", "blkio_config", "storage_opt"), _ON_A_NODE)
 

@@ -54,6 +54,11 @@ class Caller(Model, frozen=True, kw_only=True):
         return ALL_STACKS in self.stacks or (stack != "" and stack in self.stacks)
 
     @property
+    def signature(self) -> str:
+        """Return the name for records. Whoever may deploy could call a service "root"."""
+        return f"service:{self.name}" if self.via == "service" else self.name
+
+    @property
     def tenant(self) -> str:
         """Return a name that is equal for all callers with the same stacks."""
         return hashlib.sha256(",".join(sorted(self.stacks)).encode()).hexdigest()[:16]

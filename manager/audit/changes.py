@@ -68,7 +68,7 @@ def _record(tx: Tx, caller: Caller, old: Object | None, new: Object | None) -> A
         return None
     return AuditRecord(
         time=tx.now,
-        who=clipped(caller.name),
+        who=clipped(caller.signature),
         via=caller.via,
         action="create" if old is None else "remove" if new is None else "update",
         kind="swarm" if isinstance(object, Cluster) else BY_TYPE[type(object)].name,

@@ -4,6 +4,7 @@ The log has three parts with a size of their own, so that neither refusals nor a
 the changes of the cluster. A record in a page takes about a tenth of the memory of an object.
 """
 
+import datetime as dt
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -23,6 +24,8 @@ BYTES_MAX = {CHANGES: 2 << 20, REQUESTS: 1 << 20, REFUSALS: 256 << 10}  # of eac
 # Before compression. Each write copies the newest page into the Raft log, so pages are small.
 PAGE_BYTES = 8 << 10
 _OBJECT_BYTES = 500  # the memory that a page takes apart from its records
+_TEXTS = ("who", "via", "action", "kind", "name", "id", "stack", "error")
+_CHANGES_MAX = 20  # in a node's record
 
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(AuditRecord)
@@ -61,8 +64,16 @@ def append_reported(tx: Tx, node_id: str, records: Sequence[AuditRecord]) -> Non
     node = tx.get(Node, node_id)
     name = clipped((node.description.hostname if node is not None else "") or node_id)
     for part, refused in ((REQUESTS, False), (REFUSALS, True)):
-        if some := [replace(one, node=name) for one in records if one.refused == refused]:
+        if some := [_bounded(one, name, tx.now) for one in records if one.refused == refused]:
             append(tx, part, some)
+
+
+def _bounded(record: AuditRecord, node: str, now: dt.datetime) -> AuditRecord:
+    """Return a node's record with short texts, and a time that cannot hide later records."""
+    texts = {name: clipped(getattr(record, name)) for name in _TEXTS}
+    time = record.time if record.time.tzinfo is not None and record.time <= now else now
+    changes = tuple(map(clipped, record.changes[:_CHANGES_MAX]))
+    return replace(record, node=node, time=time, changes=changes, **texts)
 
 
 def newest_pages(view: View, part: str) -> Iterator[AuditPage]:

@@ -101,7 +101,23 @@ def caller_of(view: View, node_id: str, task_id: str) -> tuple[Caller, str]:
         raise Forbidden(str(error)) from error
     if caller is None or container is None or not container.api_socket:
         raise Forbidden(f"task {task_id} has no label {API} from service {service.spec.name}")
+    if container != service.spec.task_template.container_spec and not _began_with(task, caller):
+        # Whoever has chosen what this task runs may not have had the new rights.
+        raise Forbidden(f"task {task_id} is outdated, and its service has more rights now")
     return replace(caller, task=task_id), service.id
+
+
+def _began_with(task: Task, rights: Caller) -> bool:
+    """Whether the service had at least these rights when `task` was created."""
+    try:
+        first = granted(ServiceSpec(labels=task.service_annotations.labels))
+    except Invalid:
+        return False
+    return (
+        first is not None
+        and first.role.includes(rights.role)
+        and all(map(first.has_stack, rights.stacks))
+    )
 
 
 def _role(text: str) -> AccessRole:

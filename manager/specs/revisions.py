@@ -33,7 +33,7 @@ _decoder = msgspec.msgpack.Decoder(ServiceSpec)
 def author(view: View) -> str:
     """Return the name of the client that makes the current change, if revisions can store it."""
     caller = current_caller()
-    return clipped(caller.name) if caller is not None and is_kept(view) else ""
+    return clipped(caller.signature) if caller is not None and is_kept(view) else ""
 
 
 def first(by: str, now: dt.datetime) -> Revision | None:

@@ -135,12 +135,10 @@ def test_docker_deploys_its_stack_and_nothing_else(ci: Holder, program: str) -> 
     assert "needs the role admin" in ci.fails(program, "swarm", "join-token", "manager")
     assert "needs the role admin" in ci.fails(program, "run", "--pull=never", images.web_name(1))
 
-    def only_container() -> object:
-        # The deployment may replace the task, and with it the container.
-        found = ci.does(program, "ps", "-q").split()
-        return len(found) == 1 and ci.run(program, "exec", *found, "cat", "/run/secrets/key")[1]
-
-    wait_until(lambda: only_container() == "key", "exec works in the only listed container", 120)
+    ci.does(*SHOAL, "stack", "deploy", "--resolve-image=never", "shop")  # waits for the last task
+    wait_until(lambda: len(ci.does(program, "ps", "-q").split()) == 1, "one container runs", 120)
+    container = ci.does(program, "ps", "-q")
+    assert ci.does(program, "exec", container, "cat", "/run/secrets/key") == "key"
     assert ci.does(program, "volume", "ls", "-q") == "shop_data"
 
 

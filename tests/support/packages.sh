@@ -61,6 +61,7 @@ if [ "${1:-}" != base ]; then
     need sshd openssh-server
     need sudo sudo
     [ -x /usr/bin/docker ] || missing+=(docker.io) # Debian's old one, even if the PATH has another
+    need dockerd docker.io
     need dbus-daemon dbus-daemon
     need systemctl systemd
     need mkfs.ext4 e2fsprogs
@@ -90,7 +91,7 @@ export DEBIAN_FRONTEND=noninteractive
 apt-get update -qq
 # Since Debian 13, the docker command has its own package.
 if [ -n "$(apt-cache show docker-cli 2>/dev/null)" ]; then # a package that is only named has no text
-    missing=("${missing[@]/#docker.io/docker-cli}")
+    [[ " ${missing[*]} " != *" docker.io "* ]] || missing+=(docker-cli)
 fi
 # Keep Debian from starting these programs as services.
 if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|nginx-light|openssh-server|pebble|postgresql|prometheus|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then

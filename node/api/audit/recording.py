@@ -81,7 +81,7 @@ class _Request:
         caller = self._request.get(CALLER)  # None: such as a revoked certificate
         return AuditRecord(
             time=self._time,
-            who=clipped(caller.name) if caller is not None else "unknown",
+            who=clipped(caller.signature) if caller is not None else "unknown",
             via=caller.via if caller is not None else "",
             action="import" if is_import else act.action,
             kind=act.kind,

@@ -98,5 +98,6 @@ def _fields(text: object) -> dict[str, Any]:
     if isinstance(text, bytes):
         with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             found = msgspec.json.decode(text, type=dict[str, Any])
-            return {key.lower(): value for key, value in found.items()}
+            # Like the API, which ignores a null even if another spelling of its key has a value.
+            return {key.lower(): value for key, value in found.items() if value is not None}
     return {}

@@ -17,7 +17,7 @@ from common.asyncio_tasks import race
 from common.errors import Forbidden, NodeRemoved, ShoalError, Unavailable
 from common.model.access import Caller
 from common.model.caller import acting_as
-from common.model.extension_labels import API
+from common.model.extension_labels import API, STACK
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
@@ -32,9 +32,10 @@ from manager.store.watch import WatchLagged
 if TYPE_CHECKING:
     from manager.manager import Manager
 
-# Connections at one manager. No service can take them all.
+# Connections at one manager. No service or stack can take them all.
 CONNECTIONS_MAX = 2048
 OF_SERVICE_MAX = 256
+OF_STACK_MAX = 512
 
 ServeApi = Callable[[socket.socket, Callable[[], Caller]], Awaitable[object]]
 """Lets the API serve and close a connection. The function names the sender of each request."""
@@ -47,7 +48,11 @@ class TaskConnection:
         """Raises Forbidden."""
         self._store, self._node_id, self._task_id = store, node_id, task_id
         self._caller, self.service_id = self._look_up()
-        self.depends_on = node_id, task_id, self.service_id
+        with acting_as(None):
+            service = store.view().get(Service, self.service_id)
+        stack = service.spec.labels.get(STACK) if service is not None else None
+        self.stack = f"stack {stack or self.service_id}"
+        self.depends_on = node_id, task_id, self.service_id, self.stack
         self.revoked = asyncio.Event()
 
     def identify(self) -> Caller:
@@ -92,7 +97,12 @@ class ApiSocketRoute:
         """Yield a new connection of a task. Raises Forbidden, Unavailable."""
         connection = TaskConnection(store, node_id, task_id)
         of_service = len(self._by_object.get(connection.service_id, ()))
-        if len(self._open) >= CONNECTIONS_MAX or of_service >= OF_SERVICE_MAX:
+        of_stack = len(self._by_object.get(connection.stack, ()))
+        if (
+            len(self._open) >= CONNECTIONS_MAX
+            or of_service >= OF_SERVICE_MAX
+            or of_stack >= OF_STACK_MAX
+        ):
             raise Unavailable("this manager has too many connections of tasks")
         self._open.add(connection)
         for id in connection.depends_on:

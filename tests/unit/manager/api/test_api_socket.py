@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from common.asyncio_tasks import race
 from common.errors import Conflict, Forbidden, Invalid, Unavailable
 from common.model.access import AccessRole, Caller
+from common.model.base import Annotations
 from common.model.extension_labels import API, API_STACKS, BACKUP, STACK
 from common.model.mounts import Mount
 from common.model.node import EngineDescription
@@ -164,3 +165,16 @@ async def test_the_connections_of_a_service_are_limited(world: World) -> None:
                 stack.enter_context(route.admitted(world.store, "n1", task.id))
             with pytest.raises(Unavailable, match="too many connections"):
                 stack.enter_context(route.admitted(world.store, "n1", task.id))
+
+
+async def test_a_task_of_an_earlier_image_gets_no_higher_role(world: World) -> None:
+    service, task = await running(world)
+    await world.put(replace(task, service_annotations=Annotations(labels=service.spec.labels)))
+    for role in ("view", "admin"):
+        [service] = world.store.view().find(Service)
+        wanted = replace(spec(role, own="shop"), task_template=build.task_spec("trusted:1"))
+        await world.api.services.update(service.id, service.version.index, wanted)
+        if role == "view":
+            assert caller_of(world.store.view(), "n1", task.id)[0].role is AccessRole.VIEW
+    with pytest.raises(Forbidden, match="is outdated"):
+        caller_of(world.store.view(), "n1", task.id)

@@ -27,7 +27,7 @@ from tests.support.api_daemon import manager_on
 from tests.support.memory_proposer import memory_store
 
 ANN = Caller(name="ann", via="user", role=AccessRole.ADMIN, stacks=("*",))
-NOW = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
+NOW = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)  # before the time of the leader
 
 
 async def cluster(**settings: Any) -> tuple[Store, Any]:
@@ -146,7 +146,7 @@ async def test_a_flood_keeps_to_its_size_and_pushes_out_only_its_own_oldest(refu
     with acting_as(ANN):
         await api.services.create(web())
     await store.update(lambda tx: pages.append_reported(tx, "n1", [record(refused=not refused)]))
-    flood = list(noise(3000, refused=refused, name="flood"))
+    flood = list(noise(7000, refused=refused, name="flood"))
     for begin in range(0, len(flood), 30):
         some = flood[begin : begin + 30]
         await store.update(lambda tx, some=some: pages.append_reported(tx, "n1", some))
@@ -191,3 +191,16 @@ async def test_filters(query: dict[str, Any], seconds: list[int]) -> None:
     ]
     await store.update(lambda tx: pages.append_reported(tx, "n1", records))
     assert [one.time.second for one in found(store, **query)] == seconds
+
+
+@pytest.mark.parametrize("time", ["2030-01-01T00:00:00", "9999-01-01T00:00:00+00:00"])
+async def test_a_nodes_record_cannot_break_the_list_or_stay_on_top(time: str) -> None:
+    store, api = await cluster()
+    when = dt.datetime.fromisoformat(time)
+    record = AuditRecord(time=when, who="x" * 60_000, via="user", action="exec", kind="container")
+    await store.update(lambda tx: pages.append_reported(tx, "n1", [record]))
+    with acting_as(ANN):
+        await api.services.create(web())
+    reported, made = sorted(found(store), key=lambda one: one.who, reverse=True)
+    assert len(reported.who) < 1000
+    assert reported.time <= made.time
