@@ -1,5 +1,6 @@
 """The requests to daemons with which `node add` joins machines. Each is safe to repeat."""
 
+import itertools
 import time
 from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
@@ -13,6 +14,7 @@ T = TypeVar("T")
 WAIT_S = 120.0  # for an election, a command of an interrupted run, or a new manager's vote
 PROBE_S = 20.0  # a new node's neighbours need a moment to learn its address
 _PAUSE_S = 0.3
+_LATE_MAX = 3  # tries of a join that gets no answer
 
 
 class NotYet(CliError):
@@ -58,6 +60,7 @@ def listeners(found: Mapping[str, Any]) -> list[str]:
 
 def enter(daemon: Client, path: str, body: Mapping[str, object]) -> str:
     """Create or join a cluster, unless the daemon is in one. Return the id of its node."""
+    late = itertools.count(1)
 
     def attempt() -> str:
         swarm = daemon.get("/info")["Swarm"]
@@ -67,6 +70,9 @@ def enter(daemon: Client, path: str, body: Mapping[str, object]) -> str:
             except ApiError as error:
                 if error.status == HTTPStatus.CONFLICT or "already part of" in str(error):
                     raise NotYet(str(error)) from error  # an interrupted run has got there first
+                # A slow manager may be late for several joins at once. A closed port stays silent.
+                if "does not answer in time" in str(error) and next(late) < _LATE_MAX:
+                    raise NotYet(str(error)) from error
                 raise CliError(str(error)) from error
             swarm = daemon.get("/info")["Swarm"]
         if not swarm["NodeID"]:

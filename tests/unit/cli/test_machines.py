@@ -7,13 +7,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from cli.daemon.errors import CliError
-from cli.machines import addresses, package_file
+from cli.daemon.errors import ApiError, CliError
+from cli.machines import addresses, cluster, package_file
 from cli.machines.adding import first_managers
 from cli.machines.refusals import cluster_refusals, refusals
 from cli.machines.survey import Survey
 from cli.main import shoal
 from common.version import VERSION
+from common.wire.rpc import unreachable
 from package import deb_archive
 
 
@@ -149,3 +150,26 @@ def test_bad_arguments_start_no_ssh(words: list[str], monkeypatch: pytest.Monkey
     monkeypatch.setattr(subprocess, "run", lambda *_, **__: pytest.fail("ssh was started"))
     result = CliRunner().invoke(shoal, ["node", "add", "--new-cluster", *words])
     assert result.exit_code == 2 or isinstance(result.exception, CliError)
+
+
+class _SlowDaemon:
+    """A daemon whose first `late` joins get no answer from the manager."""
+
+    def __init__(self, late):
+        self.late = late
+        self.joins = 0
+
+    def get(self, _path):
+        node_id = "n1" if self.joins > self.late else ""
+        return {"Swarm": {"LocalNodeState": "active" if node_id else "inactive", "NodeID": node_id}}
+
+    def call(self, *_, **__):
+        self.joins += 1
+        if self.joins <= self.late:
+            raise ApiError(503, str(unreachable("192.0.2.1:2377", TimeoutError())))
+
+
+def test_a_join_without_an_answer_is_tried_three_times():
+    assert cluster.enter(_SlowDaemon(late=2), "/swarm/join", {}) == "n1"
+    with pytest.raises(CliError, match="is it reachable"):
+        cluster.enter(_SlowDaemon(late=3), "/swarm/join", {})
