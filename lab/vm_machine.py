@@ -131,6 +131,17 @@ class VirtualMachine(Machine):
         terminal = ("-t",) if os.isatty(0) and os.isatty(1) else ()
         return self._switch.enter([*self.ssh(*terminal), f"root@{self.ip}", command])
 
+    def run(
+        self,
+        argv: Sequence[str],
+        *,
+        check: bool = True,
+        deadline_s: float = 60,
+        stdin: bytes | None = None,
+    ) -> subprocess.CompletedProcess[bytes]:
+        """On an emulated machine, the login alone can take a minute, so extend the deadline."""
+        return super().run(argv, check=check, deadline_s=deadline_s * patience(), stdin=stdin)
+
     def log_tail(self, lines: int = 20) -> str:
         return self.exec("journalctl", "--unit", "shoald", "--lines", str(lines), "--no-pager")
 

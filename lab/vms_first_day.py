@@ -69,8 +69,8 @@ class FirstDay:
         files = "examples/shop/compose.yaml", "examples/shop/https.yaml", str(more)
         options = "--resolve-image", "never", "--timeout", f"{120 * patience():g}s"
         self._shoal("stack", "deploy", *options, *(f"-c{file}" for file in files), "shop")
-        self._shoal("route", "ls")
         first = self._cluster.machines[0]
+        self._shoal("-H", f"ssh://root@{first.ip}", "route", "ls")
         for name in ("shop_front", NETWORK_NAME):
             if "encrypted" not in (first.api.get(f"/networks/{name}")["Options"] or {}):
                 raise LabError(f"the network {name} is not encrypted")
@@ -98,12 +98,13 @@ class FirstDay:
     def _shoal(self, *words: str, given: str = "") -> None:
         click.echo(f"$ shoal {shlex.join(words)}")
         variables = [f"PATH={self._home}:{os.environ['PATH']}"]
-        variables += [f"SHOAL_HOST=ssh://root@{self._cluster.machines[0].ip}"]
+        # The forwarded socket: with ssh://, each request would start Python on the machine.
+        variables += [f"SHOAL_HOST={self._cluster.machines[0].host}"]
         variables += [f"SHOP_HOST={HOST}", f"SHOP_PORT={_PORT}", "BACKUP_DIR=/var/backups"]
         command = ["env", *variables, sys.executable, "-m", "cli.main", *words]
         entered = self._cluster.switch.enter(command, PROJECT)
         if subprocess.run(entered, input=given.encode(), check=False).returncode:
-            raise LabError(f"shoal {' '.join(words[:2])} failed")
+            raise LabError(f"shoal {shlex.join(words)} failed")
 
 
 def _slow_elections(machine: Machine) -> None:
