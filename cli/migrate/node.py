@@ -5,7 +5,7 @@ copy of the files, which is never out of date in either cluster, and a move take
 large volume. To Shoal it is a plain volume, so it gets a home.
 """
 
-import errno
+import contextlib
 import hashlib
 import re
 from collections.abc import Callable, Iterator
@@ -35,9 +35,11 @@ def take_over(docker: Client, shoal: Client, say: Say) -> list[str]:
         name = volume["Name"]
         try:
             if volume["Driver"] == "local" and not volume.get("Options"):
-                _link(shoal, volume)
-                linked.append(name)
-                say(f"volume {name}: used where it is, {volume['Mountpoint']}")
+                if _link(shoal, volume):
+                    linked.append(name)
+                    say(f"volume {name}: used where it is, {volume['Mountpoint']}")
+                else:
+                    say(f"volume {name}: has a directory of its own by now, which stays")
             else:
                 _create_same(shoal, volume)
                 mounted.append(name)
@@ -90,8 +92,11 @@ def _saved(docker: Client, tag: str) -> Iterator[bytes]:
             yield piece
 
 
-def _link(shoal: Client, volume: Json) -> None:
-    """Give Shoal a volume whose directory is that of Docker's `volume`. Safe to repeat."""
+def _link(shoal: Client, volume: Json) -> bool:
+    """Give Shoal a volume whose directory is that of Docker's `volume`. Safe to repeat.
+
+    Return False if the user has replaced the link by a copy. Raises CliError.
+    """
     name, files = volume["Name"], Path(volume["Mountpoint"])
     own = {key: text for key, text in labels(volume).items() if key != _ANONYMOUS}
     # If the volume exists, Shoal returns it as it is.
@@ -99,21 +104,19 @@ def _link(shoal: Client, volume: Json) -> None:
     place = Path(made["Mountpoint"])
     if not place.parent.is_dir():
         raise CliError(f"{place.parent} is missing: give -H the daemon of this machine")
-    if place.is_symlink() and place.readlink() == files:
-        return
-    other = CliError(
-        f"Shoal has other files under this name; if not needed: shoal volume rm {name}"
-    )
-    is_used = shoal.get("/containers/json", all=True, filters={"volume": [name]})
-    if SOURCE not in labels(made) or place.is_symlink() or is_used:
-        raise other
-    try:
+    if SOURCE not in labels(made):
+        raise CliError(
+            f"Shoal has other files under this name; if not needed: shoal volume rm {name}"
+        )
+    if place.is_symlink():
+        return place.readlink() == files
+    if any(place.glob("*")) or shoal.get("/containers/json", all=True, filters={"volume": [name]}):
+        return False
+    with contextlib.suppress(FileNotFoundError):
         place.rmdir()  # cannot delete files
-    except OSError as error:
-        if error.errno != errno.ENOENT:
-            raise other from error
     place.symlink_to(files)
     sync_directory(place.parent)
+    return True
 
 
 def _create_same(shoal: Client, volume: Json) -> None:
