@@ -13,7 +13,7 @@ from cli.console.server import PAGE, ConsoleServer
 from cli.console.ssh_bridge import bridged
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.daemon.errors import ApiError, CliError
 from cli.output.command import pass_client
 
 
@@ -42,6 +42,7 @@ def console(client: Client, port: int, open_it: bool) -> None:
 
     shoal -H ssh://USER@MANAGER console
     """
+    _check_role(client)
     client.check_shoal()
     if not (PAGE / "index.html").is_file():
         raise CliError(
@@ -50,6 +51,18 @@ def console(client: Client, port: int, open_it: bool) -> None:
         )
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(_serve(client, port, open_it))
+
+
+def _check_role(client: Client) -> None:
+    """Raise CliError if the daemon refuses the user's certificate, or its role is too low."""
+    try:
+        caller = client.get("/shoal/whoami")
+    except ApiError as error:
+        if error.status == 404:  # no Shoal, or one before release 0.3.0, which has no roles
+            return
+        raise
+    if isinstance(caller, dict) and caller.get("Role") == "discover":
+        raise CliError(f"the console needs the role view, but {caller['Name']} has only discover")
 
 
 async def _serve(client: Client, port: int, open_it: bool) -> None:

@@ -1,15 +1,18 @@
 // Keeps the services, nodes and problems of the cluster up to date, for the whole page.
 
 import { useLayoutEffect, useState } from "preact/hooks";
-import { get } from "./daemon/api";
-import { followObjects } from "./daemon/streams";
-import type { Changes, NodeRow, Problem, ServiceRow } from "./daemon/types";
+import { ApiError, get } from "./daemon/api";
+import { followObjects, RETRY_MS } from "./daemon/streams";
+import type { Caller, Changes, NodeRow, Problem, ServiceRow } from "./daemon/types";
 import { compare } from "./parts/format";
 
 export interface Cluster {
   isLoaded: boolean;
   /** Why the data may be outdated, such as a lost connection; "": it is up to date. */
   lost: string;
+  /** Why the daemon refuses all requests, such as a revoked certificate; "": it does not. */
+  refused: string;
+  caller?: Caller;
   services: ReadonlyMap<string, ServiceRow>;
   nodes: ReadonlyMap<string, NodeRow>;
   problems: readonly Problem[];
@@ -20,6 +23,7 @@ export interface Cluster {
 let cluster: Cluster = {
   isLoaded: false,
   lost: "",
+  refused: "",
   services: new Map(),
   nodes: new Map(),
   problems: [],
@@ -61,16 +65,37 @@ async function loadConnection(): Promise<void> {
   set({ connection: { cluster: swarm.Cluster?.Spec.Name ?? "", node, nodeId: swarm.NodeID } });
 }
 
+// Daemons before release 0.3.0 name nobody, and serve only clients with all rights.
+const UNNAMED: Caller = { Name: "", Role: "admin", Stacks: ["*"] };
+
 export function followCluster(): void {
-  followObjects<Changes>(
+  async function loadCaller(): Promise<void> {
+    try {
+      set({ caller: await get<Caller>("/shoal/whoami") });
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error;
+      if (error.status === 404) set({ caller: UNNAMED });
+      else if (error.status === 403) {
+        stop(); // a certificate never counts again, and each try would be a refusal in the audit log
+        set({ refused: error.message });
+      } else if (cluster.caller === undefined) setTimeout(() => void loadCaller(), RETRY_MS);
+    }
+  }
+
+  const stop = followObjects<Changes>(
     "/shoal/watch",
     (changes) => {
       set(applyChanges(cluster, changes));
       // If this fails, so does the stream, which reports it and begins again.
       if (changes.Complete) loadConnection().catch(() => {});
     },
-    (lost) => set({ lost }),
+    (lost) => {
+      set({ lost });
+      // Revoking a certificate breaks its streams, without a reason.
+      if (lost !== "" && cluster.caller !== undefined) void loadCaller();
+    },
   );
+  void loadCaller();
 }
 
 /** Return the cluster, and draw the calling component again whenever it changes. */

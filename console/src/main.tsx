@@ -6,12 +6,15 @@ import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 import "./style.css";
 import { followCluster, useCluster } from "./cluster";
 import { currentToken, signIn } from "./daemon/session";
-import { ErrorText } from "./parts/basics";
+import type { Role } from "./daemon/types";
+import { Empty, ErrorText } from "./parts/basics";
 import { sortingRules } from "./parts/format";
 import { messageOf } from "./parts/load";
 import { Jump } from "./parts/jump";
 import { drawOnlyPlainText, plain } from "./parts/plain_text";
+import { rightsOf, stacksText } from "./rights";
 import { hrefOf, usePlace } from "./route";
+import { Audit } from "./views/audit";
 import { ContainerLogs, Containers } from "./views/containers";
 import { Files } from "./views/files";
 import { LogChoice, Logs, StackLogs } from "./views/logs";
@@ -34,6 +37,8 @@ interface View {
   /** Draws the view of one object, such as #/services/web. Some views have none. */
   One?: ComponentType<{ name: string; rest: string | undefined }>;
   isHidden?: boolean;
+  /** The least role, if it is more than view. */
+  role?: Role;
 }
 
 const VIEWS: Record<string, View> = {
@@ -43,15 +48,16 @@ const VIEWS: Record<string, View> = {
   stacks: { title: "Stacks", List: Stacks, One: Stack },
   routes: { title: "Routes", List: Routes },
   nodes: { title: "Nodes", List: Nodes, One: Node },
-  containers: { title: "Containers", List: Containers, One: ContainerLogs },
+  containers: { title: "Containers", List: Containers, One: ContainerLogs, role: "admin" },
   volumes: { title: "Volumes", List: Volumes },
   logs: { title: "Logs", List: LogChoice, One: Logs },
   timeline: { title: "Timeline", List: Timeline },
+  audit: { title: "Audit log", List: () => <Audit name="" />, One: Audit },
   files: { title: "Secrets and configs", List: Files },
   resources: { title: "Networks and images", List: Resources },
   tasks: { title: "Task", List: Services, One: Task, isHidden: true },
   "stack-logs": { title: "Logs", List: LogChoice, One: StackLogs, isHidden: true },
-  shell: { title: "Shell", List: Services, One: Shell, isHidden: true },
+  shell: { title: "Shell", List: Services, One: Shell, isHidden: true, role: "deploy" },
 };
 
 /** If a view fails, shows the error instead. The navigation still works. */
@@ -70,7 +76,9 @@ class Guarded extends Component<{ children: ComponentChildren }, { error: string
 
 function Page(): JSX.Element {
   const [name = "overview", object, rest] = usePlace();
-  const { lost, isLoaded, problems, connection } = useCluster();
+  const { lost, refused, caller, isLoaded, problems, connection } = useCluster();
+  const rights = rightsOf(caller);
+  const isOpen = ({ role }: View): boolean => role === undefined || rights.may(role);
   const [isJumping, setJumping] = useState(false);
   useLayoutEffect(() => {
     const listen = (event: KeyboardEvent): void => {
@@ -87,6 +95,7 @@ function Page(): JSX.Element {
     document.title = plain(`${object ?? view.title} – Shoal`);
     scrollTo(0, 0);
   }, [name, object]);
+  if (refused !== "") return <NoAccess error={refused} />;
   return (
     <>
       <nav>
@@ -95,10 +104,11 @@ function Page(): JSX.Element {
           {connection !== undefined && <small>via {connection.node}</small>}
         </a>
         {Object.entries(VIEWS).map(
-          ([id, { title, isHidden }]) =>
-            isHidden !== true && (
-              <a key={id} href={hrefOf(id)} aria-current={view === VIEWS[id] ? "page" : undefined}>
-                {title}
+          ([id, each]) =>
+            each.isHidden !== true &&
+            isOpen(each) && (
+              <a key={id} href={hrefOf(id)} aria-current={view === each ? "page" : undefined}>
+                {each.title}
                 {id === "problems" && problems.length > 0 && <b class="count">{problems.length}</b>}
               </a>
             ),
@@ -106,6 +116,15 @@ function Page(): JSX.Element {
         <button type="button" class="jump" onClick={() => setJumping(true)}>
           Search <kbd>Ctrl K</kbd>
         </button>
+        {caller !== undefined && caller.Name !== "" && (
+          <p class="caller">
+            <b>{caller.Name}</b>{" "}
+            <small>
+              role {caller.Role}
+              {!rights.may("admin") && `, ${stacksText(rights)}`}
+            </small>
+          </p>
+        )}
       </nav>
       <main>
         {lost !== "" && (
@@ -113,8 +132,12 @@ function Page(): JSX.Element {
             Not up to date: {lost}. Trying again …
           </p>
         )}
-        {!isLoaded && lost === "" ? (
+        {caller === undefined || (!isLoaded && lost === "") ? (
           <p class="empty">Loading …</p>
+        ) : !isOpen(view) ? (
+          <Empty>
+            This page needs the role {view.role}. {caller.Name} has the role {caller.Role}.
+          </Empty>
         ) : (
           <Guarded key={`${name}/${object}/${rest}`}>
             {object !== undefined && view.One !== undefined ? (

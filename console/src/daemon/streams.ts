@@ -20,7 +20,7 @@ interface Order {
   terminal: boolean;
 }
 
-const RETRY_MS = 1000;
+export const RETRY_MS = 1000;
 const LOST = "the connection was lost";
 
 let socket: WebSocket | undefined;

@@ -1,5 +1,29 @@
 // The parts of the API's answers that the console uses, with the API's names.
 
+export type Role = "discover" | "view" | "deploy" | "admin";
+
+/** Who the daemon takes the console's user for (`common/model/access.py`). */
+export interface Caller {
+  Name: string;
+  Role: Role;
+  Stacks: string[];
+}
+
+export interface AuditRecord {
+  Time: string;
+  Who: string;
+  Via: string;
+  Action: string;
+  Kind: string;
+  Name: string;
+  Stack: string;
+  Node: string;
+  Changes: string[];
+  Refused: boolean;
+  Error: string;
+  Count: number;
+}
+
 /** A service in a list (`manager/diagnosis/overview.py`). */
 export interface ServiceRow {
   ID: string;
@@ -136,6 +160,8 @@ export interface Revision {
   Revision: number;
   CreatedAt: string;
   Cause: string;
+  /** The client that made it. Empty or missing: the cluster itself, or before release 0.3.0. */
+  By?: string;
   Spec: unknown;
 }
 
@@ -181,7 +207,7 @@ export interface StackPart {
 export interface StoredFile {
   ID: string;
   UpdatedAt: string;
-  Spec: { Name: string };
+  Spec: { Name: string; Labels?: Record<string, string> };
 }
 
 export interface FileVersion {
@@ -195,6 +221,7 @@ export interface Network {
   Id: string;
   Name: string;
   Ingress: boolean;
+  Labels?: Record<string, string> | null;
   IPAM?: { Config?: { Subnet: string }[] | null };
 }
 

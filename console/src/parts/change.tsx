@@ -32,6 +32,8 @@ export function ValueDialog(props: {
   label: string;
   type: "text" | "number";
   value: string;
+  /** The only values to offer. */
+  choices?: string[] | undefined;
   onChosen(value: string): Promise<void> | void;
   onClose(): void;
 }): JSX.Element {
@@ -46,14 +48,22 @@ export function ValueDialog(props: {
       >
         <label>
           {props.label}
-          <input
-            type={props.type as "number"}
-            min="0"
-            required
-            autofocus
-            value={value}
-            onInput={(event) => setValue(event.currentTarget.value)}
-          />
+          {props.choices === undefined ? (
+            <input
+              type={props.type as "number"}
+              min="0"
+              required
+              autofocus
+              value={value}
+              onInput={(event) => setValue(event.currentTarget.value)}
+            />
+          ) : (
+            <select value={value} onChange={(event) => setValue(event.currentTarget.value)}>
+              {props.choices.map((choice) => (
+                <option key={choice}>{choice}</option>
+              ))}
+            </select>
+          )}
         </label>
         <div class="buttons">
           <button type="button" onClick={props.onClose}>

@@ -16,6 +16,13 @@ export function span(seconds: number): string {
   return `${Math.floor(whole / size)} ${unit}`;
 }
 
+/** Return a time in the browser's time zone, such as 2026-01-31T14:18:03.120; "" if it is none. */
+export function localTime(at: string): string {
+  const moment = new Date(at);
+  if (Number.isNaN(moment.getTime())) return "";
+  return new Date(moment.getTime() - moment.getTimezoneOffset() * 60_000).toISOString().slice(0, 23);
+}
+
 /** Return bytes in a binary unit: "1.5 GiB". */
 export function bytes(count: number): string {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];

@@ -5,19 +5,12 @@ import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/ho
 import type { LogLine } from "../daemon/log_lines";
 import { joined, readLog, type LogSource } from "../daemon/logs";
 import { ErrorText, FilterField } from "./basics";
-import { counted } from "./format";
+import { counted, localTime } from "./format";
 
 const FIRST = 5000; // number of last lines to request from each task at first
 const ROW = 20; // height of a line in pixels; style.css has the same value
 const AROUND = 20; // number of lines to draw above and below the visible part
 const COLOURS = 7; // number of colours for tasks; style.css defines them
-
-/** Return a time in the browser's time zone, such as 2026-01-31T14:18:03.120; "" if it is none. */
-function localTime(at: string): string {
-  const moment = new Date(at);
-  if (Number.isNaN(moment.getTime())) return "";
-  return new Date(moment.getTime() - moment.getTimezoneOffset() * 60_000).toISOString().slice(0, 23);
-}
 
 interface Props {
   heading: ComponentChildren;

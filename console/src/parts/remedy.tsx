@@ -3,6 +3,8 @@
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { useCluster, type Cluster } from "../cluster";
+import type { Role } from "../daemon/types";
+import { useRights } from "../rights";
 import { NodeChange, type NodeAction } from "./node_change";
 import { plain } from "./plain_text";
 import { ServiceChange } from "./service_change";
@@ -18,6 +20,7 @@ const NODE_ACTIONS: Record<string, [NodeAction, string]> = {
 
 interface Action {
   title: string;
+  role: Role;
   dialog(onClose: () => void): JSX.Element;
 }
 
@@ -26,7 +29,7 @@ function actionsOf(command: string, { services, nodes }: Cluster): Action[] {
   const service = rolledBack && [...services.values()].find((row) => row.Name === rolledBack);
   if (service) {
     const dialog: Action["dialog"] = (onClose) => <ServiceChange id={service.ID} kind="rollback" onClose={onClose} />;
-    return [{ title: `Roll back ${service.Name}`, dialog }];
+    return [{ title: `Roll back ${service.Name}`, role: "deploy", dialog }];
   }
   const [, verb = "", name] = NODE_COMMAND.exec(command) ?? [];
   // Host names need not be unique, and a button must not guess.
@@ -34,11 +37,13 @@ function actionsOf(command: string, { services, nodes }: Cluster): Action[] {
   if (node === undefined || other !== undefined) return [];
   const [kind, title] = NODE_ACTIONS[verb]!;
   if (kind === "remove" && node.Role === "manager") return []; // it has to be demoted first
-  return [{ title: `${title} ${node.Name}`, dialog: (onClose) => <NodeChange node={node} kind={kind} onClose={onClose} /> }];
+  const dialog: Action["dialog"] = (onClose) => <NodeChange node={node} kind={kind} onClose={onClose} />;
+  return [{ title: `${title} ${node.Name}`, role: "admin", dialog }];
 }
 
 export function Remedy({ text }: { text: string }): JSX.Element {
   const cluster = useCluster();
+  const { may } = useRights();
   const [chosen, setChosen] = useState<Action>();
   const parts = text.split(COMMAND); // every second part is a command
   const actions = parts.flatMap((part, place) => (place % 2 === 1 ? actionsOf(part, cluster) : []));
@@ -47,11 +52,17 @@ export function Remedy({ text }: { text: string }): JSX.Element {
       <p>{parts.map((part, place) => (place % 2 === 1 ? <Command key={place} text={part} /> : part))}</p>
       {actions.length > 0 && (
         <div class="buttons">
-          {actions.map((action) => (
-            <button key={action.title} type="button" onClick={() => setChosen(action)}>
-              {action.title}
-            </button>
-          ))}
+          {actions.map((action) =>
+            may(action.role) ? (
+              <button key={action.title} type="button" onClick={() => setChosen(action)}>
+                {action.title}
+              </button>
+            ) : (
+              <small key={action.title}>
+                {action.title}: ask somebody with the role {action.role}.
+              </small>
+            ),
+          )}
         </div>
       )}
       {chosen?.dialog(() => setChosen(undefined))}

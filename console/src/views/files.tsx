@@ -8,6 +8,7 @@ import type { FileVersion, StoredFile } from "../daemon/types";
 import { Ago, Empty, ErrorText } from "../parts/basics";
 import { ChangeDialog, Dialog } from "../parts/change";
 import { messageOf, useLoaded } from "../parts/load";
+import { NO_STACK, stackOf, useRights } from "../rights";
 import { hrefOf } from "../route";
 
 type Kind = "secret" | "config";
@@ -23,6 +24,7 @@ export function Files(): JSX.Element {
 
 function FileList({ kind, title }: { kind: Kind; title: string }): JSX.Element {
   const { data, error, reload } = useLoaded(() => get<StoredFile[]>(`/${kind}s`), [kind]);
+  const { may } = useRights();
   const [editing, setEditing] = useState<string>(); // name of the edited secret or config; "": a new one
   const [removing, setRemoving] = useState<StoredFile>();
   const files = byName((data ?? []).map((file) => ({ ...file, Name: file.Spec.Name })));
@@ -30,9 +32,11 @@ function FileList({ kind, title }: { kind: Kind; title: string }): JSX.Element {
     <section>
       <header class="head">
         <h1>{title}</h1>
-        <button type="button" onClick={() => setEditing("")}>
-          New {kind}
-        </button>
+        {may("deploy", NO_STACK) && (
+          <button type="button" onClick={() => setEditing("")}>
+            New {kind}
+          </button>
+        )}
       </header>
       <ErrorText error={error} />
       {data !== undefined && files.length === 0 && <Empty>There are none yet.</Empty>}
@@ -42,14 +46,16 @@ function FileList({ kind, title }: { kind: Kind; title: string }): JSX.Element {
             <b>{file.Name}</b> <Ago at={file.UpdatedAt} />
           </summary>
           <Versions kind={kind} file={file} />
-          <div class="buttons">
-            <button type="button" onClick={() => setEditing(file.Name)}>
-              New version
-            </button>
-            <button type="button" class="danger" onClick={() => setRemoving(file)}>
-              Remove
-            </button>
-          </div>
+          {may("deploy", stackOf(file.Spec.Labels)) && (
+            <div class="buttons">
+              <button type="button" onClick={() => setEditing(file.Name)}>
+                New version
+              </button>
+              <button type="button" class="danger" onClick={() => setRemoving(file)}>
+                Remove
+              </button>
+            </div>
+          )}
         </details>
       ))}
       {editing !== undefined && (

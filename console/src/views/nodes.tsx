@@ -14,11 +14,13 @@ import { useLoaded } from "../parts/load";
 import { NodeCards, useNodeUsage } from "../parts/node_cards";
 import { CHANGES, NodeChange, type NodeAction } from "../parts/node_change";
 import { Tasks } from "../parts/tasks";
+import { stacksText, useRights } from "../rights";
 import { ProblemCards } from "./problems";
 import { VolumeTable } from "./volumes";
 
 export function Nodes(): JSX.Element {
   const { nodes } = useCluster();
+  const rights = useRights();
   const [wanted, setWanted] = useState("");
   const [isJoining, setJoining] = useState(false);
   const shown = byName(nodes.values()).filter((node) =>
@@ -30,20 +32,25 @@ export function Nodes(): JSX.Element {
         <h1>Nodes</h1>
         <div class="buttons">
           <FilterField value={wanted} onChange={setWanted} label="Filter nodes" />
-          <button type="button" onClick={() => setJoining(true)}>
-            Add a node
-          </button>
+          {rights.may("admin") && (
+            <button type="button" onClick={() => setJoining(true)}>
+              Add a node
+            </button>
+          )}
         </div>
       </header>
+      {rights.stacks !== undefined && <p class="summary">Only tasks of {stacksText(rights)} are shown.</p>}
       {isJoining && <JoinDialog onClose={() => setJoining(false)} />}
       {shown.length === 0 && <Empty>No nodes match.</Empty>}
-      <NodeCards nodes={shown} showReserved />
+      {/* The daemon adds up only the reservations of tasks that the user sees. */}
+      <NodeCards nodes={shown} showReserved={rights.stacks === undefined} />
     </>
   );
 }
 
 export function Node({ name }: { name: string }): JSX.Element {
   const cluster = useCluster();
+  const { may, stacks } = useRights();
   const node = [...cluster.nodes.values()].find((each) => each.Name === name || each.ID === name);
   const [change, setChange] = useState<NodeAction>();
   const usage = useNodeUsage();
@@ -61,13 +68,15 @@ export function Node({ name }: { name: string }): JSX.Element {
         <h1>
           {node.Name} <State name={node.State} />
         </h1>
-        <div class="buttons">
-          {offered.map((each) => (
-            <button key={each} type="button" class={each === "remove" ? "danger" : ""} onClick={() => setChange(each)}>
-              {CHANGES[each].action}
-            </button>
-          ))}
-        </div>
+        {may("admin") && (
+          <div class="buttons">
+            {offered.map((each) => (
+              <button key={each} type="button" class={each === "remove" ? "danger" : ""} onClick={() => setChange(each)}>
+                {CHANGES[each].action}
+              </button>
+            ))}
+          </div>
+        )}
       </header>
       <p class="summary">
         <span>{node.Address}</span>
@@ -84,7 +93,7 @@ export function Node({ name }: { name: string }): JSX.Element {
         ))}
       </p>
       <ProblemCards problems={cluster.problems.filter((problem) => problem.ID === node.ID)} />
-      {node.Availability === "drain" && !isDown && (
+      {node.Availability === "drain" && !isDown && stacks === undefined && (
         <p role="status">
           {node.Tasks === 0
             ? "All tasks have left: the machine can be switched off."
@@ -102,7 +111,7 @@ export function Node({ name }: { name: string }): JSX.Element {
         </section>
       )}
       <Homes only={(home) => home.NodeID === node.ID} when={node} />
-      {node.State === "ready" && (
+      {node.State === "ready" && may("admin") && (
         <section>
           <h2>Local volumes</h2>
           <VolumeTable nodes={[node]} />
@@ -120,5 +129,7 @@ function NodeTasks({ node }: { node: NodeRow }): JSX.Element {
   // The tasks of a node that is down are replaced at once, and only these show what it had.
   const wanted: Record<string, string[]> = node.State === "down" ? {} : { "desired-state": ["running"] };
   const loaded = useLoaded(() => get<Task[]>("/tasks", { filters: filters({ node: [node.ID], ...wanted }) }), [node]);
-  return <Tasks loaded={loaded} empty="No tasks are running here." />;
+  const rights = useRights();
+  const whose = rights.stacks === undefined ? "" : ` of ${stacksText(rights)}`;
+  return <Tasks loaded={loaded} empty={`No tasks${whose} are running here.`} />;
 }

@@ -11,6 +11,7 @@ import { useLoaded, useTicks } from "../parts/load";
 import { NodeCards } from "../parts/node_cards";
 import { Command } from "../parts/remedy";
 import { isUpdating, StackHealth, troubleOf } from "../parts/stack_health";
+import { useRights } from "../rights";
 import { hrefOf } from "../route";
 import { placeOf } from "./problems";
 
@@ -21,6 +22,7 @@ const EVENTS_MS = 5000;
 
 export function Overview(): JSX.Element {
   const cluster = useCluster();
+  const { may } = useRights();
   const { problems, connection } = cluster;
   const services = [...cluster.services.values()];
   const nodes = byName(cluster.nodes.values()).sort((a, b) => Number(a.State === "ready") - Number(b.State === "ready"));
@@ -88,8 +90,12 @@ export function Overview(): JSX.Element {
         <Part title="Stacks" view="stacks" more="All stacks">
           {stacks.length === 0 ? (
             <Empty>
-              There are no stacks yet. <a href={hrefOf("stacks")}>Write one</a>, or run:{" "}
-              <Command text="shoal stack deploy -f compose.yaml NAME" />
+              There are no stacks yet.{" "}
+              {may("deploy") && (
+                <>
+                  <a href={hrefOf("stacks")}>Write one</a>, or run: <Command text="shoal stack deploy -f compose.yaml NAME" />
+                </>
+              )}
             </Empty>
           ) : (
             <ul class="rows">

@@ -11,17 +11,19 @@ import { bytes, counted, shortImage } from "../parts/format";
 import { useLoaded } from "../parts/load";
 import { NewNetwork } from "../parts/new_network";
 import { Table } from "../parts/table";
+import { NO_STACK, stackOf, useRights } from "../rights";
 import { hrefOf } from "../route";
 
 export function Resources(): JSX.Element {
   const { services } = useCluster();
+  const { may } = useRights();
   const { data, error } = useLoaded(() => get<Service[]>("/services"), [services.size]);
   return (
     <>
       <ErrorText error={error} />
       <Networks services={data ?? []} />
       <ServiceImages services={data ?? []} />
-      <NodeImages />
+      {may("admin") && <NodeImages />}
     </>
   );
 }
@@ -46,6 +48,7 @@ function Networks({ services }: { services: Service[] }): JSX.Element {
     () => get<Network[]>("/networks", { filters: filters({ scope: ["swarm"] }) }),
     [services],
   );
+  const { may } = useRights();
   const [removing, setRemoving] = useState<Network>();
   const [isCreating, setCreating] = useState(false);
   const usersOf = (network: Network): Service[] =>
@@ -56,9 +59,11 @@ function Networks({ services }: { services: Service[] }): JSX.Element {
     <section>
       <header class="head">
         <h1>Networks</h1>
-        <button type="button" onClick={() => setCreating(true)}>
-          New network
-        </button>
+        {may("deploy", NO_STACK) && (
+          <button type="button" onClick={() => setCreating(true)}>
+            New network
+          </button>
+        )}
       </header>
       {isCreating && (
         <NewNetwork
@@ -91,6 +96,7 @@ function Networks({ services }: { services: Service[] }): JSX.Element {
               title: "",
               cell: (network) =>
                 !network.Ingress &&
+                may("deploy", stackOf(network.Labels)) &&
                 usersOf(network).length === 0 && (
                   <button type="button" class="danger" onClick={() => setRemoving(network)}>
                     Remove
@@ -123,6 +129,7 @@ interface Found {
 
 /** Lists the service images, and whether the registry has a newer image for their tags. */
 function ServiceImages({ services }: { services: Service[] }): JSX.Element | null {
+  const mayLook = useRights().may("deploy");
   const [found, setFound] = useState<Record<string, Found>>({});
   const [isBusy, setBusy] = useState(false);
   const users = new Map<string, Service[]>();
@@ -154,9 +161,11 @@ function ServiceImages({ services }: { services: Service[] }): JSX.Element | nul
     <section>
       <header class="head">
         <h1>Service images</h1>
-        <button type="button" disabled={isBusy} onClick={() => void look()}>
-          Look for newer images
-        </button>
+        {mayLook && (
+          <button type="button" disabled={isBusy} onClick={() => void look()}>
+            Look for newer images
+          </button>
+        )}
       </header>
       <Table
         name="service images"
@@ -166,7 +175,7 @@ function ServiceImages({ services }: { services: Service[] }): JSX.Element | nul
         columns={[
           { title: "Image", value: ([image]) => shortImage(image) },
           { title: "Used by", value: ([, own]) => namesOf(own), cell: ([, own]) => <Users services={own} /> },
-          { title: "Newest", cell: ([image]) => <Newest image={image} found={found[image]} /> },
+          { title: mayLook ? "Newest" : "", cell: ([image]) => <Newest image={image} found={found[image]} /> },
         ]}
       />
     </section>

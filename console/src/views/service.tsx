@@ -14,6 +14,7 @@ import { useLoaded, useTicks } from "../parts/load";
 import { ServiceChange, type ServiceAction } from "../parts/service_change";
 import { Differences, Spec } from "../parts/spec";
 import { Tasks } from "../parts/tasks";
+import { useRights } from "../rights";
 import { hrefOf } from "../route";
 import { ProblemCards } from "./problems";
 
@@ -22,6 +23,7 @@ const TABS = { "": "Tasks", spec: "Spec", revisions: "Revisions" };
 
 export function Service({ name, rest = "" }: { name: string; rest: string | undefined }): JSX.Element {
   const cluster = useCluster();
+  const { may } = useRights();
   const row = [...cluster.services.values()].find((each) => each.Name === name || each.ID === name);
   const [change, setChange] = useState<ServiceAction>();
   if (row === undefined) {
@@ -39,16 +41,20 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
           <a class="button" href={hrefOf("logs", row.Name)}>
             Logs
           </a>
-          <a class="button" href={hrefOf("shell", row.Name)}>
-            Shell
-          </a>
-          {isReplicated && <Action name="Scale" onClick={() => setChange("scale")} />}
-          <Action name="Change image" onClick={() => setChange("image")} />
-          <Action name="Restart" onClick={() => setChange("restart")} />
-          <Action name="Roll back" onClick={() => setChange("rollback")} />
-          <button type="button" class="danger" onClick={() => setChange("remove")}>
-            Remove
-          </button>
+          {may("deploy") && (
+            <>
+              <a class="button" href={hrefOf("shell", row.Name)}>
+                Shell
+              </a>
+              {isReplicated && <Action name="Scale" onClick={() => setChange("scale")} />}
+              <Action name="Change image" onClick={() => setChange("image")} />
+              <Action name="Restart" onClick={() => setChange("restart")} />
+              <Action name="Roll back" onClick={() => setChange("rollback")} />
+              <button type="button" class="danger" onClick={() => setChange("remove")}>
+                Remove
+              </button>
+            </>
+          )}
         </div>
       </header>
       <p class="summary">
@@ -127,7 +133,8 @@ function Revisions({ row }: { row: ServiceRow }): JSX.Element {
             <h3>
               Revision {revision.Revision}{" "}
               <small>
-                {revision.Cause}, <Ago at={revision.CreatedAt} />
+                {revision.Cause}
+                {revision.By && <> by <bdi>{revision.By}</bdi></>}, <Ago at={revision.CreatedAt} />
               </small>
             </h3>
             {before === undefined ? (
@@ -138,6 +145,7 @@ function Revisions({ row }: { row: ServiceRow }): JSX.Element {
           </div>
         );
       })}
+      <a href={hrefOf("audit", row.Name)}>Audit log of {row.Name}</a>
     </>
   );
 }

@@ -5,13 +5,14 @@ import { useState } from "preact/hooks";
 import { byName, stacksOf, useCluster } from "../cluster";
 import { deployStack, filters, get, remove } from "../daemon/api";
 import type { Plan, StackPart, StackSummary } from "../daemon/types";
-import { ErrorText } from "../parts/basics";
+import { Empty, ErrorText } from "../parts/basics";
 import { ChangeDialog, PlanSteps, ValueDialog } from "../parts/change";
 import { CodeEditor } from "../parts/code_editor";
 import { counted } from "../parts/format";
 import { messageOf, useLoaded } from "../parts/load";
 import { StackHealth, troubleOf } from "../parts/stack_health";
 import { Table } from "../parts/table";
+import { useRights } from "../rights";
 import { goTo, hrefOf } from "../route";
 import { ServiceTable } from "./services";
 
@@ -29,13 +30,18 @@ export function Stacks(): JSX.Element {
   const { data, error } = useLoaded(() => get<StackSummary[]>("/shoal/stacks"), [cluster.services.size]);
   const stacks = stacksOf(cluster);
   const [isNew, setNew] = useState(false);
+  const rights = useRights();
+  // The names that are left for a user who is limited to some stacks.
+  const unused = rights.stacks?.filter((name) => data?.every((stack) => stack.Name !== name));
   return (
     <>
       <header class="head">
         <h1>Stacks</h1>
-        <button type="button" class="main" onClick={() => setNew(true)}>
-          New stack
-        </button>
+        {rights.may("deploy") && unused?.length !== 0 && (
+          <button type="button" class="main" onClick={() => setNew(true)}>
+            New stack
+          </button>
+        )}
       </header>
       <ErrorText error={error} />
       {data !== undefined && (
@@ -67,7 +73,8 @@ export function Stacks(): JSX.Element {
           title="New stack"
           label="Name"
           type="text"
-          value=""
+          value={unused?.[0] ?? ""}
+          choices={unused}
           onChosen={(name) => goTo("stacks", name)}
           onClose={() => setNew(false)}
         />
@@ -85,6 +92,8 @@ export function Stack({ name }: { name: string }): JSX.Element {
   );
   const data = all?.find((stack) => stack.Name === name);
   const [isRemoving, setRemoving] = useState(false);
+  const mayDeploy = useRights().may("deploy", name);
+  if (all !== undefined && data === undefined && !mayDeploy) return <Empty>There is no stack {name}.</Empty>;
   return (
     <>
       <header class="head">
@@ -96,15 +105,23 @@ export function Stack({ name }: { name: string }): JSX.Element {
             <a class="button" href={hrefOf("stack-logs", name)}>
               Logs
             </a>
-            <button type="button" class="danger" onClick={() => setRemoving(true)}>
-              Remove
-            </button>
+            {mayDeploy && (
+              <button type="button" class="danger" onClick={() => setRemoving(true)}>
+                Remove
+              </button>
+            )}
           </div>
         )}
       </header>
       <ErrorText error={error} />
       {rows.length > 0 && <ServiceTable rows={rows} />}
-      {all !== undefined && <Editor name={name} deployed={data?.Source} isNew={data === undefined} />}
+      {all !== undefined && mayDeploy && <Editor name={name} deployed={data?.Source} isNew={data === undefined} />}
+      {data?.Source !== undefined && !mayDeploy && (
+        <section>
+          <h2>Compose file</h2>
+          <pre class="panel">{data.Source}</pre>
+        </section>
+      )}
       {isRemoving && (
         <ChangeDialog
           title={`Remove ${name}?`}

@@ -9,6 +9,7 @@ import { bytes, cpus, span } from "../parts/format";
 import { useLoaded, useTicks } from "../parts/load";
 import { LogView } from "../parts/log_view";
 import { errorOf, nodeOf, stateOf, taskName } from "../parts/tasks";
+import { useRights } from "../rights";
 import { hrefOf } from "../route";
 
 const REFRESH_MS = 3000;
@@ -16,6 +17,7 @@ const noName = (): string => "";
 
 export function Task({ name: id }: { name: string }): JSX.Element {
   const cluster = useCluster();
+  const { may } = useRights();
   const tick = useTicks(REFRESH_MS);
   const { data: task, error } = useLoaded(() => get<TaskObject>(`/tasks/${encodeURIComponent(id)}`), [tick]);
   if (task === undefined) return <ErrorText error={error} />;
@@ -32,7 +34,7 @@ export function Task({ name: id }: { name: string }): JSX.Element {
         <h1>
           {name} <State name={state} />
         </h1>
-        {state === "running" && (
+        {state === "running" && may("deploy") && (
           <a class="button" href={hrefOf("shell", service, task.ID)}>
             Shell
           </a>

@@ -9,23 +9,27 @@ import { sizeOf, usersOf } from "../parts/format";
 import { Homes } from "../parts/homes";
 import { messageOf, useLoaded } from "../parts/load";
 import { Table } from "../parts/table";
+import { useRights } from "../rights";
 import { hrefOf } from "../route";
 
 const AT_ONCE = 3; // number of nodes to ask at a time, so that other views still get a connection
 
 export function Volumes(): JSX.Element {
   const { nodes, services } = useCluster();
+  const isAdmin = useRights().may("admin");
   const all = byName(nodes.values());
   const silent = all.filter((node) => node.State !== "ready").map((node) => node.Name);
   return (
     <>
       <h1>Volumes</h1>
-      <Homes only={() => true} when={services} />
-      <section>
-        <h2>Local volumes</h2>
-        {silent.length > 0 && <p class="note">Not listed, because they do not answer: {silent.join(", ")}</p>}
-        <VolumeTable nodes={all.filter((node) => node.State === "ready")} />
-      </section>
+      <Homes only={() => true} when={services} empty={isAdmin ? "" : "No service has a local volume with a home."} />
+      {isAdmin && (
+        <section>
+          <h2>Local volumes</h2>
+          {silent.length > 0 && <p class="note">Not listed, because they do not answer: {silent.join(", ")}</p>}
+          <VolumeTable nodes={all.filter((node) => node.State === "ready")} />
+        </section>
+      )}
     </>
   );
 }
