@@ -59,8 +59,8 @@ PLACES = {
     "logs": "shop_web",
     "timeline": "shop_web",
     "audit": "create service shop_web",
-    "files": "shop_site",
-    "resources": "shop_default",
+    "files": re.compile("lent.*shop_site"),
+    "resources": re.compile("lent.*shop_default.*Service images"),
 }
 
 
@@ -147,7 +147,7 @@ def opened(lab, browser, env):
             assert "Open this link" in console.stdout.readline()
             context.set_default_timeout(WAIT_MS)
             page = context.new_page()
-            page.failed, errors = [], []
+            page.env, page.failed, errors = env, [], []
             page.on("pageerror", lambda error: errors.append(error))
             page.on("response", lambda one: one.ok or page.failed.append(f"{one.status} {one.url}"))
             page.on("websocket", lambda socket: socket.on("framereceived", on_frame))
@@ -185,7 +185,7 @@ def go(page, place):
 
 
 def offers(page):
-    """Visit all pages, and return the buttons of those that have any, except those of tables."""
+    """Visit all pages, and return their buttons, except those that sort, copy or show logs."""
     main, found = page.get_by_role("main"), {}
 
     def look(place, text):
@@ -193,7 +193,7 @@ def offers(page):
         expect(main).not_to_contain_text("rival")
         expect(page.get_by_role("alert")).to_have_count(0)
         assert page.evaluate("document.documentElement.scrollWidth") <= 390, place
-        names = main.locator("button:not(th *, .logs *), .button").all_text_contents()
+        names = main.locator("button:not(th *, .logs *, .command *), .button").all_text_contents()
         found.update({place: names} if names else {})
 
     page.set_viewport_size({"width": 390, "height": 800})
@@ -271,17 +271,21 @@ def test_a_revision_names_who_made_it(ci, ann):
     ann.get_by_role("link", name="Audit log of shop_web").click()
     expect(ann.get_by_label("Object")).to_have_value("shop_web")
     expect(ann.get_by_role("listitem").first).to_contain_text("ci certificate")
-    expect(ann.get_by_role("listitem").filter(has_text="shop_site")).to_have_count(0)
+    expect(ann.get_by_role("listitem").filter(has_text="create config")).to_have_count(0)
 
 
 def test_a_refusal_is_text_in_the_editor_and_stands_out_in_the_audit_log(lab, ci, ann):
     go(ci, "stacks/shop")
     bind = json.dumps({"type": "bind", "source": f"/{HOSTILE}", "target": "/data"})
-    ci.get_by_label("Compose file").fill(STACK.replace('"data:/data"', bind))
+    source = STACK.replace('"data:/data"', bind)
+    ci.get_by_label("Compose file").fill(source)
     ci.get_by_role("button", name="Show the plan").click()
     expect(ci.get_by_role("alert")).to_contain_text(f"ci may not use a bind mount of /{HOSTILE}")
     expect(ci.get_by_role("button", name="Deploy")).to_be_disabled()
     ci.failed.clear()
+    # Plans are not recorded, so try the deployment itself.
+    deploy = [*lab.outside, *SHOAL, "stack", "deploy", "--resolve-image=never", "-f", "-", "shop"]
+    assert subprocess.run(deploy, input=source, text=True, env=ci.env).returncode == 1
     wait_until(
         lambda: lab.machine.api.get("/shoal/audit", refused="true", stack="shop"),
         "the refusal is recorded",
