@@ -37,7 +37,6 @@ services:
     command: [sh, -c, "echo open for business; sleep 9999"]
     healthcheck: {{disable: true}}
     volumes: ["data:/data"]
-    configs: [site]
 volumes: {{data: {{}}}}
 configs: {{site: {{content: x}}}}
 """
@@ -311,6 +310,11 @@ def test_a_refusal_is_text_in_the_editor_and_stands_out_in_the_audit_log(lab, ci
 
 
 def test_only_who_may_roll_back_gets_the_button_of_the_remedy(lab, ci, ann):
+    def is_settled():
+        status = lab.machine.api.get("/services/shop_web").get("UpdateStatus")
+        return status is None or status.get("State") == "completed"
+
+    wait_until(is_settled, "the earlier restart has ended", 120)
     update = "service", "update", "-d", "--no-resolve-image", "--entrypoint=/missing"
     lab.root(*update, "shop_web")
     for page in (ci, ann):
