@@ -3,7 +3,8 @@
 Docker's rules: `*`, `?` and `[a-z]` do not match a `/`, and `**` stands for any number of
 directories. A line that begins with `!` includes files that an earlier line excluded. If several
 lines match a path, the last one counts. A pattern that matches a directory also matches all files
-in this directory.
+in this directory, but only if it changes the result for the directory: after `**/.env`, the line
+`!src` does not include `src/.env`, because `src` was not excluded.
 """
 
 import posixpath
@@ -44,12 +45,14 @@ class DockerIgnore:
 
     def __contains__(self, path: str) -> bool:
         """Whether `path`, relative to the context's root, is excluded from the build."""
-        parts = path.split("/")
-        above = ["/".join(parts[:count]) for count in range(len(parts), 0, -1)]
-        out = False
-        for is_exception, expression in self._patterns:
-            if is_exception == out and any(expression.match(directory) for directory in above):
-                out = not is_exception
+        parts, out = path.split("/"), False
+        applied: set[int] = set()  # the lines that changed the result for a directory above
+        for count in range(1, len(parts) + 1):
+            above, out = "/".join(parts[:count]), False
+            for line, (is_exception, expression) in enumerate(self._patterns):
+                if line in applied or (is_exception == out and expression.match(above)):
+                    applied.add(line)
+                    out = not is_exception
         return out
 
 

@@ -26,6 +26,8 @@ from common.docker.dockerignore import DockerIgnore
         ("**", ["a", "a/b"], []),
         ("a\\*b\n[x-z]", ["a*b", "y"], ["aab", "w"]),
         ("**/node_modules\n!**/keep", ["a/node_modules/b"], ["a/node_modules/keep"]),
+        ("**/.env\n!src", ["src/.env", "src/a/.env"], ["src", "src/a"]),
+        ("*\n**/.env\n!src", ["a/.env"], ["src/.env"]),
     ],
 )
 def test_dockerignore_patterns_match_as_docker_documents(
