@@ -116,6 +116,7 @@ class Builder:
                     background=self._background,
                     request=wanted,
                     dockerfile=dockerfile,
+                    planned=frozenset(one.stage.number for one in todo.stages),
                     steps=_steps(dockerfile, todo),
                     cache=await self._cache(wanted, built_in.created, report),
                     caches=self._caches,

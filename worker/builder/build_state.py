@@ -31,7 +31,8 @@ _PROGRESS = 64
 class BuildState(msgspec.Struct, frozen=True, kw_only=True):
     """The objects that all stages of one build share.
 
-    `steps`: the number of steps in the build's output.
+    `planned`: the numbers of the stages that the target needs. `steps`: the number of steps in the
+    build's output.
     """
 
     engine: Engine
@@ -40,6 +41,7 @@ class BuildState(msgspec.Struct, frozen=True, kw_only=True):
     background: BackgroundTasks
     request: Request
     dockerfile: Dockerfile
+    planned: frozenset[int]
     steps: int
     cache: Cache
     caches: Caches

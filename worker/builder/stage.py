@@ -298,7 +298,8 @@ class StageBuilder:
         )
         if not is_local or self._has_triggers:
             return ["."]
-        steps = (step.do for stage in shared.dockerfile.stages for step in stage.steps)
+        built = shared.planned | {self._planned.stage.number}  # a trigger may need another stage
+        steps = (step.do for number in built for step in shared.dockerfile.stages[number].steps)
         return list(context_paths.used_paths(steps, name))
 
     async def _other(self, source: str) -> State:
