@@ -210,5 +210,8 @@ def _case(random: Random, words: dict[str, list[str]], lines: list[str]) -> dict
     lines = [re.sub(r"(--name (c\d) .*)--\w+ container:\2 ", r"\1", line) for line in lines]
     # A command that ends and is always restarted would never come to rest.
     lines = [line.replace("--restart always ", "") if "sh -c" in line else line for line in lines]
+    # Docker can roll back to a removed network, and then never starts the task.
+    if "TASK" in lines and any("rollback" in line for line in lines):
+        lines = [line for line in lines if line != "network rm o1"]
     needed = [line for name, line in _NEEDS.items() if any(name in one for one in lines)]
     return {"lines": needed + lines, "client": random.choice(["shoal", "docker"])}

@@ -54,6 +54,8 @@ INTENDED = (
              r"Networks: Docker: .*Target=ID.*; Shoal: .*Target=(bridge|host)"),
     Intended("`service rollback`", "service update",
              "rollback.*" + _REFUSED + "does not have a previous spec"),
+    Intended("`service rollback`", "network rm o1",
+             "rollback.*" + _REFUSED + "network .*not found"),
     Intended("what could never start", "container:c", r": container c\d: Docker: 1; Shoal: None"),
     Intended("what could never start", "container:c",
              _REFUSED + "Mode: No such container"),
@@ -125,6 +127,14 @@ INTENDED = (
     Intended("what could never start", "--privileged", _REFUSED + "Devices: /dev/absent"),
     Intended("`--ulimit nofile=100:200`", "nofile=100:200",
              r"TASK: limits: Docker: (.*)files 200 200(.*); Shoal: \1files 100 200\2$"),
+    Intended("`ADD` of an archive", "ADD --chown=nobody",
+             _IMPLIED + r"775 0:65534 directory; Shoal: 2775 65534:65534 "),
+    Intended("`shoal cp` into a container", r"shoal cp (-a )?HOST(/\.)? c\d:/w/\.",
+             r" cp .*error: Docker: .*Could not find the file /w .*; Shoal: None"),
+    Intended("`cp` into a tmpfs", r"--tmpfs /m(?s:.*) cp \S* ?HOST\S* c\d:/m",
+             r"(diff c\d: output: Docker: .*'A /m/|output: Docker: .*; Shoal: .*'/m/)"),
+    Intended("a `run` that fails", "--device /dev/absent", "exit: Docker: 127; Shoal: 125"),
+    Intended("what could never start", r"--network\S* host", _REFUSED + "publish none"),
 )  # fmt: skip
 
 # Scripts and SDKs look for these words in errors. Where Docker has them, Shoal must have them.
