@@ -72,6 +72,8 @@ INTENDED = (
              r"error: Docker: .*is specified multiple times.*; Shoal: None"),
     Intended("`inspect` of a container", "",
              r"Networks\.\w+\.(NetworkID|DNSNames): Docker: None; Shoal: (ID|\['ID', .*\])"),
+    Intended("`inspect` of a container", "create --name",
+             r"^\d+ (re)?start .*\.n\d\.(NetworkID|DNSNames): Docker: .*ID.*; Shoal: None"),
     Intended("`inspect` of a container", "--network none",
              r"none\.\w+ID: Docker: (ID|gone); Shoal: None"),
     Intended("`inspect` of a container", "network disconnect",
