@@ -64,6 +64,7 @@ class Projects:
         self._docker = docker
         self._node = node
         self._files: dict[str, _Files] = {}
+        self._images: dict[str, list[str]] = {}  # their variables, by id
 
     def added_to(self, world: World) -> World:
         """Return `world` with the projects, and a task for each container outside the swarm."""
@@ -90,15 +91,21 @@ class Projects:
             files = self._files[name]
             mine = problems.setdefault(name, list(files.problems))
             parts = {(part.kind, part.name): part for part in files.parts} | parts
+            mine += (
+                f"{service}: is stopped, but starts with Docker's next start: run `docker start "
+                f"{one['Name'][1:]}`, or `docker update --restart=no {one['Name'][1:]}`"
+                for one in filter(_wakes_up, found)
+            )
             found = list(filter(_takes_part, found)) or found
             tasks += [self._task(service, slot, one) for slot, one in enumerate(found, 1)]
             if service in olds:
                 mine.append(f"{service}: is both in the swarm and in a compose project: remove one")
             elif service in files.services:
-                olds[service] = old = self._old(name, files.services[service], found, live)
-                check = _mismatches if old.record is None else _changed_mounts
+                old = self._old(name, files.services[service], found, live)
+                lost = _mismatches(old.spec, found[0], self._variables(found[0]["Image"]))
+                olds[service] = replace(old, mismatches=tuple(lost))
                 if service in live:
-                    mine += (f"{service}: {text}" for text in check(old.spec, found[0]))
+                    mine += (f"{service}: {text}" for text in _changed_mounts(old.spec, found[0]))
             elif service in live and not files.problems:
                 mine.append(f"{service}: is not in the compose file: remove its container")
         return replace(
@@ -118,6 +125,17 @@ class Projects:
                 except ApiError as error:
                     if error.status != 404:
                         raise
+
+    def _variables(self, image: str) -> list[str]:
+        if image not in self._images:
+            try:
+                config = self._docker.get(f"/images/{image}/json").get("Config") or {}
+            except ApiError as error:
+                if error.status != 404:
+                    raise
+                config = {}
+            self._images[image] = config.get("Env") or []
+        return self._images[image]
 
     def _task(self, service: str, slot: int, container: Json) -> Task:
         state = container["State"]
@@ -161,6 +179,13 @@ def _takes_part(container: Json) -> bool:
     return bool(container["State"]["Running"] or _MARKED.fullmatch(container["Name"]))
 
 
+def _wakes_up(container: Json) -> bool:
+    """Whether a container that a move leaves out would run again after the next boot."""
+    policy = container["HostConfig"]["RestartPolicy"]["Name"]
+    has_failed = policy == "on-failure" and container["State"]["ExitCode"] != 0
+    return not _takes_part(container) and (policy == "always" or has_failed)
+
+
 def _is_stopped(container: Json) -> bool:
     policy = container["HostConfig"]["RestartPolicy"]["Name"]
     return not container["State"]["Running"] and policy in ("", "no")
@@ -197,9 +222,8 @@ def _changed_mounts(spec: Json, container: Json) -> Iterator[str]:
             yield f"has {source} at {target}, unlike its compose file: write that there"
 
 
-def _mismatches(spec: Json, container: Json) -> Iterator[str]:
-    """Yield where a service of `spec` would have other files or variables than `container`."""
-    yield from _changed_mounts(spec, container)
+def _mismatches(spec: Json, container: Json, of_image: list[str]) -> Iterator[str]:
+    """Yield where a service of `spec` would lack files or variables of `container`."""
     for mount in container["Mounts"] or ():
         source, target = mount.get("Name") or mount["Source"], mount["Destination"]
         # Compose mounts secrets and configs read-only.
@@ -212,13 +236,20 @@ def _mismatches(spec: Json, container: Json) -> Iterator[str]:
                 "has files in an anonymous volume: in the compose file, mount a volume at "
                 f"{target} with `external: true` and `name: {source}`"
             )
-    present = set(container["Config"]["Env"] or ())
-    for text in specs.container(spec).get("Env") or ():
-        if "=" in text and text not in present:
+    present = _values(container["Config"]["Env"] or [])
+    coming = _values([*of_image, *(specs.container(spec).get("Env") or ())])
+    for name in sorted(present.keys() | coming.keys()):
+        if present.get(name) != coming.get(name):
             yield (
-                f"variable {text.partition('=')[0]} would get another value: set the variables "
-                "that `docker compose up` had, or run that again"
+                f"variable {name} would get another value: set the variables that `docker compose "
+                "up` had, or run that again"
             )
+
+
+def _values(variables: list[str]) -> dict[str, str | None]:
+    """Return the last value of each variable. A bare name unsets it."""
+    parts = (text.partition("=") for text in variables)
+    return {name: value if sign else None for name, sign, value in parts}
 
 
 def _read(name: str, own: dict[str, str]) -> _Files:

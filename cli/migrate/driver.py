@@ -140,7 +140,17 @@ class Driver:
                 self._check_volume(name, step.where)
             case Do.CHECK_IMAGE:
                 login = self._login(step.spec)
-                helpers.check_image(shoal, step.spec, step.where, login, self._timeout_s)
+                remedy = "run `shoal migrate node` there, or give --with-registry-auth"
+                helpers.check_image(shoal, step.spec, step.where, login, self._timeout_s, remedy)
+            case Do.CHECK_OLD_IMAGE:
+                remedy = f"run `docker pull {specs.container(step.spec)['Image']}` there"
+                helpers.check_image(
+                    self._docker, step.spec, step.where, {}, self._timeout_s, remedy
+                )
+            case Do.CHECK_ANONYMOUS:
+                _refuse(self._anonymous(world, step.services, step.where))
+            case Do.UNLINK:
+                helpers.unlink_volume(shoal, name, step.where, self._timeout_s)
             case Do.LABEL_NODE:
                 node = shoal.get(f"/nodes/{world.shoal.nodes[name].id}")
                 spec = node["Spec"] | {"Labels": step.spec | labels(node["Spec"])}
@@ -170,6 +180,22 @@ class Driver:
             if self._is_back:
                 remedy = "Docker would start without the present files"
             raise CliError(f"{reason}: {remedy}")
+
+    def _anonymous(self, world: World, services: Sequence[str], node: str) -> Iterator[str]:
+        def have_files(*names: str) -> bool:
+            tasks = (task for name in names for task in steps.with_containers(world, name))
+            ids = [task.container for task in tasks if task.node == node]
+            return bool(ids) and helpers.has_anonymous_files(
+                self._shoal, ids, node, self._timeout_s
+            )
+
+        if have_files(*services):  # as a rule, one helper is enough for a node
+            for name in filter(have_files, services):
+                yield (
+                    f"{name}: Docker would delete the files of its anonymous volume on {node} (see "
+                    "`docker inspect` there): copy them to a named volume and mount that, or drop "
+                    "them by mounting a tmpfs"
+                )
 
     def _login(self, spec: Json) -> dict[str, str]:
         return credentials(specs.container(spec)["Image"]) if self._with_login else {}

@@ -1,6 +1,6 @@
 """Runs short-lived services that find out what no API tells.
 
-Their image has no programs, only links to those of the machine, which they mount read-only. So it
+Their image has no programs, only links to those of the machine, which they mount. So it
 fits each architecture, and comes from no registry.
 """
 
@@ -26,9 +26,25 @@ _ENDED = ("complete", "failed", "rejected")
 _DIFFERS = 3
 # In the image of a node, DOCKER and SHOAL are the directories of its volumes. Volumes that have the
 # same options in both are in MOUNTED.
-_SAME = f"""\
+SAME = f"""\
 case " $MOUNTED " in *" $1 "*) [ -d "$SHOAL/$1" ] && exit 0;; esac
-[ "$SHOAL/$1/_data" -ef "$DOCKER/$1/_data" ] || exit {_DIFFERS}
+cd "$SHOAL/$1" || exit {_DIFFERS}
+if [ -L _unlinked ]; then rmdir _data; [ -e _data ] || mv _unlinked _data; fi
+[ _data -ef "$DOCKER/$1/_data" ] || exit {_DIFFERS}
+"""
+# Keeps the link for SAME, so that the next move needs no `migrate node`.
+UNLINK = """\
+cd "$SHOAL/$1" || exit 0
+if [ -L _data ]; then rm -f _unlinked && mv _data _unlinked && mkdir _data; fi
+"""
+# The arguments are ids of containers. Only their own node knows their volumes.
+NO_ANONYMOUS = f"""\
+for id; do
+    config=$(cat "$DOCKER/../containers/$id/config.v2.json") || exit 1
+    for name in $(printf %s "$config" | grep -oE '"Name":"[0-9a-f]{{64}}"' | cut -d'"' -f4); do
+        [ -z "$(find "$DOCKER/$name/_data/" -type f | head -n 1)" ] || exit {_DIFFERS}
+    done
+done
 """
 
 
@@ -77,22 +93,46 @@ def remove_left(client: Client) -> None:
 
 def check_volume(shoal: Client, volume: str, node: str, timeout_s: float) -> str:
     """Return "" if Shoal and Docker have the same files as `volume` on `node`, or else a reason."""
-    command = ["chroot", "/host", "/bin/sh", "-c", _SAME, "sh", volume]
-    box = {"Image": IMAGE, "Command": command, "Mounts": [_bind("/", "/host")]}
+    is_same = _script(shoal, SAME, [volume], node, timeout_s, f"check volume {volume}")
+    if is_same is None:
+        return f"volume {volume} of {node} was not taken over"
+    return "" if is_same else f"volume {volume} of {node} is not the same in Docker and Shoal"
+
+
+def unlink_volume(shoal: Client, volume: str, node: str, timeout_s: float) -> None:
+    """Give Shoal's `volume` an empty directory, if it has a link. `check_volume` undoes that."""
+    _script(shoal, UNLINK, [volume], node, timeout_s, f"unlink Shoal's volume {volume}")
+
+
+def has_anonymous_files(shoal: Client, containers: list[str], node: str, timeout_s: float) -> bool:
+    """Whether these containers of Docker have files in anonymous volumes. Raises CliError."""
+    has_none = _script(shoal, NO_ANONYMOUS, containers, node, timeout_s, "check Docker's tasks")
+    if has_none is None:
+        raise CliError(f"node {node} was not taken over: run `shoal migrate node` there")
+    return not has_none
+
+
+def _script(
+    shoal: Client, text: str, arguments: list[str], node: str, timeout_s: float, purpose: str
+) -> bool | None:
+    """Run a script on `node`. Return False for _DIFFERS, and None without `migrate node`."""
+    command = ["chroot", "/host", "/bin/sh", "-c", text, "sh", *arguments]
+    root = _bind("/", "/host") | {"ReadOnly": text == NO_ANONYMOUS}
+    box = {"Image": IMAGE, "Command": command, "Mounts": [root]}
     template = {"ContainerSpec": box, "Placement": {"Constraints": [f"node.hostname=={node}"]}}
     with _task(shoal, template, _ENDED, timeout_s) as status:
         error = status.get("Err") or status["State"]
     if status["State"] == "complete":
-        return ""
+        return True
     if (status.get("ContainerStatus") or {}).get("ExitCode") == _DIFFERS:
-        return f"volume {volume} of {node} is not the same in Docker and Shoal"
+        return False
     if status["State"] == "rejected" and "localhost" in error:  # it tried to pull IMAGE
-        return f"volume {volume} of {node} was not taken over"
-    raise CliError(f"cannot check volume {volume} on {node}: {error}")
+        return None
+    raise CliError(f"cannot {purpose} on {node}: {error}")
 
 
 def check_image(
-    shoal: Client, spec: Json, node: str, login: Mapping[str, str], timeout_s: float
+    client: Client, spec: Json, node: str, login: Mapping[str, str], timeout_s: float, remedy: str
 ) -> None:
     """Let `node` get the image of a service, and start nothing. Raises CliError if it cannot.
 
@@ -102,11 +142,10 @@ def check_image(
     placement = {"Constraints": [*specs.constraints(spec), f"node.hostname=={node}"]}
     box = {"Image": specs.container(spec)["Image"], "Command": [_MISSING]}
     template = {"ContainerSpec": box, "Placement": placement, "Resources": given.get("Resources")}
-    with _task(shoal, template, _ENDED, timeout_s, login) as status:
+    with _task(client, template, _ENDED, timeout_s, login) as status:
         error = status.get("Err") or status["State"]
     if _MISSING not in error:
-        remedy = ": run `shoal migrate node` there, or give --with-registry-auth"
-        remedy *= status["State"] == "rejected"
+        remedy = f": {remedy}" * (status["State"] == "rejected")
         raise CliError(f"{spec['Name']}: cannot start on {node}: {error}{remedy}")
 
 

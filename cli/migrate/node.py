@@ -30,13 +30,12 @@ def take_over(docker: Client, shoal: Client, say: Say) -> list[str]:
     variables = {
         name: f"{one.get('/info')['DockerRootDir']}/volumes" for name, one in roots.items()
     }
-    linked, mounted = [], []
+    mounted = []
     for volume in filter(_is_wanted(docker), volumes):
         name = volume["Name"]
         try:
             if volume["Driver"] == "local" and not volume.get("Options"):
                 if _link(shoal, volume):
-                    linked.append(name)
                     say(f"volume {name}: used where it is, {volume['Mountpoint']}")
                 else:
                     say(f"volume {name}: has a directory of its own by now, which stays")
@@ -46,7 +45,10 @@ def take_over(docker: Client, shoal: Client, say: Say) -> list[str]:
                 say(f"volume {name}: created with the same driver and options")
         except CliError as error:
             problems.append(f"volume {name}: {error}")
-    _hold(docker, linked)
+    # Also those of earlier calls: their containers in Docker may be gone.
+    here = shoal.get("/volumes")["Volumes"] or ()
+    linked = {volume["Name"] for volume in here if SOURCE in labels(volume)}
+    _hold(docker, [volume["Name"] for volume in volumes if volume["Name"] in linked])
     helpers.put_image(shoal, variables | {"MOUNTED": " ".join(mounted)})
     return problems
 
@@ -64,16 +66,23 @@ def _is_wanted(docker: Client) -> Callable[[Json], bool]:
 
 
 def _copy_images(docker: Client, shoal: Client, say: Say) -> Iterator[str]:
-    def tags(client: Client) -> dict[str, str]:
+    def tags(client: Client) -> dict[str, Json]:
         found = client.get("/images/json")
-        return {tag: image["Id"] for image in found for tag in image.get("RepoTags") or ()}
+        return {tag: image for image in found for tag in image.get("RepoTags") or ()}
 
     here, copied, same = tags(shoal), 0, 0
-    for tag, id in sorted(tags(docker).items()):
+    for tag, image in sorted(tags(docker).items()):
         if tag.startswith(("<none>", f"{helpers.IMAGE}:")):
             continue
-        if here.get(tag) == id:
+        if tag in here and here[tag]["Id"] == image["Id"]:
             same += 1
+            continue
+        if tag in here and here[tag]["Created"] > image["Created"]:
+            # A database may not run on the files of a later version, nor get one by a move.
+            yield (
+                f"image {tag}: Shoal's is newer, and stays: remove the one that is not needed, "
+                "with `shoal image rm --force` or `docker image rm --force`"
+            )
             continue
         try:
             helpers.send_tar(shoal, "/images/load", _saved(docker, tag), {})
@@ -82,7 +91,7 @@ def _copy_images(docker: Client, shoal: Client, say: Say) -> Iterator[str]:
         else:
             copied += 1
             if tag in here:
-                say(f"image {tag}: Docker's replaces {here[tag][:19]}")
+                say(f"image {tag}: Docker's replaces {here[tag]['Id'][:19]}")
     say(f"images: {copied} copied, {same} here already")
 
 

@@ -6,7 +6,7 @@ Each result is a line for the user.
 from collections.abc import Iterator, Sequence
 
 from cli.migrate import specs, steps
-from cli.migrate.state import SOURCE, Cluster, Old, Record, World, labels, record_in
+from cli.migrate.state import SOURCE, Cluster, Old, Place, Record, World, labels, record_in
 from common.model.extension_labels import BACKUP_OF, STACK
 
 NO_MANAGER = (
@@ -19,7 +19,10 @@ def to_shoal(world: World, stacks: Sequence[str]) -> Iterator[str]:
     """Yield the reasons why a move cannot begin or go on."""
     olds = steps.members(world, stacks)
     yield from _in_either_direction(world, stacks, olds)
-    if all(old.is_stopped and old.name in world.new for old in olds if not specs.is_job(old.spec)):
+    for stack in stacks:
+        if world.of([stack]) and not any(old.stack == stack for old in olds):
+            yield f"{stack}: runs nothing in Docker: start it there, or use `shoal stack deploy`"
+    if all(_has_moved(world, old) for old in olds):
         return
     for name, node in sorted(world.docker.nodes.items()):
         here = world.shoal.nodes.get(name)
@@ -27,6 +30,11 @@ def to_shoal(world: World, stacks: Sequence[str]) -> Iterator[str]:
             yield f"node {name} is not in this cluster: run `shoal swarm join` there first"
         elif here is not None and node.is_ready and not here.is_ready:
             yield f"node {name} is down in this cluster: start shoald there"
+        elif here is not None and node.is_ready and here.availability != node.availability:
+            yield (
+                f"node {name} has another availability in Docker: run `shoal node update "
+                f"--availability {node.availability} {name}`"
+            )
         for label, value in node.labels.items():
             if here is not None and here.labels.get(label, value) != value:
                 yield f"node {name} has another label {label} in Docker: make the two the same"
@@ -50,6 +58,11 @@ def to_shoal(world: World, stacks: Sequence[str]) -> Iterator[str]:
             )
 
 
+def _has_moved(world: World, old: Old) -> bool:
+    new = world.new.get(old.name)
+    return new is not None and (specs.is_job(old.spec) or (old.is_stopped and not new.is_stopped))
+
+
 def _of_service(world: World, old: Old, olds: list[Old]) -> Iterator[str]:
     new, tasks = world.new.get(old.name), world.docker.tasks_of(old.name)
     if not specs.container(old.spec):
@@ -60,12 +73,19 @@ def _of_service(world: World, old: Old, olds: list[Old]) -> Iterator[str]:
         if any(task.may_run or task.state == "pending" for task in tasks):
             yield "is a job that has not ended: wait for it, or remove it"
         return
+    if new is None or new.is_stopped:
+        yield from old.mismatches
     record = steps.record_of(world, old, olds)
     if record is None:
         yield f"not all its tasks run in Docker: see `docker {_list_tasks(old)}`"
     elif steps.is_exclusive(world, old) and (new is None or new.is_stopped):
         yield from _of_volumes(old, record)
         yield from _of_others(world.docker, "Docker", old, olds)
+        if specs.replicas(old.spec) is None:  # it would start there, on files that nobody checked
+            for name, node in sorted(world.docker.nodes.items()):
+                here = world.shoal.nodes.get(name)
+                if here is not None and here.is_ready and not node.is_ready:
+                    yield f"node {name} is not ready in Docker: start dockerd there"
 
 
 def _list_tasks(old: Old) -> str:
@@ -134,6 +154,13 @@ def _of_files(world: World, old: Old, record: Record) -> Iterator[str]:
         here, there = ({m["Source"] for m in specs.data_mounts(s)} for s in (new.spec, old.spec))
         for source in sorted(here - there):
             yield f"has files in {source}, which Docker's service does not mount: remove the mount"
+    tasks = world.shoal.tasks_of(old.name)
+    places = [Place(task.slot, task.node) for task in tasks if task.is_wanted and task.may_run]
+    for files in sorted(specs.files_at(old.spec, places) - specs.files_at(old.spec, record.places)):
+        yield (
+            f"has files in {files}, which no task of Docker's had: to go back without them, run "
+            f"`shoal service rm {old.name}`"
+        )
 
 
 def _in_either_direction(world: World, stacks: Sequence[str], olds: list[Old]) -> Iterator[str]:
@@ -152,6 +179,20 @@ def _in_either_direction(world: World, stacks: Sequence[str], olds: list[Old]) -
             yield (
                 f"{old.name}: is started in both clusters, which can damage its files: run "
                 f"`shoal service rm {old.name}` now, and then this command"
+            )
+        yield from _astray(world, old)
+
+
+def _astray(world: World, old: Old) -> Iterator[str]:
+    """Yield where Docker runs a service on another node than the one on which Shoal ran it."""
+    tasks = [task for task in world.docker.tasks_of(old.name) if task.is_wanted and task.may_run]
+    record = Record(tuple(Place(task.slot, task.node) for task in tasks))
+    for node, volume in sorted(specs.volumes_on_nodes(old.spec, record)):
+        if (home := world.homes.get((old.name, volume), node)) not in record.nodes:
+            yield (
+                f"{old.name}: Docker runs it on {node}, but Shoal had volume {volume} on {home}: "
+                f"run `docker service update --constraint-add node.hostname=={home} {old.name}`, "
+                f"or `shoal volume set-home {volume} {node}` if that has the right files"
             )
 
 

@@ -157,7 +157,8 @@ def _cluster(client: Client, services: list[Json]) -> Cluster:
         if is_ready:
             ready.add(node["ID"])
         if is_ready or name not in nodes:  # a node that has joined again leaves an old entry
-            nodes[name] = Node(node["ID"], is_ready, labels(node["Spec"]))
+            availability = node["Spec"].get("Availability", "active")
+            nodes[name] = Node(node["ID"], is_ready, labels(node["Spec"]), availability)
     owners = {service["ID"]: service["Spec"]["Name"] for service in services}
     return Cluster(nodes, tuple(_task(task, owners, names, ready) for task in tasks))
 
@@ -174,4 +175,5 @@ def _task(task: Json, owners: Mapping[str, str], nodes: Mapping[str, str], ready
         is_reachable=node in ready,
         error=task["Status"].get("Err") or "",
         files=specs.written(mounts),
+        container=(task["Status"].get("ContainerStatus") or {}).get("ContainerID") or "",
     )

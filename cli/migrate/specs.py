@@ -87,6 +87,11 @@ def _driver(mount: Json) -> tuple[str, dict[str, str]]:
     return config.get("Name") or "local", config.get("Options") or {}
 
 
+def _is_remote(mount: Json) -> bool:
+    driver, options = _driver(mount)
+    return driver != "local" or options.get("type") in _REMOTE
+
+
 def plain_volumes(spec: Json) -> list[str]:
     """Return the volumes that a node creates empty if it lacks them. Names may be templates."""
     return [
@@ -107,6 +112,15 @@ def volumes_on_nodes(spec: Json, record: Record) -> set[tuple[str, str]]:
     """Return node and name of the volumes that the tasks in `record` had."""
     sources = [mount["Source"] for mount in data_mounts(spec) if mount.get("Type") != "bind"]
     return {(at.node, volume_at(name, spec, at)) for at in record.places for name in sources}
+
+
+def files_at(spec: Json, places: Iterable[Place]) -> set[str]:
+    """Name the volumes and directories of tasks at `places`, so that equal files get one name."""
+    return {
+        volume_at(mount["Source"], spec, at) + ("" if _is_remote(mount) else f" on {at.node}")
+        for at in places
+        for mount in data_mounts(spec)
+    }
 
 
 def why_exclusive(spec: Json) -> str:
@@ -149,12 +163,7 @@ def for_shoal(spec: Json, names: Mapping[str, str], assigned: list[Json]) -> Jso
 
 def pins(spec: Json, record: Record, nodes: Iterable[str]) -> list[str]:
     """Return constraints that keep a service on those of `nodes` that have its files."""
-
-    def is_remote(mount: Json) -> bool:
-        driver, options = _driver(mount)
-        return driver != "local" or options.get("type") in _REMOTE
-
-    if not replicas(spec) or all(map(is_remote, data_mounts(spec))):
+    if not replicas(spec) or all(map(_is_remote, data_mounts(spec))):
         return []
     if len(record.nodes) == 1:
         return [f"node.hostname=={record.nodes[0]}"]

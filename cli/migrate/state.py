@@ -72,6 +72,7 @@ class Task:
     is_reachable: bool = True  # False: its node is down, so `state` may be out of date
     error: str = ""
     files: frozenset[str] = frozenset()  # volumes and directories that it may write to
+    container: str = ""  # id
 
     @property
     def may_run(self) -> bool:
@@ -90,6 +91,7 @@ class Old:
     is_stopped: bool = False
     service: Json | None = None  # as Docker's API shows it
     containers: tuple[Json, ...] = ()
+    mismatches: tuple[str, ...] = ()  # between `spec` and the containers
 
 
 @dataclass(frozen=True)
@@ -122,6 +124,7 @@ class Node:
     id: str
     is_ready: bool
     labels: dict[str, str]
+    availability: str = "active"
 
 
 @dataclass(frozen=True)

@@ -32,6 +32,9 @@ from common.model.extension_labels import DEPENDS_ON, PUBLISH_OVER
 class Do(enum.Enum):
     CHECK_VOLUME = enum.auto()  # that both clusters have the same directory for it on the node
     CHECK_IMAGE = enum.auto()  # that the node takes a task of the service, and has its image
+    CHECK_OLD_IMAGE = enum.auto()  # the same in Docker
+    CHECK_ANONYMOUS = enum.auto()  # that Docker would delete no files with its tasks on the node
+    UNLINK = enum.auto()  # take Docker's files from Shoal's volume on the node
     LABEL_NODE = enum.auto()
     CREATE_PART = enum.auto()
     REMOVE_PART = enum.auto()
@@ -54,6 +57,7 @@ class Step:
     text: str = field(default="", compare=False)  # for the user
     spec: Json = field(default_factory=dict, compare=False)
     record: Record = field(default=Record(()), compare=False)
+    services: tuple[str, ...] = field(default=(), compare=False)
 
 
 # Steps of this call that leave no trace in the clusters. It is harmless to repeat them.
@@ -87,9 +91,11 @@ def record_of(world: World, old: Old, others: Sequence[Old]) -> Record | None:
     """Return where the tasks of `old` belong, or None if that is not known."""
     if old.record is not None:
         return old.record
-    running = [t for t in world.docker.tasks_of(old.name) if t.is_wanted and t.state == "running"]
+    wanted = [task for task in world.docker.tasks_of(old.name) if task.is_wanted]
+    running = [task for task in wanted if task.state == "running"]
     now = Record(tuple(sorted(Place(task.slot, task.node) for task in running)))
-    is_whole = specs.replicas(old.spec) in (None, len(running))
+    count = specs.replicas(old.spec)
+    is_whole = len(running) == (len(wanted) if count is None else count)
     noted = record_in(world.new[old.name].spec) if old.name in world.new else None
     # Without its database, a service may fail in Docker, and get to a node without its files.
     has_begun = any(other.record is not None for other in others)
@@ -151,6 +157,12 @@ def _prepare(world: World, olds: list[Old], records: dict[str, Record], done: Do
     exclusive = [old for old in coming if old.name in records and is_exclusive(world, old)]
     if steps := _check_volumes(exclusive, records, done):
         return steps
+    # Docker removes the containers of a stopped service, and their anonymous volumes with them.
+    ending = [old.name for old in coming if old.service and old.record is None]
+    nodes = sorted({task.node for name in ending for task in with_containers(world, name)})
+    checks = [Step(Do.CHECK_ANONYMOUS, where=node, services=tuple(ending)) for node in nodes]
+    if steps := [step for step in checks if step not in done]:
+        return steps
     if steps := [
         Step(Do.LABEL_NODE, name, text="gets its labels from Docker", spec=node.labels)
         for name, node in sorted(world.docker.nodes.items())
@@ -175,6 +187,12 @@ def _prepare(world: World, olds: list[Old], records: dict[str, Record], done: Do
             spec = specs.stopped_in_shoal(spec) if old.name in records else spec
             steps.append(Step(Do.PUT, old.name, text="is created in Shoal", spec=spec))
     return steps
+
+
+def with_containers(world: World, service: str) -> list[Task]:
+    """Return the tasks that a service runs in Docker."""
+    tasks = world.docker.tasks_of(service)
+    return [task for task in tasks if task.container and task.may_run and task.is_reachable]
 
 
 def missing_parts(world: World, olds: Iterable[Old]) -> list[tuple[str, str]]:
@@ -211,6 +229,14 @@ def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
 
     if steps := _check_volumes(held, records, done):
         return steps
+    images = [
+        Step(Do.CHECK_OLD_IMAGE, old.name, node, spec=old.spec)
+        for old in held
+        if old.service and old.is_stopped and old.name in live
+        for node in records[old.name].nodes
+    ]
+    if steps := [step for step in images if step not in done]:
+        return steps
     if steps := [  # `stack deploy` removes the label
         Step(Do.PUT, name, spec=spec | {"Labels": labels(spec) | {PUBLISH_OVER: "on"}})
         for name, spec in live.items()
@@ -238,7 +264,7 @@ def backward(world: World, stacks: Sequence[str], done: Done) -> list[Step]:
         or _gone(world.shoal, "Shoal", free)
     ):
         return steps
-    return _clean_up(world, everything)
+    return _clean_up(world, everything) or _unlink(world, olds, done)
 
 
 def _clean_up(world: World, olds: list[Old]) -> list[Step]:
@@ -252,6 +278,20 @@ def _clean_up(world: World, olds: list[Old]) -> list[Step]:
         for kind, name in sorted((ours - used) & world.new_parts.keys())
         if SOURCE in labels(world.new_parts[kind, name].spec)
     ]
+
+
+def _unlink(world: World, olds: list[Old], done: Done) -> list[Step]:
+    """Return the steps after which a deployment to Shoal starts no database on Docker's files."""
+    used = {mount["Source"] for new in world.new.values() for mount in specs.data_mounts(new.spec)}
+    steps = {
+        Step(Do.UNLINK, volume, task.node)
+        for old in olds
+        for task in world.docker.tasks_of(old.name)
+        if task.is_wanted and task.node in world.shoal.nodes
+        for source in set(specs.plain_volumes(old.spec)) - used
+        for volume in [specs.volume_at(source, old.spec, Place(task.slot, task.node))]
+    }
+    return sorted((step for step in steps if step not in done), key=repr)
 
 
 def _check_volumes(olds: Iterable[Old], records: dict[str, Record], done: Done) -> list[Step]:

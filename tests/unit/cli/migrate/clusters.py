@@ -13,7 +13,7 @@ from typing import Any
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
-from cli.migrate import specs
+from cli.migrate import helpers, specs
 from cli.migrate.state import HELPER, Json, labels
 from common.model.extension_labels import STACK
 
@@ -190,7 +190,10 @@ class Machines:
         self.changes: list[str] = []
         self.kill_after: int | None = None  # number of changes until the command is killed
         self.linked = {HOME}  # nodes on which both clusters have the same volumes
+        self.unlinked: set[tuple[str, str]] = set()  # node and volume, after `back`
+        self.anonymous: set[str] = set()  # services with files in anonymous volumes
         self.lacking: set[str] = set()  # images that Shoal cannot get
+        self.pruned: set[str] = set()  # images that Docker cannot get
         self.needs_db: set[str] = set()  # services that fail unless their cluster runs shop_db
         self.docker.add("networks", {"Name": "net", "Driver": "overlay"}, "net")
         self.docker.add("secrets", {"Name": "pw"}, "pw")
@@ -225,21 +228,29 @@ class Machines:
     def next_status(self, cluster: Fake, task: Json, state: str) -> Json:
         box, node = task["Spec"]["ContainerSpec"], task["NodeID"][-2:]
         program = box.get("Command", [""])[0]
-        if cluster is self.shoal and box["Image"] in self.lacking:
+        if box["Image"] in (self.lacking if cluster is self.shoal else self.pruned):
             return {"State": "rejected", "Err": "no such image"}
         if program == "chroot":
             failed = {"State": "failed", "Err": "exit 3", "ContainerStatus": {"ExitCode": 3}}
-            return {"State": "complete"} if node in self.linked else failed
+            return {"State": "complete"} if self._script(node, *box["Command"][4:]) else failed
         if program.startswith("/"):
             return {"State": "failed", "Err": f"{program}: not found"}
         if state == "running" and task["Name"] in self.needs_db:
             return {"State": state} if cluster.live("shop_db", "running") else _NO_DB
-        return {"State": state, "ContainerStatus": {"ContainerID": "c"}}
+        return {"State": state, "ContainerStatus": {"ContainerID": task["Name"]}}
+
+    def _script(self, node: str, text: str, _: str, *arguments: str) -> bool:
+        if text == helpers.NO_ANONYMOUS:
+            return not self.anonymous & {*arguments}
+        change = self.unlinked.add if text == helpers.UNLINK else self.unlinked.discard
+        change((node, arguments[0]))
+        return node in self.linked
 
     def check(self) -> None:
         databases = [*self.docker.live("shop_db"), *self.shoal.live("shop_db")]
         assert len(databases) <= 1, "the database runs twice"
         assert all(task["NodeID"].endswith(HOME) for task in databases), "it has no files"
+        assert not (self.unlinked and self.shoal.live("shop_db")), "it starts empty"
         if "shop_web" in self.docker.specs():
             cluster = self.answering()
             assert cluster, "nobody answers the port"

@@ -1,6 +1,7 @@
 """Tests that the containers of a compose project keep their files, and survive kills."""
 
 import contextlib
+import copy
 import itertools
 from pathlib import Path
 from typing import Any
@@ -8,7 +9,7 @@ from typing import Any
 import pytest
 
 from cli.daemon.client import Client
-from cli.migrate import compose
+from cli.migrate import compose, obstacles
 from cli.migrate.state import Cluster, Json, World
 from tests.unit.cli.migrate.clusters import Killed
 
@@ -16,7 +17,7 @@ FILE = """
 services:
   db:
     build: .
-    environment: {MODE: "${MIGRATE_MODE:-test}"}
+    environment: ["MODE=${MIGRATE_MODE:-test}", MIGRATE_DATA]
     volumes: ["data:/data"]
     depends_on: {init: {condition: service_completed_successfully}}
   init: {image: busybox}
@@ -34,15 +35,17 @@ class Docker(Client):
         own = {"project": "blog", "service": "db", "project.working_dir": str(directory)}
         own["project.config_files"] = "compose.yaml"
         self.changes_left = -1
+        self.others: list[Json] = []
         self.db: Json = {
             "Id": "1",
             "Name": "/blog-db-1",
             "Created": "",
+            "Image": "sha256:1",
             "State": {"Running": True, "Restarting": False, "ExitCode": 0, "Error": ""},
             "HostConfig": {"RestartPolicy": ALWAYS},
             "Config": {
                 "Image": "blog-db",
-                "Env": ["MODE=test"],
+                "Env": ["MODE=test", "PATH=/bin"],
                 "Labels": {f"com.docker.compose.{name}": text for name, text in own.items()},
             },
             "Mounts": [],
@@ -54,8 +57,11 @@ class Docker(Client):
         self.db["Mounts"].append(mount | {"Destination": target})
 
     def call(self, method: str, path: str, *, body: Any = None, query: Any = None, **_: Any) -> Any:
+        if path.startswith("/images/"):
+            return {"Config": {"Env": ["PATH=/bin"]}}
         if method == "GET":
-            return [{"Id": "1"}] if path == "/containers/json" else self.db
+            found = {f"/containers/{one['Id']}/json": one for one in (self.db, *self.others)}
+            return found.get(path) or [{"Id": one["Id"]} for one in found.values()]
         if self.changes_left == 0:
             raise Killed
         self.changes_left -= 1
@@ -78,6 +84,7 @@ def test_a_service_gets_the_image_of_its_container_and_waits_for_nothing_that_is
 ) -> None:
     world = Docker(tmp_path).world()
     assert world.problems == {"blog": []}
+    assert world.old["blog_db"].mismatches == ()
     spec = world.old["blog_db"].spec
     assert spec["TaskTemplate"]["ContainerSpec"]["Image"] == "blog-db"
     assert spec["Labels"] == {"com.docker.stack.namespace": "blog"}
@@ -91,10 +98,40 @@ def test_other_files_or_variables_than_in_the_compose_file_are_refused(
     docker.db["Mounts"][0]["Name"] = "older_data"
     docker.mount("a" * 64, "/full", tmp_path)
     docker.mount("b" * 64, "/empty", tmp_path / "empty")
-    other, anonymous, variable = docker.world().problems["blog"]
+    other, anonymous, variable = obstacles.to_shoal(docker.world(), ["blog"])
     assert "has older_data at /data, unlike its compose file" in other
     assert "anonymous volume: in the compose file, mount a volume at /full" in anonymous
     assert "variable MODE would get another value" in variable
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+@pytest.mark.parametrize("text", ["MIGRATE_DATA=/data/pg", "REMOVED=1", "PATH=/opt"])
+def test_no_variable_of_a_container_is_dropped(tmp_path: Path, text: str, is_stopped: bool) -> None:
+    docker = Docker(tmp_path)
+    docker.db["Config"]["Env"].append(text)
+    if is_stopped:  # by a move that was cut off
+        compose.stop(docker, docker.db)
+    [problem] = obstacles.to_shoal(docker.world(), ["blog"])
+    assert f"variable {text.partition('=')[0]} would get another value" in problem
+    assert not any("variable" in line for line in obstacles.to_docker(docker.world(), ["blog"]))
+
+
+@pytest.mark.parametrize("service", ["db", "init"])
+@pytest.mark.parametrize(
+    ("policy", "code", "wakes"),
+    [("always", 0, 1), ("on-failure", 137, 1), ("on-failure", 0, 0), ("unless-stopped", 137, 0)],
+)
+def test_a_stopped_container_that_would_start_with_the_next_boot_is_refused(
+    tmp_path: Path, service: str, policy: str, code: int, wakes: int
+) -> None:
+    docker = Docker(tmp_path)
+    other = copy.deepcopy(docker.db) | {"Id": "2", "Name": "/other"}
+    other["Config"]["Labels"]["com.docker.compose.service"] = service
+    other["State"] |= {"Running": False, "ExitCode": code}
+    other["HostConfig"]["RestartPolicy"]["Name"] = policy
+    docker.others.append(other)
+    found = list(obstacles.to_shoal(docker.world(), ["blog"]))
+    assert ["docker update --restart=no other" in line for line in found] == [True] * wakes
 
 
 def test_a_container_does_not_start_again_if_the_file_names_other_data_now(tmp_path: Path) -> None:

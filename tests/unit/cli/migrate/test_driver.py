@@ -50,6 +50,7 @@ def check_end(machines: Machines, verb: str, given: tuple[Json, ...]) -> None:
         assert machines.secret("pw") == b"text of docker-pw"
         return
     assert not any(shoal.objects[kind] for kind in ("services", "secrets", "networks"))
+    assert machines.unlinked == ({(HOME, "data")} if DB in given else set())
     now = copy.deepcopy(docker.specs())
     for spec in now.values():
         assert set(specs.constraints(spec)) <= {f"node.hostname=={HOME}"}
@@ -139,9 +140,21 @@ def _not_running(machines: Machines) -> None:
     machines.docker.tasks.remove(machines.docker.live("shop_app")[0])
 
 
+def _anonymous(machines: Machines) -> None:
+    machines.anonymous.add("shop_app")
+    for task in machines.docker.live("shop_app"):
+        task["NodeID"] = f"docker-{HOME}"
+
+
+def _drained(machines: Machines) -> None:
+    machines.docker.objects["nodes"]["docker-m3"]["Spec"]["Availability"] = "drain"
+
+
 @pytest.mark.parametrize(
     ("fault", "error"),
     [
+        (_anonymous, "^shop_app: Docker would delete the files of its anonymous volume on m2"),
+        (_drained, "run `shoal node update --availability drain m3`"),
         (_unlinked, "volume data of m2 is not the same in Docker and Shoal: run `shoal migrate"),
         (_no_image, "shop_db: cannot start on m2: no such image"),
         (_node_missing, "node m3 is not in this cluster"),
@@ -187,9 +200,14 @@ def _new_service(machines: Machines) -> None:
     machines.shoal.add("services", machines.shoal.specs()["shop_app"] | {"Name": "shop_mail"})
 
 
+def _pruned(machines: Machines) -> None:
+    machines.pruned.add("web:1")
+
+
 @pytest.mark.parametrize(
     ("fault", "error"),
     [
+        (_pruned, "shop_db: cannot start on m2: no such image: run `docker pull web:1` there"),
         (_unlinked, "Docker would start without the present files"),
         (_moved_on, "volume data is on m3 now"),
         (_new_volume, "shop_app: has files in uploads"),
@@ -216,6 +234,16 @@ def test_back_waits_for_the_database_of_a_removed_stack(run: Run, seed: int) -> 
     machines.shoal.objects["services"].clear()
     assert run(machines, "back")
     assert machines.docker.live("shop_db", "running")
+
+
+def test_back_leaves_the_link_of_a_volume_that_another_stack_reads(run: Run) -> None:
+    machines = Machines(1, DB)
+    run(machines, "move")
+    reader = copy.deepcopy(machines.shoal.specs()["shop_db"]) | {"Name": "dump", "Labels": {}}
+    specs.container(reader)["Mounts"][0]["ReadOnly"] = True
+    machines.shoal.add("services", reader)
+    assert run(machines, "back")
+    assert not machines.unlinked
 
 
 def test_the_plan_changes_nothing_and_says_what_is_away() -> None:
