@@ -49,7 +49,8 @@ def test_the_files_outlive_deployments_restarts_and_docker(
     both.shoal("stack", "deploy", "--resolve-image=never", "-f", str(file), "app")
     wait_starts(3)
     both.migrate("back", "app")
-    wait_starts(4)
+    wait_starts(4, home.directory / "docker/volumes/app_data")
+    assert list((volume / "_data").iterdir()) == []  # so a deployment starts no second database
     both.migrate("move", "app")
     wait_starts(5)
 
