@@ -1,4 +1,4 @@
-"""Runs Docker Swarm on lab machines, with a dockerd on each (Debian's `docker.io`)."""
+"""Runs Docker Swarm on lab machines, with a dockerd on each: the first one in PATH."""
 
 import contextlib
 from pathlib import Path
@@ -30,6 +30,7 @@ class DockerMachine(Machine):
         settings.write_text("{}")  # dockerd reads this file instead of this computer's own settings
         run = self.run_dir
         return [
+            "env", "DOCKER_SERVICE_PREFER_OFFLINE_IMAGE=1",  # or each task would ask a registry
             "dockerd", "--host", self.host, "--config-file", str(settings), "--log-level", "warn",
             "--data-root", str(self.state_dir), "--exec-root", str(run / "exec"),
             "--pidfile", str(run / "dockerd.pid"), "--cgroup-parent", f"/{self.cgroup_parent}",

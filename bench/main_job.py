@@ -1,8 +1,11 @@
-"""Measures typical operations on three lab machines: `python -m bench.main_job [--peer docker]`.
+"""Measures typical operations on three lab machines: `python -m bench.main_job [--peer NAME]…`.
 
-Needs root. `--peer docker` also measures Docker Swarm, and needs Debian's `docker.io`. Docker Swarm
-runs on three machines of the same kind, and gets the same requests through the same API. Its
-services get no requests, because Swarm's load balancer needs IPVS, which not every kernel has.
+Needs root. Each peer runs on three machines of the same kind, and is found by PATH. `docker` needs
+`dockerd`, and gets the same calls through the same API. `nomad` does less (see `bench/nomad.py`).
+The peers' services get no requests: Nomad has no load balancer, and that of Swarm needs IPVS, which
+not every kernel has. Shoal's update with requests is compared with their update without.
+
+Exits with 1 if a request failed, or if a peer could not be measured.
 """
 
 import argparse
@@ -12,29 +15,28 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 import msgspec
 
 from bench.docker_swarm import DockerCluster, DockerVirtualCluster
+from bench.lab_service import NETWORK, PUBLISHED, LabService, cpu_time, memory
+from bench.nomad import NomadCluster
 from lab import images
-from lab.api import Api, patience, wait_until
+from lab.api import patience, wait_until
 from lab.cluster import Cluster
-from lab.machine import Machine
-from lab.scenario import PORT, REPLICAS, SERVICE, Scenario
-from lab.vm_machine import VirtualMachine
+from lab.machine import DaemonEnded, Machine
+from lab.namespaces import LabError
+from lab.scenario import PORT, REPLICAS, Scenario
 from lab.vms import VirtualCluster, be_patient
 
 RUNS = 3  # repetitions of the first measurements; the median is shown
-REQUESTS = 100  # sent before the update that has requests
+REQUESTS = 300  # sent before the update that has requests
 STARTS = 20  # number of single containers to start
-NETWORK = "bench"
-_FIVE_AT_A_TIME = {"Parallelism": 5, "Order": "stop-first", "Monitor": 0}
-# Prints how much memory the daemons of Shoal or Docker use. Other programs of the machine are not
-# included.
-_READ_MEMORY = (
-    "for pid in $(pgrep 'shoal|dockerd|containerd'); do cat /proc/$pid/smaps_rollup; done"
-)
+# peer -> its program, and how to get it
+_PROGRAMS = {
+    "docker": ("dockerd", "apt-get install docker.io"),
+    "nomad": ("nomad", "micromamba create -p DIR -c conda-forge nomad, and add DIR/bin to PATH"),
+}
 
 
 class Goal(msgspec.Struct, frozen=True):
@@ -45,167 +47,162 @@ class Goal(msgspec.Struct, frozen=True):
     most: float
 
 
-GOALS = (
-    Goal("30 replicas on an overlay running", "s", 2),
-    Goal("20 replicas updated, 5 at a time, stop-first", "s", 5),
-    Goal("… with requests before and meanwhile", "s", 5),
-    Goal("… requests that failed", "", 1),
-    Goal("… CPU time of all daemons", "s", 3),
-    Goal("one container, API call to running", "ms", 40),
-    Goal("memory of a manager's daemons (PSS)", "MB", 80),
-    Goal("leader's machine dies, next write", "s", 2),
-    Goal("a machine dies, its tasks replaced", "s", 6),
-)
+START = Goal("30 replicas on an overlay running", "s", 2)
+UPDATE = Goal("20 replicas updated, 5 at a time, stop-first", "s", 5)
+BUSY_UPDATE = Goal("… with requests before and meanwhile", "s", 5)
+FAILED = Goal("… requests that failed", "", 1)
+CPU = Goal("… CPU time of all daemons", "s", 3)
+CONTAINER = Goal("one container, API call to running", "ms", 40)
+MEMORY = Goal("memory of a manager's daemons (PSS)", "MB", 80)
+NEXT_WRITE = Goal("leader's machine dies, next write", "s", 2)
+REPLACED = Goal("a machine dies, its tasks replaced", "s", 6)
+GOALS = (START, UPDATE, BUSY_UPDATE, FAILED, CPU, CONTAINER, MEMORY, NEXT_WRITE, REPLACED)
+
+Figures = dict[Goal, float]
 
 
-def main() -> None:
+def main() -> int:
+    args = _arguments()
+    if args.vms:
+        be_patient()
+    # Emulated machines take minutes for one run.
+    runs = args.runs or (1 if patience() > 1 else RUNS)
+    own, docker = (VirtualCluster, DockerVirtualCluster) if args.vms else (Cluster, DockerCluster)
+    measures: dict[str, Callable[[], tuple[str, Figures]]] = {
+        "shoal": lambda: _measure(own("shoal-bench"), runs),
+        "docker": lambda: _measure(docker("docker-bench"), runs),
+        "nomad": lambda: _measure_nomad(NomadCluster("nomad-bench"), runs),
+    }
+    version, figures = measures["shoal"]()
+    columns = {f"Shoal {version}": figures}
+    for peer in args.peer:
+        try:
+            version, found = measures[peer]()
+        except (LabError, DaemonEnded) as error:  # the other columns are still worth printing
+            print(f"cannot measure {peer}: {error}", file=sys.stderr)
+        else:
+            columns[f"{peer.capitalize()} {version}"] = found | {BUSY_UPDATE: found[UPDATE]}
+    _show(columns)
+    return 1 if figures.get(FAILED) or len(columns) <= len(args.peer) else 0
+
+
+def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="bench.main_job",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--peer", choices=["docker"], help="measure Docker Swarm, too")
-    parser.add_argument(
-        "--vms", action="store_true", help="on virtual machines with the package (`make package`)"
-    )
+    add = parser.add_argument
+    add("--peer", choices=list(_PROGRAMS), action="append", default=[], help="measure it, too")
+    add("--runs", type=int, choices=range(1, 10), metavar="1…9", help=f"default: {RUNS}")
+    add("--vms", action="store_true", help="on virtual machines with the package (`make package`)")
     args = parser.parse_args()
-    if args.vms:
-        be_patient()
-    elif args.peer and shutil.which("dockerd") is None:
-        parser.error("no dockerd here; to compare with it: apt-get install docker.io")
-    own, peer = (VirtualCluster, DockerVirtualCluster) if args.vms else (Cluster, DockerCluster)
-    clusters = {"Shoal": own("shoal-bench")}
-    if args.peer:
-        clusters["Docker Swarm"] = peer("docker-bench")
-    print(f"{'':<46}{'goal':>9}" + "".join(f"{name:>14}" for name in clusters))
-    # Emulated machines take minutes for one run.
-    runs = 1 if patience() > 1 else RUNS
-    figures = {name: _measure(cluster, runs) for name, cluster in clusters.items()}
-    for row in zip(GOALS, *figures.values(), strict=True):
-        _show(*row)
+    args.peer = list(dict.fromkeys(args.peer))
+    if args.vms and "nomad" in args.peer:
+        parser.error("Nomad runs only on lab machines; leave out --vms")
+    for program, remedy in (_PROGRAMS[peer] for peer in args.peer):
+        if not args.vms and shutil.which(program) is None:
+            parser.error(f"no {program} here; to compare with it: {remedy}")
+    return args
 
 
-def _show(goal: Goal, own: float | None, peer: float | None = None) -> None:
-    if own is None:
-        return
-    text = f"{goal.what:<46}{f'< {goal.most:g} {goal.unit}':>9}"
+def _show(columns: dict[str, Figures]) -> None:
+    """Print the table. The first column is Shoal's; the others also say how far it is ahead."""
+    (name, own), *peers = columns.items()
+    print(f"{'':<46}{'goal':>9}{name:>14}" + "".join(f"{peer:>24}" for peer, _ in peers))
+    for goal in (goal for goal in GOALS if goal in own):
+        line = f"{goal.what:<46}{f'< {goal.most:g} {goal.unit}':>9}{_text(goal, own):>14}"
+        for _, peer in peers:
+            ahead = f" ({peer[goal] / own[goal]:4.1f} times)" if goal in peer else ""
+            line += f"{_text(goal, peer) + ahead:>24}"
+        print(line.rstrip())
+
+
+def _text(goal: Goal, figures: Figures) -> str:
     digits = 2 if goal.unit == "s" else 0
-    for figure in (own, peer):
-        if figure is not None:
-            text += f"{f'{figure:.{digits}f} {goal.unit}':>14}"
-    print(text + (f"{own / peer:>8.2f} of it" if peer else ""), flush=True)
+    return f"{figures[goal]:.{digits}f} {goal.unit}" if goal in figures else ""
 
 
-def _measure(cluster: Cluster, runs: int) -> list[float | None]:
-    """Return the values for `GOALS`; None for those that cannot be measured on this cluster."""
+def _median(runs: int, measure: Callable[[], float]) -> float:
+    return statistics.median(measure() for _ in range(runs))
+
+
+def _measure(cluster: Cluster, runs: int) -> tuple[str, Figures]:
+    """Return the version of Shoal or Docker, and the figures that this cluster allows."""
     cluster.down()
     try:
         cluster.up(3)
-        story = Scenario(cluster, lambda line: None)
+        story, first = Scenario(cluster, lambda line: None), cluster.machines[0]
         story.load_images()
-        cluster.machines[0].api.post("/networks/create", {"Name": NETWORK, "Driver": "overlay"})
-        return [
-            statistics.median(_replicas_running(story, 30) for _ in range(runs)),
-            statistics.median(_update(story) for _ in range(runs)),
-            *(_updates_with_requests(story, runs) if type(cluster) is Cluster else [None] * 3),
-            statistics.median(_start_container(cluster.machines[0]) for _ in range(STARTS)) * 1000,
-            statistics.mean(map(_memory, cluster.machines)),
-            *_failures(story),
-        ]
+        first.api.post("/networks/create", {"Name": NETWORK, "Driver": "overlay"})
+        versions = {one["Name"]: one["Version"] for one in first.api.get("/version")["Components"]}
+        figures = {
+            START: _median(runs, lambda: _start(story)),
+            UPDATE: _median(runs, lambda: _update(story)),
+            **(_updates_with_requests(story, runs) if type(cluster) is Cluster else {}),
+            CONTAINER: _median(STARTS, lambda: _start_container(first)) * 1000,
+            MEMORY: statistics.mean(map(memory, cluster.machines)),
+        }
+        figures[NEXT_WRITE], figures[REPLACED] = _failures(story)
+        return versions.get("Shoal", versions["Engine"]).partition("+")[0], figures
     finally:
         cluster.down()
 
 
-def _create(story: Scenario, replicas: int, **more: object) -> None:
-    """Create the service, and wait until all its tasks run."""
-    container = {"Image": images.web_name(1), "Healthcheck": {"Test": ["NONE"]}}
-    spec = {
-        "Name": SERVICE,
-        "TaskTemplate": {"ContainerSpec": container, "Networks": [{"Target": NETWORK}]},
-        "Mode": {"Replicated": {"Replicas": replicas}},
-        **more,
-    }
-    api = story.manager.api
-    api.post("/services/create", spec)
-    _wait_running(api, replicas, images.web_name(1))
+def _measure_nomad(cluster: NomadCluster, runs: int) -> tuple[str, Figures]:
+    def last_of(replicas: int, *versions: int) -> float:
+        seconds = [cluster.run(replicas, version) for version in versions]
+        cluster.remove()
+        return seconds[-1]
+
+    cluster.down()
+    try:
+        version = cluster.start()
+        figures = {
+            START: _median(runs, lambda: last_of(30, 1)),
+            UPDATE: _median(runs, lambda: last_of(20, 1, 2)),
+            MEMORY: statistics.mean(map(memory, cluster.machines)),
+        }
+        figures[NEXT_WRITE], figures[REPLACED] = cluster.failures(REPLICAS)
+        return version, figures
+    finally:
+        cluster.down()
 
 
-def _remove(story: Scenario) -> None:
-    story.manager.api.delete(f"/services/{SERVICE}")
-    machines = story.cluster.machines
-
-    def gone() -> bool:
-        return not any(machine.api.get("/containers/json", all=1) for machine in machines)
-
-    wait_until(gone, "the containers are gone", 60)
-
-
-def _timed(do: Callable[[], object]) -> float:
-    began = time.monotonic()
-    do()
-    return time.monotonic() - began
-
-
-def _replicas_running(story: Scenario, count: int) -> float:
-    seconds = _timed(lambda: _create(story, count))
-    _remove(story)
+def _start(story: Scenario) -> float:
+    service = LabService(story, 30)
+    seconds = service.create()
+    service.remove()
     return seconds
 
 
 def _update(story: Scenario) -> float:
-    _create(story, 20, UpdateConfig=_FIVE_AT_A_TIME)
-    seconds = _timed(lambda: _replace_tasks(story))
-    _remove(story)
+    service = LabService(story, 20)
+    service.create()
+    seconds = service.update()
+    service.remove()
     return seconds
 
 
-def _replace_tasks(story: Scenario) -> None:
-    api = story.manager.api
-    service = api.get(f"/services/{SERVICE}")
-    spec, version = service["Spec"], service["Version"]["Index"]
-    spec["TaskTemplate"]["ContainerSpec"]["Image"] = images.web_name(2)
-    api.post(f"/services/{SERVICE}/update", spec, version=version)
-    _wait_running(api, 20, images.web_name(2))
-
-
-def _wait_running(api: Api, count: int, image: str) -> None:
-    """Wait until `count` tasks run with `image`. Unlike `Scenario`, start no program to ask."""
-
-    def done() -> bool:
-        tasks = api.get("/tasks", filters={"service": [SERVICE], "desired-state": ["running"]})
-        running = (task for task in tasks if task["Status"]["State"] == "running")
-        return sum(task["Spec"]["ContainerSpec"]["Image"] == image for task in running) == count
-
-    wait_until(done, f"{count} tasks run", 60, 0.02)
-
-
-def _updates_with_requests(story: Scenario, runs: int) -> tuple[float, float, float]:
-    """Return the median duration, all failed requests, and the daemons' median CPU time."""
+def _updates_with_requests(story: Scenario, runs: int) -> Figures:
     seconds, failed, cpu = zip(*(_update_with_requests(story) for _ in range(runs)), strict=True)
-    return statistics.median(seconds), sum(failed), statistics.median(cpu)
+    median = statistics.median
+    return {BUSY_UPDATE: median(seconds), FAILED: sum(failed), CPU: median(cpu)}
 
 
 def _update_with_requests(story: Scenario) -> tuple[float, int, float]:
-    ports = [{"Protocol": "tcp", "PublishedPort": PORT, "TargetPort": 80}]
-    _create(story, 20, UpdateConfig=_FIVE_AT_A_TIME, EndpointSpec={"Ports": ports})
+    service = LabService(story, 20)
+    service.create(EndpointSpec=PUBLISHED)
     machines = story.cluster.machines
     entry, client = machines[0], machines[-1]
     wait_until(lambda: not story.ask_port(entry, REQUESTS).failed, "all tasks answer", 60)
     url = f"http://{entry.ip}:{PORT}/"
     with story.load(client, url, workers=1, options=("--pause", "0.02")) as load:
-        before = sum(map(_cpu_time, machines))
-        seconds = _timed(lambda: _replace_tasks(story))
-        cpu = sum(map(_cpu_time, machines)) - before
-    _remove(story)
+        before = cpu_time(machines)
+        seconds = service.update()
+        cpu = cpu_time(machines) - before
+    service.remove()
     return seconds, load.answers.failed, cpu
-
-
-def _cpu_time(machine: Machine) -> float:
-    """Return the seconds of user and system CPU time that the daemon has used."""
-    daemon = machine.daemon
-    assert daemon is not None
-    fields = Path(f"/proc/{daemon.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def _start_container(machine: Machine) -> float:
@@ -225,39 +222,21 @@ def _failures(story: Scenario) -> tuple[float, float]:
     Return two times in seconds: from the power cut until a write succeeds, and from the network cut
     until the tasks run on other machines.
     """
-    _create(story, REPLICAS)
+    service = LabService(story, REPLICAS)
+    service.create()
     dead, until_write = story.kill_leader()
     story.wait_replaced(dead)
     story.bring_back(dead)
     story.cluster.wait_ready(3)
-    _remove(story)
+    service.remove()
     # Create the service again, because its tasks must run on all three machines.
-    _create(story, REPLICAS)
+    service.create()
     leader = story.cluster.leader()
     victim = next(machine for machine in story.cluster.machines if machine is not leader)
     return until_write, story.cut(victim)
 
 
-def _memory(machine: Machine) -> float:
-    """Return the memory that the daemons of `machine` use, in megabytes.
-
-    The machine has no containers. Shared pages are divided among the processes.
-    """
-    if isinstance(machine, VirtualMachine):
-        return _pss(machine.exec("sh", "-c", _READ_MEMORY))
-    init = machine.init
-    assert init is not None
-    pids = (process.pid for process in machine.processes.values() if process.pid != init.pid)
-    return sum(_pss(Path(f"/proc/{pid}/smaps_rollup").read_text()) for pid in pids)
-
-
-def _pss(text: str) -> float:
-    """Return the total of the lines `Pss:` in megabytes."""
-    found = (line.split() for line in text.splitlines())
-    return sum(int(words[1]) for words in found if words and words[0] == "Pss:") / 1000
-
-
 if __name__ == "__main__":
     if os.geteuid():
         sys.exit("bench.main_job makes namespaces: run it as root")
-    main()
+    sys.exit(main())

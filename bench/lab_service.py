@@ -1,0 +1,134 @@
+"""Creates, updates and removes one service in a lab, and reads what that costs its machines.
+
+Times come from the cluster's own timestamps. So it is enough to ask for the tasks seldom, which
+takes little CPU time from the daemons.
+"""
+
+import os
+import time
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from lab import images
+from lab.api import wait_until
+from lab.machine import Machine
+from lab.scenario import PORT, SERVICE, Scenario
+from lab.vm_machine import VirtualMachine
+
+NETWORK = "bench"
+POLL_S = 0.25
+PUBLISHED = {"Ports": [{"Protocol": "tcp", "PublishedPort": PORT, "TargetPort": 80}]}
+# Prints how much memory the daemons of Shoal or Docker use. Other programs of the machine are not
+# included.
+_READ_MEMORY = (
+    "for pid in $(pgrep 'shoal|dockerd|containerd'); do cat /proc/$pid/smaps_rollup; done"
+)
+
+
+class LabService:
+    """The service, on the overlay NETWORK. Each step may take `deadline_s` seconds."""
+
+    def __init__(self, story: Scenario, replicas: int, deadline_s: float = 120) -> None:
+        self._story = story
+        self._replicas = replicas
+        self._deadline_s = deadline_s
+        self._machine = story.manager
+        self._version = 1
+
+    def create(self, at_a_time: int = 5, **more: object) -> float:
+        """Create the service. Return the seconds until all its tasks run."""
+        container = {"Image": images.web_name(self._version), "Healthcheck": {"Test": ["NONE"]}}
+        spec = {
+            "Name": SERVICE,
+            "TaskTemplate": {"ContainerSpec": container, "Networks": [{"Target": NETWORK}]},
+            "Mode": {"Replicated": {"Replicas": self._replicas}},
+            "UpdateConfig": {"Parallelism": at_a_time, "Order": "stop-first", "Monitor": 0},
+            **more,
+        }
+        return self._timed(lambda: self._machine.api.post("/services/create", spec))
+
+    def update(self) -> float:
+        """Change to the other version of the image. Return the seconds until all new tasks run."""
+        api = self._machine.api
+        service = api.get(f"/services/{SERVICE}")
+        spec, version = service["Spec"], service["Version"]["Index"]
+        self._version = 3 - self._version
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = images.web_name(self._version)
+        return self._timed(lambda: api.post(f"/services/{SERVICE}/update", spec, version=version))
+
+    def remove(self) -> None:
+        self._story.manager.api.delete(f"/services/{SERVICE}")
+        machines = self._story.cluster.machines
+
+        def gone() -> bool:
+            return not any(machine.api.get("/containers/json", all=1) for machine in machines)
+
+        wait_until(gone, "the containers are gone", self._deadline_s, POLL_S)
+
+    def _timed(self, change: Callable[[], object]) -> float:
+        began = time.time()
+        change()
+        tasks: list[dict[str, Any]] = []
+
+        def done() -> bool:
+            tasks[:] = self._running() if self._may_be_done() else []
+            return len(tasks) == self._replicas
+
+        wait_until(done, f"{self._replicas} tasks run", self._deadline_s, POLL_S)
+        if isinstance(self._machine, VirtualMachine):  # it has a clock of its own
+            return time.time() - began
+        return max(datetime.fromisoformat(task["UpdatedAt"]).timestamp() for task in tasks) - began
+
+    def _may_be_done(self) -> bool:
+        """Whether it is worth listing the tasks, which costs much more."""
+        [service] = self._machine.api.get("/services", status=True)
+        is_updating = (service.get("UpdateStatus") or {}).get("State") == "updating"
+        return not is_updating and service["ServiceStatus"]["RunningTasks"] >= self._replicas
+
+    def _running(self) -> list[dict[str, Any]]:
+        wanted = {"service": [SERVICE], "desired-state": ["running"]}
+        return [
+            task
+            for task in self._machine.api.get("/tasks", filters=wanted)
+            if task["Status"]["State"] == "running"
+            and task["Spec"]["ContainerSpec"]["Image"] == images.web_name(self._version)
+        ]
+
+
+def cpu_time(machines: Iterable[Machine]) -> float:
+    """Return the seconds of user and system CPU time that the machines' daemons have used."""
+    ticks = 0
+    for machine in machines:
+        daemon = machine.daemon
+        assert daemon is not None, f"the daemon of {machine.name} has ended"
+        fields = Path(f"/proc/{daemon.pid}/stat").read_text().rpartition(")")[2].split()
+        ticks += int(fields[11]) + int(fields[12])
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def memory(machine: Machine) -> float:
+    """Return the megabytes that the daemons of `machine` use, without its containers.
+
+    Shared pages are divided among the processes.
+    """
+    if isinstance(machine, VirtualMachine):
+        return _pss(machine.exec("sh", "-c", _READ_MEMORY))
+    init = machine.init
+    assert init is not None
+    pids = (process.pid for process in machine.processes.values() if process.pid != init.pid)
+    return sum(map(_pss_of, pids))
+
+
+def _pss_of(pid: int) -> float:
+    try:
+        return _pss(Path(f"/proc/{pid}/smaps_rollup").read_text())
+    except (FileNotFoundError, ProcessLookupError):  # the process has just ended
+        return 0
+
+
+def _pss(text: str) -> float:
+    """Return the total of the lines `Pss:` in megabytes."""
+    found = (line.split() for line in text.splitlines())
+    return sum(int(words[1]) for words in found if words and words[0] == "Pss:") / 1000
