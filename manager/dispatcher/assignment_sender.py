@@ -17,15 +17,13 @@ from manager.dispatcher.connections import loop_time
 from manager.dispatcher.driver_secrets import SecretRequest
 from manager.dispatcher.endpoint_entries import Topics
 from manager.dispatcher.secret_provider import Ask, Providers
+from manager.dispatcher.send_pause import next_pause
 from manager.dispatcher.session import Connection
 from manager.dispatcher.shared import Shared
 
 log = logging.getLogger("manager.dispatcher.dispatcher")  # one `part` in the log for all of it
 
 COALESCE_S = 0.002  # seconds to wait for further commits, so that their changes are sent together
-# After sending changes, wait this many seconds for each agent that got some, before sending more.
-# This is twice the time to send a change to one agent and to receive the confirmation.
-EACH_S = 0.0003
 SETS_MAX = 64  # maximum number of agents that get their complete assignments at the same time
 # An agent that needs its complete assignments twice within this many seconds is disconnected.
 RESYNC_S = 1.0
@@ -48,13 +46,17 @@ class AssignmentSender:
         self.mismatches = 0
 
     async def flush_often(self) -> None:
+        pause_s = 0.0
         while True:
+            began = loop_time()
             await self._shared.dirty.wait()
+            quiet_s = loop_time() - began
             await asyncio.sleep(COALESCE_S)
             self._shared.dirty.clear()
+            pause_s = next_pause(pause_s, quiet_s, self.flush())
             # Wait while the agents handle these changes. Changes that are made in this time are
             # sent together.
-            await asyncio.sleep(self.flush() * EACH_S)
+            await asyncio.sleep(pause_s)
 
     async def grant_turns(self) -> None:
         """Let connections send complete assignments, to at most SETS_MAX agents at the same time.

@@ -11,6 +11,7 @@ the part for its topics. These are the networks that the node uses, and EVERYWHE
 
 from collections import Counter
 from collections.abc import Iterable
+from functools import cache, partial
 from itertools import islice
 
 import msgspec
@@ -382,10 +383,12 @@ class Assignments:
         changes: dict[str, EncodedChange] = {}
         moved, self._moved = self._moved, {}
         movers: dict[str, Topics] = {}
+        # The nodes of a new service all get the same change, which has the whole network.
+        change_of_mover = cache(partial(self._table.moved, deltas))
         for node_id in moved:
             share = self._shares.get(node_id)
             if share is not None and (after := self.topics(node_id)) != share.topics:
-                change = self._table.moved(deltas, share.topics, after)
+                change = change_of_mover(share.topics, after)
                 if change is not None:
                     changes[node_id] = change
                 movers[node_id] = after
