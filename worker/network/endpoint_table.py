@@ -9,7 +9,7 @@ repeated.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from socket import inet_aton
 from typing import Any, NamedTuple
@@ -264,7 +264,7 @@ class Table:
     def services(self) -> Iterable[ServiceEntry]:
         return self._services.values()
 
-    def peers(self) -> Iterable[Peer]:
+    def peers(self) -> Collection[Peer]:
         return self._peers.values()
 
     def remotes(self, network_id: str, node_id: str, own: str = "") -> dict[str, Remote]:
@@ -296,13 +296,17 @@ class Table:
                 return item.mac
         return ""
 
+    def serving(self, network_id: str, service_id: str) -> list[OverlayEndpoint]:
+        """Return the endpoints of a service's active tasks on a network."""
+        members = self._members.get((network_id, service_id), {}).values()
+        return [item for item in members if item.active]
+
     def active(self, network_id: str, service_id: str) -> list[str]:
         """Return the addresses of a service's active tasks on a network, always in the same order.
 
         IPv4 addresses come first, then IPv6 addresses.
         """
-        members = self._members.get((network_id, service_id), {}).values()
-        live = [item for item in members if item.active]
+        live = self.serving(network_id, service_id)
         found = sorted({item.address for item in live}, key=inet_aton)
         ipv6 = {item.address6 for item in live if item.address6}
         return found + sorted(ipv6, key=packed) if ipv6 else found

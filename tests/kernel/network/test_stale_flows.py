@@ -4,13 +4,14 @@ import asyncio
 import threading
 
 import pytest
+from msgspec.structs import replace
 
 from common.protocol.endpoint_table import NetworkChange, key
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.rig import DEADLINE_S, ask, enter, spec
 from tests.kernel.network.test_changes import endpoint, flow_to, say, service
 from worker.network.controller import flow_sweeper
-from worker.network.netlink import conntrack
+from worker.network.netlink import conntrack, nft
 from worker.network.stale_flows import Search
 
 pytestmark = pytest.mark.root
@@ -93,5 +94,42 @@ async def test_a_late_search_spares_the_next_owner_of_an_address(
     assert await say(flow) == "web.10"
     await web.activate(task, False)  # a forgotten connection would find no backend now
     assert await say(flow) == "web.10"
+    flow.kill()
+    await flow.communicate()
+
+
+@pytest.mark.parametrize("short_list", [64, 1], ids=["listed", "asked one by one"])
+async def test_one_batch_removes_many_tasks_and_only_their_client_is_searched(
+    make_lab: MakeLab, searched: list[object], monkeypatch: pytest.MonkeyPatch, short_list: int
+) -> None:
+    monkeypatch.setattr(nft, "_SHORT_LIST", short_list)
+    lab = await make_lab(1)
+    web = await service(lab, per_node=5)
+    (node,), (client, _, *removed) = lab.nodes, web.replicas
+    assert await ask(f"{lab.prefix}-client", node.address, 8080, 50)
+    flow = await flow_to(client.sandbox.netns, removed[0].endpoint.address, "tcp", "web.12")
+    for replica in removed:
+        await node.networks.close_sandbox(replica.sandbox.id)
+    searched.clear()
+    await lab.remove(*(replica.endpoint for replica in removed))
+    namespaces = node.networks._state.machine.sandboxes.namespaces
+    assert list(filter(None, searched)) == [namespaces[client.sandbox.id]]
+    assert await say(flow) == "!ConnectionResetError"
+    flow.kill()
+    await flow.communicate()
+
+
+async def test_an_address_that_changes_its_owner_in_one_batch_leaves_no_late_search(
+    make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(flow_sweeper.FlowSweeper, "wake", lambda self: None)
+    lab = await make_lab(1)
+    web = await service(lab, per_node=2)
+    (node,), (client, task) = lab.nodes, web.replicas
+    flow = await flow_to(client.sandbox.netns, task.endpoint.address, "tcp", "web.11")
+    old = task.endpoint, task.backend
+    heirs = tuple(replace(item, task_id="heir") for item in old)
+    await node.networks.apply(NetworkChange(puts=heirs, removes=tuple(map(key, old))))
+    assert not node.networks._state.machine.flows.is_due
     flow.kill()
     await flow.communicate()

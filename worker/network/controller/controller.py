@@ -161,7 +161,9 @@ class NetworkController:
         self._operations.opened = True
         self._auditor.open()
         searcher = NamespaceHelper(self._namespace)
-        self._operations.sweeper = FlowSweeper(state.helper, searcher, state.machine.flows)
+        self._operations.sweeper = FlowSweeper(
+            state.helper, searcher, state.machine.flows, lambda: len(state.table.peers())
+        )
         await self._watch.watch_host_networks()
         self._watch.note_ports()
         for name, record in state.records.items():

@@ -502,14 +502,15 @@ class DataPlane:
         for network_id in touched.networks:
             self.sandboxes.follow_subnets(network_id, table)
         self.vips.follow(touched, table)
+        # Before `publish`, because the same batch may give one of these addresses to a new task.
+        gone = set(filter(None, touched.gone_ingress))
+        self.flows.add(Stale(gone=gone | self._entry6.addresses_of(gone)))
         if touched.published:
             self._narrow(table)
         self._published.publish(touched.ports_gone, all_ports(table, touched.published))
         self._entry6.publish(table, touched.ports_gone, touched.published)
         if touched.peers or touched.ports_gone or (touched.published and not self._entry6.links):
             self._follow6(table)
-        gone = set(filter(None, touched.gone_ingress))
-        self.flows.add(Stale(gone=gone | self._entry6.addresses_of(gone)))
 
     def _narrow(self, table: Table) -> None:
         """Make published ports answer only where and when their services allow it."""

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+from collections.abc import Callable
 
 from worker.network.netns import NamespaceHelper
 from worker.network.stale_flows import StaleFlows
@@ -11,17 +12,28 @@ from worker.network.stale_flows import StaleFlows
 # has ended, so the pause delays only an error. Those of UDP have to move before their task stops.
 _PAUSE_S = 0.5
 _UDP_PAUSE_S = 0.05
+# In a large cluster, tasks end all the time, and every node searches for each. So the pause grows.
+_EACH_NODE_S = 0.04
+_PAUSE_MAX_S = 4.0
 _RETRY_S = 5.0
 
 log = logging.getLogger(__name__)
 
 
 class FlowSweeper:
-    """Makes conntrack forget stale connections, until `close`. Use it on the event loop."""
+    """Makes conntrack forget stale connections, until `close`. Use it on the event loop.
+
+    `nodes` returns the number of the cluster's nodes.
+    """
 
     def __init__(
-        self, helper: NamespaceHelper, searcher: NamespaceHelper, flows: StaleFlows
+        self,
+        helper: NamespaceHelper,
+        searcher: NamespaceHelper,
+        flows: StaleFlows,
+        nodes: Callable[[], int],
     ) -> None:
+        self._nodes = nodes
         self._helper = helper
         self._searcher = searcher
         self._flows = flows
@@ -67,6 +79,6 @@ class FlowSweeper:
             if everything or self._flows.is_urgent:
                 succeeded = await self.sweep(urgent_only=not everything)
             if everything:
-                all_at = now() + _PAUSE_S
+                all_at = now() + min(max(_PAUSE_S, self._nodes() * _EACH_NODE_S), _PAUSE_MAX_S)
             await asyncio.sleep(_UDP_PAUSE_S if succeeded else _RETRY_S)
             self.wake()

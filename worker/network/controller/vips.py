@@ -106,6 +106,8 @@ class Vips:
         self._rebalance(touched, table)
         self._forget_moved(touched, table)
         self._forget_flows(touched)
+        # In a large batch, an address may lose its owner and get the next one.
+        self._flows.before_reuse(address for _, address in touched.gone & touched.moved)
         self._accept(touched, table)
 
     def _rebalance(self, touched: TableChanges, table: Table) -> None:
@@ -228,6 +230,6 @@ def _groups(table: Table, network_id: str) -> Groups:
 
 def _group(table: Table, network_id: str, service_id: str, vip: str) -> tuple[bytes, set[bytes]]:
     """Return the map key of a VIP, and its backends with the same IP version."""
-    key = nft_maps.address_key(vip)
-    backends = map(nft_maps.address_key, table.active(network_id, service_id))
-    return key, {backend for backend in backends if len(backend) == len(key)}
+    live = table.serving(network_id, service_id)
+    found = [item.address6 for item in live] if ":" in vip else [item.address for item in live]
+    return nft_maps.address_key(vip), {nft_maps.address_key(at) for at in found if at}

@@ -17,6 +17,7 @@ import errno
 import struct
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import NamedTuple
 
 from worker.network import drift
@@ -60,16 +61,10 @@ def plan(
 
 def difference(key: bytes, old: Backends | None, new: Backends | None) -> list[Edit]:
     """Return the edits that turn one ordered list of backends into another."""
-    before, after = old or (), new or ()
     edits = [
-        Edit(
-            "be",
-            key + struct.pack("=I", place),
-            place < len(before),
-            after[place] if place < len(after) else None,
-        )
-        for place in range(max(len(before), len(after)))
-        if before[place : place + 1] != after[place : place + 1]
+        Edit("be", key + struct.pack("=I", place), before is not None, after)
+        for place, (before, after) in enumerate(zip_longest(old or (), new or ()))
+        if before != after
     ]
     was = None if old is None else len(old)
     now = None if new is None else len(new)

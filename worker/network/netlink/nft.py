@@ -55,6 +55,8 @@ _VERDICT_REGISTER = 0
 _REGISTER = 8  # the kernel's number for the first of sixteen 4-byte registers of nftables
 # maximum number of elements in one message; they are in one attribute, which can have 64 KiB
 _ELEMENTS_A_MESSAGE = 400
+_ASKED_SINGLY = 2  # for more keys, it is faster to list a short set than to ask for each key
+_SHORT_LIST = 64  # the first part of a list has a page or more, and room for more keys than this
 
 
 class Ip6(str):
@@ -287,7 +289,7 @@ def get_elements(table: str, name: str) -> Message:
     return _message(_GETSETELEM, 0, {1: text(table), 2: text(name)}, family(table))
 
 
-def has_element(channel: Channel, table: str, name: str, key: bytes) -> bool:
+def _has_element(channel: Channel, table: str, name: str, key: bytes) -> bool:
     """Whether a set has the element `key`. False also if the set does not exist."""
     try:
         channel.ask(*_elements(_GETSETELEM, 0, table, name, [_element(key, None)]))
@@ -296,6 +298,22 @@ def has_element(channel: Channel, table: str, name: str, key: bytes) -> bool:
             raise
         return False
     return True
+
+
+def elements_among(channel: Channel, table: str, name: str, keys: Sequence[bytes]) -> set[bytes]:
+    """Return those of `keys` that a set has; none if the set does not exist."""
+    if len(keys) > _ASKED_SINGLY:
+        try:
+            parts = channel.dump(get_elements(table, name))
+        except NetlinkError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return set()
+        # If the set changes between two parts of a list, the list may lack elements. A short list
+        # is complete in its first part.
+        if len(first := parse_elements(parts[:1])) < _SHORT_LIST:
+            return first.keys() & keys
+    return {key for key in keys if _has_element(channel, table, name, key)}
 
 
 def get_rules(table: str) -> Message:

@@ -549,10 +549,12 @@ class Namespace:
 
     def _noted(self, channel: Channel, name: str, addresses: Sequence[str]) -> set[str]:
         """Return those of `addresses` that are in the nftables set `name`."""
-        keys = {at: nft_maps.address_key(at) for at in addresses}
-        return {
-            at for at, key in keys.items() if nft.has_element(channel, _table_for(key), name, key)
-        }
+        keys = {nft_maps.address_key(at): at for at in addresses}
+        found: set[str] = set()
+        for table in (TABLE, TABLE6):
+            own = [key for key in keys if _table_for(key) is table]
+            found |= {keys[key] for key in nft.elements_among(channel, table, name, own)}
+        return found
 
     def accept(self, back: Sequence[str]) -> None:
         """Allow connections to the addresses `back`, which belong to tasks again."""
