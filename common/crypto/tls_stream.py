@@ -18,6 +18,7 @@ class TlsStream:
         self._object = context.wrap_bio(
             self._incoming, self._outgoing, server_side=server, server_hostname=server_hostname
         )
+        self._records: list[bytes] = []  # encrypted before the content of `_outgoing`
         self.ready = False  # True after the handshake
         self.ended = False  # True after the other end has closed its direction
 
@@ -55,7 +56,9 @@ class TlsStream:
         """Encrypt `data`. Call `take` to get the bytes to send."""
         left = memoryview(data).cast("B")
         while left:
-            left = left[self._object.write(left) :]
+            left = left[self._object.write(left[:_PIECE]) :]
+            # A MemoryBIO never shrinks, so each connection would keep room for its largest message.
+            self._records.append(self._outgoing.read())
 
     def end(self) -> None:
         """Close this end's direction. Data from the other end can still be received."""
@@ -65,4 +68,5 @@ class TlsStream:
 
     def take(self) -> bytes:
         """Return the encrypted bytes that have to be sent now."""
-        return self._outgoing.read()
+        records, self._records = self._records, []
+        return b"".join((*records, self._outgoing.read()))
