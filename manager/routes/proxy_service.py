@@ -109,7 +109,9 @@ def _put_network(tx: Tx) -> None:
     if found is not None:
         tx.put(replace(found, pending_delete=False))
         return
-    can_encrypt = all(node.description.tunnel_key for node in tx.find(Node))
+    # A join that broke off leaves a node that has never described itself.
+    known = [node.description for node in tx.find(Node) if node.description.hostname]
+    can_encrypt = bool(known) and all(one.tunnel_key for one in known)
     spec = NetworkSpec(
         name=routes.NETWORK_NAME,
         driver=OVERLAY,

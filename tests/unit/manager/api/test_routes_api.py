@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, ShoalError
 from common.model.mounts import Mount
-from common.model.network import Network
-from common.model.node import EngineDescription
+from common.model.network import ENCRYPTED, Network
+from common.model.node import EngineDescription, NodeDescription
 from common.model.routes import NETWORK_ID, NETWORK_NAME, PROXY
 from common.model.secret import SecretSpec
 from common.model.service import Service, ServiceSpec, UpdateConfig
@@ -115,6 +115,18 @@ async def test_a_taken_port_or_an_old_node_refuses_the_first_route(world: World)
         await world.api.services.create(routed("web", "a.test:80"))
     view = world.store.view()
     assert (view.count(Service), view.count(Network)) == (1, 0)
+
+
+@pytest.mark.parametrize(("key", "is_encrypted"), [("key", True), ("", False)])
+async def test_a_node_that_never_connected_does_not_prevent_encryption(
+    world: World, key: str, is_encrypted: bool
+) -> None:
+    node = build.node("n1")
+    await world.put(replace(node, description=replace(node.description, tunnel_key=key)))
+    await world.put(replace(build.node("n2"), description=NodeDescription()))
+    await world.api.services.create(routed("web", "a.test:80"))
+    [network] = world.store.view().find(Network)
+    assert (ENCRYPTED in (network.spec.options or {})) == is_encrypted
 
 
 async def test_the_proxy_comes_with_the_first_route_and_may_go_after_the_last(world: World) -> None:
