@@ -160,6 +160,6 @@ class _Story:
 
     def _state(self, machine: Machine) -> str:
         for node in self._cluster.nodes():
-            if node["Description"]["Hostname"] == machine.name:
+            if node["Description"].get("Hostname") == machine.name:
                 return str(node["Status"]["State"])
         return "gone"
