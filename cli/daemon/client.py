@@ -254,7 +254,11 @@ class Client:
         """Return the error for a daemon that is not Shoal, or "" for Shoal."""
         try:
             name = _product(self.get("/version"))
-        except (ApiError, ValueError):  # ValueError: the answer is not JSON
+        except ApiError as error:
+            if error.status in (403, 503):  # a revoked certificate, or no leader to confirm one
+                raise
+            name = ""
+        except ValueError:  # the answer is not JSON
             name = ""
         if name == "Shoal":
             return ""

@@ -231,7 +231,7 @@ def test_revoking_ends_open_streams_on_all_managers(ci: Holder, debian: str) -> 
         assert stream.stdout.readline()
     root(ci.lab, "access", "rm", "ann")
     for machine, stream in zip(ci.lab.machines, streams, strict=True):
-        assert "revoked" in ann.fails(*SHOAL, "service", "ls", at=machine)
+        assert "revoked" in ann.fails(*SHOAL, "service", "rm", "web", at=machine)
         stream.communicate(timeout=120)
 
 

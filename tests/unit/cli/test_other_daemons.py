@@ -225,7 +225,8 @@ def test_no_command_connects_without_the_check() -> None:
     of_client = {"daemon/client.py", "daemon/ssh.py", "daemon/tls.py", "main.py"}
     of_client.add("daemon/connection.py")
     of_client.add("machines/login.py")  # gives a subclass of Client another transport
-    assert found - console - agent - uninstall == of_client
+    migrate = {"commands/migrate.py"}  # changes Docker on purpose, and checks that it is Docker
+    assert found - console - agent - uninstall - migrate == of_client
 
 
 def test_the_console_does_not_open_for_another_daemon(tmp_path: Path) -> None:
