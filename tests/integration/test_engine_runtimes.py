@@ -52,8 +52,8 @@ def _states(node: EngineNode, runtime: str) -> list[str]:
 LOOK = """
 cat /proc/self/status; echo ---; cut -d' ' -f2,3,4 /proc/mounts; echo ---; ls /dev; echo ---
 env; pwd; hostname; ulimit -n; cat /proc/self/oom_score_adj; echo ---
-cat /sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/pids/pids.max
-cat /sys/fs/cgroup/cpu/cpu.shares; echo ---
+(cd /sys/fs/cgroup; cat memory/memory.limit_in_bytes pids/pids.max cpu/cpu.shares \
+  memory.max pids.max) 2>/dev/null; echo ---
 for n in pid ipc net uts cgroup mnt; do test $(readlink /proc/self/ns/$n) = $(cat /tmp/host/$n) \
   && echo shared $n; done; echo ---
 cat /proc/sys/net/ipv4/ip_forward; id; stat -c "%a %u" /dev/shm
