@@ -137,6 +137,9 @@ INTENDED = (
              r"(diff c\d: output: Docker: .*'A /m/|output: Docker: .*; Shoal: .*'/m/)"),
     Intended("a `run` that fails", "--device /dev/absent", "exit: Docker: 127; Shoal: 125"),
     Intended("what could never start", r"--network\S* host", _REFUSED + "publish none"),
+    Intended("`--tmpfs /a/../b`", "--tmpfs /m/../n", _REFUSED + "Duplicate mount point: /n"),
+    Intended("what could never start", "container:c", r": volume \w+: Docker: 1; Shoal: None"),
+    Intended("a file mounted at `/dev/shm`", "", _REFUSED + "/dev/shm: cannot mount a file onto"),
 )  # fmt: skip
 
 # Scripts and SDKs look for these words in errors. Where Docker has them, Shoal must have them.
