@@ -17,6 +17,7 @@ from pyroute2 import netns
 from lab.api import Api, patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
+from lab.namespaces import LabError
 
 PROJECT = Path(__file__).parents[2]
 _SWARM_PORT = 2378  # Shoal has 2377
@@ -79,7 +80,10 @@ class Both:
         with (home / "docker.log").open("ab") as log:
             command = machine.enter(["setsid", "--fork", *argv])
             subprocess.run(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True)
-        wait_until(lambda: self.docker_of(machine).get("/_ping") == "OK", "dockerd answers", 90)
+        try:
+            wait_until(lambda: self.docker_of(machine).get("/_ping") == "OK", "dockerd answers", 90)
+        except LabError as error:
+            raise LabError(f"{error}\n{(home / 'docker.log').read_text()[-3000:]}") from error
 
     def form_swarm(self) -> None:
         listen = {"ListenAddr": f"0.0.0.0:{_SWARM_PORT}"}
