@@ -27,6 +27,12 @@ mount -t tmpfs docker-run /run && mkdir /run/lock /run/netns
 [ ! -d /etc/docker ] || mount -t tmpfs docker-etc /etc/docker
 echo nameserver 127.0.0.1 >"$1/resolv.conf" && mount --bind "$1/resolv.conf" /etc/resolv.conf
 """
+_CONTAINERD = """\
+version = 2
+root = "{root}"
+disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]
+debug.level = "warn"
+"""
 # Runs `shoal`, and kills it just after the Nth request that changes something.
 _KILLED = """\
 import os, sys
@@ -51,6 +57,12 @@ def has_routing_mesh() -> bool:
     return Path("/proc/net/ip_vs").exists()
 
 
+def _start(machine: Machine, argv: list[str]) -> None:
+    with (machine.directory / "docker.log").open("ab") as log:
+        command = machine.enter(["setsid", "--fork", *argv])
+        subprocess.run(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True)
+
+
 class Both:
     """A lab whose machines are nodes of Shoal, and also run Docker. m1 manages both."""
 
@@ -71,15 +83,18 @@ class Both:
         machine.boot()
         home = machine.directory
         machine.exec("sh", "-ec", _PREPARE, "sh", str(home))
+        # dockerd would wait only 15 s for its containerd, too little on an emulated machine.
+        (home / "containerd.toml").write_text(_CONTAINERD.format(root=home / "containerd"))
+        _start(machine, ["containerd", "--config", str(home / "containerd.toml")])
+        wait_until(lambda: bool(machine.exec("ctr", "version")), "containerd answers", 90)
         argv = [
             "env", "DOCKER_SERVICE_PREFER_OFFLINE_IMAGE=1",
             "dockerd", "--host", f"unix://{self.docker_of(machine).path}", "--log-level", "warn",
             "--data-root", str(home / "docker"), "--cgroup-parent", f"/{machine.cgroup_parent}/d",
             "--exec-opt", "native.cgroupdriver=cgroupfs", "--storage-driver", "overlay2",
+            "--containerd", "/run/containerd/containerd.sock",
         ]  # fmt: skip
-        with (home / "docker.log").open("ab") as log:
-            command = machine.enter(["setsid", "--fork", *argv])
-            subprocess.run(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True)
+        _start(machine, argv)
         try:
             wait_until(lambda: self.docker_of(machine).get("/_ping") == "OK", "dockerd answers", 90)
         except LabError as error:

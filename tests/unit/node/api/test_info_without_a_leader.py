@@ -33,6 +33,7 @@ async def test_info_is_marked_as_stale_if_there_is_no_leader(
         raft=SimpleNamespace(status=SimpleNamespace(applied=7), silence_s=12.34),
     )
     daemon = SimpleNamespace(
+        access=SimpleNamespace(trouble=""),
         clock=LoopClock(),
         config=DaemonConfig(state_dir=tmp_path),
         disk_warnings=[],

@@ -27,6 +27,7 @@ from node.api.app import _errors, _versions
 from node.api.cluster.service_exec import ServiceExecRoutes
 from node.api.server.streaming import frame
 from tests.support import build
+from tests.support.memory_proposer import memory_store
 
 pytestmark = pytest.mark.real_time
 
@@ -65,6 +66,7 @@ class Daemon:
         self.manager: Any = SimpleNamespace(
             is_leader=leads,
             leader_address="",
+            store=memory_store(),
             patience_s=lambda most: most,
             wait_leader=self._wait_leader,
             dispatcher=SimpleNamespace(execs=agent.relay),

@@ -24,7 +24,7 @@ async def test_stages_that_run_at_the_same_time_get_the_same_image(
     names = (
         "engine images clock background dockerfile steps cache caches workspace context directories"
     )
-    others = dict.fromkeys([*names.split(), "directories"])
+    others = dict.fromkeys([*names.split(), "planned"])
     state = BuildState(request=SimpleNamespace(images={}, platform=""), **others)
     stages = (state.image("web:1", "", None) for _ in range(3))
     assert await asyncio.gather(*stages) == ["image 1"] * 3
