@@ -67,7 +67,7 @@ def refused(machine):
         (mount("volume", '{{index .Service.Labels "a"}}/', "/data"), "volume name"),
         (secret, "has no secret key"),
         (mount("bind", "/nowhere", "/data"), "bind source path does not exist"),
-        (mount("bind", "/etc", "/app/text"), "the target is a file"),
+        (mount("bind", "/etc", "/app/text"), "cannot mount a directory onto a file"),
         (mount("volume", "v", "/data", VolumeOptions={"Subpath": "a"}), "subpath 'a'"),
         (volume("w", type="tmpfs", device="tmpfs", o="colour=red"), "failed to mount"),
         (volume("x", type="none", device="/nowhere", o="bind"), "failed to mount"),

@@ -193,7 +193,7 @@ def _described(tar: tarfile.TarFile, member: tarfile.TarInfo) -> str:
     if member.isreg():
         data = _read(tar, member.name)
         return f"{text} {data!r}"[:400]
-    return f"{text} {'directory' if member.isdir() else member.linkname or member.type!r}"
+    return f"{text} {'folder' if member.isdir() else member.linkname or member.type!r}"
 
 
 def differing(name: str, image: dict[str, Any], base: dict[str, Any]) -> Iterator[str]:
