@@ -48,18 +48,18 @@ def _body(script: str = _SERVE, **host: Any) -> dict[str, Any]:
 
 
 def _created(api: Api, **host: Any) -> None:
-    api.post("/containers/create", _body(**host), name="c")
+    api.post("/containers/create", _body(**host), name="tried")
 
 
 def _running(api: Api) -> None:
     _created(api)
-    api.post("/containers/c/start")
+    api.post("/containers/tried/start")
     wait_until(lambda: _has_logged(api), "the container is ready", 60, 0.01)
 
 
 def _has_logged(api: Api) -> bool:
     """Whether the log has all lines of each start, in order and once."""
-    text = re.sub("[^0-9\n]", "", api.get("/containers/c/logs", stdout=True) or "")
+    text = re.sub("[^0-9\n]", "", api.get("/containers/tried/logs", stdout=True) or "")
     return bool(text) and not text.replace(_LINES, "")
 
 
@@ -73,7 +73,7 @@ def _found(api: Api, path: str) -> Any:
 
 
 def _state(api: Api) -> str:
-    return str((_found(api, "/containers/c/json") or {"State": {}})["State"].get("Status"))
+    return str((_found(api, "/containers/tried/json") or {"State": {}})["State"].get("Status"))
 
 
 def _works(api: Api) -> bool:
@@ -84,13 +84,13 @@ def _works(api: Api) -> bool:
     try:
         wait_until(lambda: _has_logged(api), LOGGED, 10, 0.01)
     finally:  # this error comes first, because some faults may lose output
-        if (said := execute(api, "c", script)).split() != ["kept", "1", "reached"]:
+        if (said := execute(api, "tried", script)).split() != ["kept", "1", "reached"]:
             raise LabError(f"`{script}` says {said!r}")
     return True
 
 
 def _starts(api: Api) -> bool:
-    api.post("/containers/c/start")
+    api.post("/containers/tried/start")
     return _works(api)
 
 
@@ -125,7 +125,7 @@ def _at_once(*request: Any) -> Callable[[Api], Request]:
 
 def _start(**host: Any) -> Operation:
     return Operation(
-        _after(lambda api: _created(api, **host), "POST", "/containers/c/start"), _works
+        _after(lambda api: _created(api, **host), "POST", "/containers/tried/start"), _works
     )
 
 
@@ -166,34 +166,37 @@ def _connected(api: Api) -> None:
 
 def _is_connected(wanted: bool) -> Callable[[Api], bool]:
     def agrees(api: Api) -> bool:
-        listed = "n" in api.get("/containers/c/json")["NetworkSettings"]["Networks"]
-        return listed == wanted == ("10.77.0.9" in execute(api, "c", "ip address")) and _works(api)
+        listed = "n" in api.get("/containers/tried/json")["NetworkSettings"]["Networks"]
+        return listed == wanted == ("10.77.0.9" in execute(api, "tried", "ip address")) and _works(
+            api
+        )
 
     return agrees
 
 
-_CONNECT = {"Container": "c", "EndpointConfig": {"IPAMConfig": {"IPv4Address": "10.77.0.9"}}}
+_CONNECT = {"Container": "tried", "EndpointConfig": {"IPAMConfig": {"IPv4Address": "10.77.0.9"}}}
 _CONTEXT = layer({"Dockerfile": _DOCKERFILE.encode(), "data": DATA.encode()})
 _VOLUME = {"Name": "v", "Labels": {"a": "b"}}
 
 OPERATIONS = {
     "create": Operation(
-        _at_once("POST", "/containers/create?name=c", _body()),
+        _at_once("POST", "/containers/create?name=tried", _body()),
         lambda api: _state(api) == "created" and _starts(api),
     ),
     "start": _start(),
     "start-runc": _start(Runtime="runc", Tty=True),
     "stop": Operation(
-        _after(_running, "POST", "/containers/c/stop"),
+        _after(_running, "POST", "/containers/tried/stop"),
         lambda api: _state(api) == "exited" and _starts(api),
     ),
     "remove": Operation(
-        _after(_running, "DELETE", "/containers/c?force=1&v=1"), lambda api: _state(api) == "None"
+        _after(_running, "DELETE", "/containers/tried?force=1&v=1"),
+        lambda api: _state(api) == "None",
     ),
     "exec": Operation(_exec),
-    "logs": Operation(_after(_running, "GET", "/containers/c/logs?stdout=1", None, _LINES)),
+    "logs": Operation(_after(_running, "GET", "/containers/tried/logs?stdout=1", None, _LINES)),
     "commit": Operation(
-        _after(_running, "POST", "/commit?container=c&repo=made"),
+        _after(_running, "POST", "/commit?container=tried&repo=made"),
         lambda api: _holds("made", "/kept", "kept\n")(api) and _works(api),
     ),
     "pull": Operation(
@@ -225,7 +228,7 @@ OPERATIONS = {
         _after(_connectable, "POST", "/networks/n/connect", _CONNECT), _is_connected(True)
     ),
     "disconnect": Operation(
-        _after(_connected, "POST", "/networks/n/disconnect", {"Container": "c"}),
+        _after(_connected, "POST", "/networks/n/disconnect", {"Container": "tried"}),
         _is_connected(False),
     ),
 }
