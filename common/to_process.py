@@ -26,6 +26,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 DEADLINE_S = 20.0
+# Time in which the child computes, or waits for a CPU, does not count, up to this many deadlines:
+# a small or busy machine needs long for the imports, and another try would be no faster.
+_BUSY_MAX = 5
 
 _ROOT = Path(__file__).resolve().parents[1]
 
@@ -40,14 +43,13 @@ async def run_in_process(function: Callable[P, R], *args: P.args, **named: P.kwa
 
     The function must be at the top level of its module, and have type annotations. If the function
     raises Invalid, the caller gets the same error. Raises Unavailable if the process fails, or
-    takes longer than DEADLINE_S seconds.
+    waits for longer than DEADLINE_S seconds.
     """
     assert not named, "arguments are sent without their names"
     child = _Child(f"{function.__module__}:{function.__qualname__}")
     running = run_in_own_thread(partial(child.run, msgspec.msgpack.encode(args)))
     try:
-        async with asyncio.timeout(DEADLINE_S):
-            code, out, trouble = await running
+        code, out, trouble = await _in_time(running, child)
     except TimeoutError as error:
         raise Unavailable(
             f"{function.__qualname__} took longer than {DEADLINE_S:g} s: "
@@ -56,6 +58,7 @@ async def run_in_process(function: Callable[P, R], *args: P.args, **named: P.kwa
     except OSError as error:  # for example if no memory or process id is free
         raise Unavailable(f"{function.__qualname__} cannot be started: {error.strerror}") from error
     finally:
+        running.cancel()
         child.end()
     if code != 0:
         last = trouble.decode(errors="replace").strip().rpartition("\n")[2]
@@ -65,6 +68,15 @@ async def run_in_process(function: Callable[P, R], *args: P.args, **named: P.kwa
         raise Invalid(answer.invalid)
     kind = typing.get_type_hints(function)["return"]
     return cast(R, msgspec.msgpack.decode(answer.result, type=kind))
+
+
+async def _in_time(running: asyncio.Future[R], child: "_Child") -> R:
+    allowed_s = 0.0
+    while (more_s := DEADLINE_S + child.busy_s() - allowed_s) > DEADLINE_S / 100:
+        if (await asyncio.wait([running], timeout=more_s))[0]:
+            return running.result()
+        allowed_s += more_s
+    raise TimeoutError
 
 
 class _Child:
@@ -96,6 +108,16 @@ class _Child:
                 out, _ = process.communicate()
             trouble.seek(0)
             return process.returncode, out, trouble.read()
+
+    def busy_s(self) -> float:
+        """Return how long the process has computed or waited for a CPU, up to the limit."""
+        if self._process is None:
+            return 0
+        try:
+            ran, waited, _ = Path(f"/proc/{self._process.pid}/schedstat").read_text().split()
+        except OSError:
+            return 0
+        return min((int(ran) + int(waited)) / 1e9, _BUSY_MAX * DEADLINE_S)
 
     def end(self) -> None:
         """Kill the process if it still runs, so that `run` returns.

@@ -62,6 +62,21 @@ async def test_a_function_that_takes_too_long_is_an_error(
         await run_in_process(doze, str(tmp_path / "pid"))
 
 
+def compute(seconds: float) -> None:
+    while time.process_time() < seconds:
+        pass
+
+
+async def test_computing_does_not_count_for_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("common.to_process.DEADLINE_S", 1.0)
+    monkeypatch.setattr("common.to_process._BUSY_MAX", 100)  # other tests use the CPUs, too
+    await run_in_process(compute, 1.5)
+    monkeypatch.undo()
+    monkeypatch.setattr("common.to_process.DEADLINE_S", 0.1)
+    with pytest.raises(Unavailable, match="compute took longer"):
+        await run_in_process(compute, 600)
+
+
 async def test_a_cancelled_call_leaves_no_process_behind(tmp_path: Path) -> None:
     told = tmp_path / "pid"
     async with asyncio.TaskGroup() as group:
