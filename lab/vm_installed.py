@@ -16,9 +16,9 @@ from lab.vm_image import PROJECT, Image, image
 
 _PROVISION = PROJECT / "vagrant/provision.sh"
 
-_DOCKER = """\
+_APT = """\
 apt-get update -q
-DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends docker.io
+DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends {packages}
 """
 
 # Arguments: the disk, an empty directory, the project, and the commands that install the package.
@@ -47,6 +47,11 @@ def stock(debian: str, arch: str) -> Image:
     return image(debian, arch, "stock")
 
 
+def rented(debian: str, arch: str) -> Image:
+    """Return a disk like a provider's: cloud-init brings Python and the CAs. Raises LabError."""
+    return _with_packages(stock(debian, arch), "rented", "python3 ca-certificates")
+
+
 def installed(debian: str, arch: str) -> Image:
     """Return a disk on which Shoal's package from dist/ is installed. Raises LabError.
 
@@ -59,8 +64,12 @@ def installed(debian: str, arch: str) -> Image:
 
 def with_docker(debian: str, arch: str) -> Image:
     """Return a disk on which Debian's Docker is installed. Raises LabError."""
-    digest = hashlib.sha256(_DOCKER.encode()).hexdigest()[:12]
-    return _with(stock(debian, arch), "docker", digest, _DOCKER)
+    return _with_packages(stock(debian, arch), "docker", "docker.io")
+
+
+def _with_packages(base: Image, name: str, packages: str) -> Image:
+    commands = _APT.format(packages=packages)
+    return _with(base, name, hashlib.sha256(commands.encode()).hexdigest()[:12], commands)
 
 
 def _with(base: Image, name: str, digest: str, commands: str) -> Image:

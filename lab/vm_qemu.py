@@ -29,8 +29,10 @@ _KINDS = {
 # Options for the kernel of an emulated machine, which boots slowly.
 # AppArmor profiles and status messages on the console would add minutes to a boot.
 # With the usual timeout, systemd would treat slow services as failed.
+# With random addresses, QEMU translates the libraries again for each process that starts.
 _PATIENT = (
-    "systemd.mask=apparmor.service systemd.show_status=no systemd.default_timeout_start_sec=1200"
+    "systemd.mask=apparmor.service systemd.show_status=no systemd.default_timeout_start_sec=1200 "
+    "norandmaps"
 )
 
 

@@ -14,7 +14,7 @@ from lab import __main__ as lab
 from lab import vm_qemu, vms_story
 from lab.cluster import ROOT, Cluster
 from lab.vm_image import RELEASES
-from lab.vm_installed import built_package, copy, installed, stock
+from lab.vm_installed import built_package, copy, installed, rented
 from lab.vm_machine import VirtualMachine
 
 _ARCH = "arm64" if platform.machine() == "aarch64" else "amd64"
@@ -40,9 +40,9 @@ class VirtualCluster(Cluster):
 
 
 class BareCluster(VirtualCluster):
-    """Virtual machines with a standard Debian, without Shoal."""
+    """Virtual machines with Debian as a provider installs it, without Shoal."""
 
-    disk = staticmethod(stock)
+    disk = staticmethod(rented)
 
 
 def be_patient() -> None:
