@@ -127,11 +127,12 @@ upgrade-test: packages setup ## upgrade clusters of the released version in ever
 migrate-test: packages setup ## move examples/shop from the dockerd on PATH to Shoal and back, also with a kill after each step (root)
 	$(BIN)/pytest -q -s -rs tests/integration/test_migrate.py tests/migrate
 
+# Docker's routing mesh forwards only if its namespaces inherit ip_forward, which they do from the first one.
 .PHONY: migrate-vm
 migrate-vm: setup ## take a port from Docker's routing mesh and give it back, in a virtual machine; counts lost requests (root)
 	@./tests/support/packages.sh vm
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) sh -c 'modprobe -a ip_vs ip_vs_rr br_netfilter vxlan && \
-		SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -s tests/migrate/test_routing_mesh.py'
+		sysctl -qw net.ipv4.ip_forward=1 && SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -s tests/migrate/test_routing_mesh.py'
 
 # Tests that depend on the kernel: cgroups, isolation, firewalls, encrypted networks, and a whole cluster.
 VM_TESTS := tests/kernel $(wildcard tests/integration/test_engine_*.py tests/integration/test_oci_*.py) tests/integration/test_main_job.py
