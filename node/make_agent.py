@@ -89,6 +89,7 @@ def make_agent(
             peers=peers,
             proxy=proxy,
             sockets=sockets,
+            is_backend=worker.networks.is_backend,
         ),
         files=files,
         networks=worker.networks,

@@ -89,12 +89,11 @@ class AssignmentSender:
         changed, self.changed_tasks = self.changed_tasks, {}
         for task in changed.values():
             self._shared.relay.observe(task)
-        alike: dict[tuple[Topics, bool, str], list[str]] = {}
+        alike: dict[tuple[Topics, float, str], list[str]] = {}
         for hold in flush.holds:
-            key = hold.topics, hold.needs_notice, self._polled_service(hold)
+            key = hold.topics, self._drain_of(hold), self._polled_service(hold)
             alike.setdefault(key, []).append(hold.task_id)
-        for (topics, needs_notice, polled), tasks in alike.items():
-            drain_s = self._notice_s if needs_notice else self._drain_s
+        for (topics, drain_s, polled), tasks in alike.items():
             self._shared.barrier.begin(
                 tasks, self._unconfirmed(topics), loop_time(), drain_s, polled
             )
@@ -104,6 +103,14 @@ class AssignmentSender:
             self._shared.barrier.begin([node_id], waits, loop_time(), self._drain_s)
             self._shared.timers.set()
         return len(flush.increments)
+
+    def _drain_of(self, hold: Hold) -> float:
+        """Return the seconds that a task continues after the nodes have confirmed."""
+        if hold.needs_notice:
+            return self._notice_s
+        node_id = self._shared.assignments.node_of(hold.task_id)
+        connection = self._shared.connections.by_node.get(node_id)
+        return 0 if connection is not None and connection.drains else self._drain_s
 
     def _polled_service(self, hold: Hold) -> str:
         """Return the id of the task's service if its stop waits for polls of proxies, else ""."""

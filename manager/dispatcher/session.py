@@ -63,13 +63,14 @@ class Connection:
         digest: str = "",
         boot_id: str = "",
         address: str = "",
+        drains: bool = False,
     ) -> None:
         """`complete` returns the complete assignments.
 
         Its argument is the digest of the agent's endpoint table.
 
         Before the connection calls `complete`, it calls `ask` and waits for `grant`, so that not
-        all agents get their assignments at the same time. The last four arguments come from the
+        all agents get their assignments at the same time. The last five arguments come from the
         agent's hello.
         """
         self._ask = ask
@@ -80,6 +81,7 @@ class Connection:
         self.listener = listener
         self.boot_id = boot_id
         self.address = address
+        self.drains = drains
         self.stirred = asyncio.Event()  # set when a message arrives, and when the session ends
         self.session_id = session_id
         self._stream = stream

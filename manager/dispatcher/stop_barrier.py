@@ -7,6 +7,8 @@ timeout keeps one slow node from holding up the update.
 
     begin ── nodes have confirmed, and proxies have polled (or are late) ──► drain ──► released
 
+A node that sees its tasks' connections does the drain itself (`worker/agent/drain.py`).
+
 Does no I/O. Nodes are identified by id, and times are in seconds. A node's sequence numbers
 continue in its next session, so each confirmation covers all earlier assignments, too.
 
@@ -22,8 +24,7 @@ from collections.abc import Iterable, Mapping
 # While a node's daemon is blocked, its kernel may continue to send requests. The confirmation of a
 # node that is down is not needed.
 DEADLINE_S = 10.0
-DRAIN_S = 0.2  # seconds in which a task can complete requests that it has already received
-# In seconds. Replaces DRAIN_S if proxies choose tasks themselves, from DNS or the API's list of
+# In seconds. Replaces `DRAIN_S` if proxies choose tasks themselves, from DNS or the API's list of
 # tasks. Many proxies update their list once a second. Docker waits for 2 seconds, too.
 NOTICE_S = 2.0
 # A proxy that has not polled for this many seconds counts as gone. Traefik's default period is 15.

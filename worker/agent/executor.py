@@ -27,6 +27,7 @@ from common.protocol.exec import ExecRequest
 from common.protocol.task_usage import TaskUsage
 from worker.agent import container_config
 from worker.agent.api_sockets import TARGET, ApiSockets
+from worker.agent.drain import drain
 from worker.agent.exec_runner import NotStarted, Process
 from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskFiles, wanted
@@ -100,7 +101,8 @@ class Executor(Protocol):
     async def stop(self, task: Task) -> None:
         """Stop the task's container: send the stop signal, and SIGKILL after the grace period.
 
-        Returns when the container has ended.
+        If the manager has ordered the stop, the task may first answer its last requests. Returns
+        when the container has ended.
         """
         ...
 
@@ -145,12 +147,13 @@ class EngineExecutor:
         peers: "Callable[[Task], Awaitable[Peers | None]]",
         proxy: NodeProxy,
         sockets: ApiSockets,
+        is_backend: Callable[[str], bool] = lambda task_id: False,
     ) -> None:
         """Create an executor that uses this node's container engine.
 
         If a task has reserved generic resources of the node, such as GPUs, `access` says which
         devices and settings its container gets. `peers` returns the nodes from which the layers of
-        a task's image can be copied.
+        a task's image can be copied. `is_backend`: whether published ports lead to a task.
         """
         self._engine = engine
         self._images = TaskImages(images)
@@ -162,6 +165,7 @@ class EngineExecutor:
         self._peers = peers
         self._proxy = proxy
         self._sockets = sockets
+        self._is_backend = is_backend
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
 
@@ -278,6 +282,10 @@ class EngineExecutor:
         return container
 
     async def stop(self, task: Task) -> None:
+        container = self._find(task.id)
+        is_balanced = task.networks_attachments or self._is_backend(task.id)
+        if is_balanced and not task.desired_state.to_run and container and container.pid:
+            await drain(container.pid)
         grace_s = container_config.stop_grace_s(task, self._stop_grace_s)
         await self._engine.stop(self._must_find(task.id), timeout_s=grace_s)
 

@@ -11,6 +11,7 @@ repeated.
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from operator import attrgetter
 from socket import inet_aton
 from typing import Any, NamedTuple
 
@@ -44,6 +45,10 @@ class TableChanges:
     peers: bool = False
     # ids of overlay networks that changed, or that have new, moved or removed endpoints
     networks: set[str] = field(default_factory=set)
+    # ids of overlay networks whose own definition changed
+    redefined: set[str] = field(default_factory=set)
+    # network id -> old and new addresses of its new, moved or removed endpoints
+    placed: dict[str, set[str]] = field(default_factory=dict)
     # (network id, service id) of services that changed, or whose tasks changed
     groups: set[tuple[str, str]] = field(default_factory=set)
     # ids of services whose published ports or backends changed
@@ -264,21 +269,28 @@ class Table:
     def services(self) -> Iterable[ServiceEntry]:
         return self._services.values()
 
+    def is_backend(self, task_id: str) -> bool:
+        return ("ingress", task_id) in self._items
+
     def peers(self) -> Collection[Peer]:
         return self._peers.values()
 
-    def remotes(self, network_id: str, node_id: str, own: str = "") -> dict[str, Remote]:
+    def remotes(
+        self, network_id: str, node_id: str, own: str = "", among: Collection[str] | None = None
+    ) -> dict[str, Remote]:
         """Return the endpoints of a network that are on nodes other than `node_id`.
 
         Nodes with the address `own` are left out, too. The result maps each IP address to the
-        endpoint's MAC address and its node's VXLAN address.
+        endpoint's MAC address and its node's VXLAN address. With `among`, it has only these.
         """
         network = self.network(network_id)
         encrypted = network is not None and network.encrypted
         found: dict[str, Remote] = {}
-        for endpoint in sorted(
-            self._endpoints.get(network_id, {}).values(), key=lambda item: item.active
-        ):
+        endpoints: Iterable[OverlayEndpoint] = self._endpoints.get(network_id, {}).values()
+        if among is not None:
+            items = (item for address in among for item in self.at(network_id, address))
+            endpoints = (item for item in items if isinstance(item, OverlayEndpoint))
+        for endpoint in sorted(endpoints, key=attrgetter("active", "task_id")):
             peer = self._peers.get(endpoint.node_id)
             if endpoint.node_id == node_id or peer is None or peer.address == own:
                 continue
@@ -287,7 +299,7 @@ class Table:
                 remote = found[endpoint.address] = Remote(endpoint.mac, vtep)
                 if endpoint.address6:
                     found[endpoint.address6] = remote
-        return found
+        return found if among is None else {at: found[at] for at in among if at in found}
 
     def mac(self, network_id: str, address: str) -> str:
         """Return the MAC address of the endpoint that has `address`; "" if there is none."""
@@ -409,7 +421,8 @@ def _note(old: NetworkItem | None, new: NetworkItem | None, touched: TableChange
         case Peer():
             touched.peers = True
         case OverlayNetwork():
-            touched.networks.add((new or old).id)  # type: ignore[union-attr]
+            for found in (touched.networks, touched.redefined):
+                found.add((new or old).id)  # type: ignore[union-attr]
         case OverlayEndpoint():
             _note_endpoint(old, new, touched)  # type: ignore[arg-type]
         case ServiceEntry():
@@ -429,6 +442,8 @@ def _note_endpoint(
     network_id = either.network_id
     if old is None or new is None or _place(old) != _place(new):
         touched.networks.add(network_id)
+        placed = touched.placed.setdefault(network_id, set())
+        placed.update(old.addresses if old else (), new.addresses if new else ())
     if old is not None:
         _note_old(old, new, touched)
     if new is not None and (old is None or old.mac != new.mac):

@@ -325,6 +325,10 @@ class NetworkController:
         """Return the digest of the endpoint table, for comparison with the dispatcher's digest."""
         return self._state.table.digest()
 
+    def is_backend(self, task_id: str) -> bool:
+        """Whether the cluster's published ports lead to the task, or did until it had to stop."""
+        return self._state.table.is_backend(task_id)
+
     # Sandboxes
 
     async def open_sandbox(

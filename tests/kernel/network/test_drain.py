@@ -1,0 +1,86 @@
+"""Tests with real sockets in a network namespace when a task counts as drained."""
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from worker.agent import drain
+
+pytestmark = [pytest.mark.root, pytest.mark.real_time]
+
+# Runs each line of its input, and answers with an empty line.
+PROGRAM = """
+import sys
+from socket import *
+def udp(address, family=AF_INET):
+    made = socket(family, SOCK_DGRAM)
+    made.bind((address, 0))
+    return made
+for line in sys.stdin:
+    exec(line)
+    print(flush=True)
+"""
+SERVER = "server = create_server(('', 80))"
+CLIENT = "client = create_connection(('127.0.0.1', 80))"
+DUAL = "server = create_server(('', 80), family=AF_INET6, dualstack_ipv6=True)"
+RESOLVER = "resolver = udp('127.0.0.11'), create_server(('127.0.0.11', 53))"
+
+
+class Container:
+    def __init__(self, process: subprocess.Popen) -> None:
+        self.pid, self._process = process.pid, process
+
+    def run(self, *lines: str) -> None:
+        for line in lines:
+            print(line, file=self._process.stdin, flush=True)
+            assert self._process.stdout.readline() == "\n"
+
+
+@pytest.fixture
+def container() -> Iterator[Container]:
+    script = 'ip link set lo up && exec "$@"'
+    command = ["unshare", "--net", "sh", "-c", script, "sh", sys.executable, "-c", PROGRAM]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as it:
+        yield Container(it)
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_idle"),
+    [
+        ([SERVER], True),
+        ([DUAL], True),
+        ([], False),
+        ([SERVER, CLIENT], False),
+        ([DUAL, CLIENT], False),
+        ([SERVER, CLIENT, "one, _ = server.accept()", "client.shutdown(SHUT_WR)"], False),
+        ([SERVER, CLIENT, "server.accept()[0].close()", "client.close()"], True),
+        ([SERVER, "db = create_server(('127.0.0.1', 5432))", CLIENT.replace("80", "5432")], True),
+        ([SERVER, "dns = udp('')"], False),
+        ([SERVER, "dns = udp('::', AF_INET6)"], False),
+        ([SERVER, "dns = udp('::1', AF_INET6)"], True),
+        ([SERVER, "dns = udp('::ffff:127.0.0.1', AF_INET6)"], True),
+    ],
+)
+def test_a_task_is_idle_if_its_servers_have_no_clients(container, lines, is_idle) -> None:
+    container.run(RESOLVER, *lines)
+    assert drain._looks_idle(Path(f"/proc/{container.pid}/net")) is is_idle
+
+
+async def test_the_drain_ends_with_the_last_request(container, monkeypatch) -> None:
+    monkeypatch.setattr(drain, "DRAIN_S", 3600)
+    container.run(SERVER, CLIENT)
+    draining = asyncio.create_task(drain.drain(container.pid))
+    await asyncio.wait([draining], timeout=0.1)
+    assert not draining.done()
+    container.run("server.accept()[0].close()")
+    await draining
+
+
+async def test_an_open_connection_does_not_keep_a_task_for_ever(container) -> None:
+    container.run(SERVER, CLIENT)
+    await drain.drain(container.pid)
+    assert not drain._looks_idle(Path(f"/proc/{container.pid}/net"))
