@@ -17,7 +17,7 @@ from worker.network.bridge.node_bridge import NodeBridge
 from worker.network.bridge.user_bridges import Bridges
 from worker.network.controller.mtu import resize_sandboxes
 from worker.network.controller.vips import Vips
-from worker.network.endpoint_table import Remote, Table
+from worker.network.endpoint_table import Remote, Table, TableChanges
 from worker.network.ingress.nat_table import NatTable
 from worker.network.ipam import tunnel_address
 from worker.network.netlink.connection import Channel
@@ -279,6 +279,20 @@ class AttachedNetworks:
         """Set an overlay's remote endpoints, and read its virtual IPs, from `table`."""
         self._program(network_id, table)
         self.vips.read(network_id, table)
+
+    def follow(self, touched: TableChanges, table: Table) -> None:
+        """Update the overlays' remote endpoints after a change of the table."""
+        for network_id in self.overlays.keys() if touched.peers else touched.networks:
+            overlay = self.overlays.get(network_id)
+            if overlay is None:
+                continue
+            among = touched.placed.get(network_id, set())
+            if (
+                touched.peers
+                or network_id in touched.redefined
+                or not overlay.program_some(among, table.remotes(network_id, *self._own, among))
+            ):
+                overlay.program(self.remotes(network_id, table))
 
     def _program(self, network_id: str, table: Table) -> None:
         remotes = self.remotes(network_id, table)

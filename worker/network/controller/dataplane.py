@@ -495,10 +495,7 @@ class DataPlane:
         """Make the kernel's state match `table`, but only the parts that are in `touched`."""
         if touched.peers:
             self._program_peers(table)
-        for network_id in self._networks.overlays if touched.peers else touched.networks:
-            overlay = self._networks.overlays.get(network_id)
-            if overlay is not None:
-                overlay.program(self._networks.remotes(network_id, table))
+        self._networks.follow(touched, table)
         for network_id in touched.networks:
             self.sandboxes.follow_subnets(network_id, table)
         self.vips.follow(touched, table)

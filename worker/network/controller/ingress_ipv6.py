@@ -32,6 +32,7 @@ from worker.network.sandbox.sandboxes import SandboxManager
 
 # private range; packets to other networks get the node's own address as source
 _INNER = IPv6Network("fd53:686f:616c::/96")
+_INNER_PREFIX = _INNER.network_address.packed[:12]
 _GONE = GONE | {errno.EADDRNOTAVAIL}
 
 log = logging.getLogger(__name__)
@@ -253,7 +254,8 @@ class IngressIPv6:
         """Give an IPv6 address to the sandboxes on this node that have these IPv4 addresses."""
         assert self._subnet is not None
         way, prefix = str(inner(gateway(self._subnet))), inner_subnet(self._subnet).prefixlen
-        own = {text: IPv4Address(text) for text in set(backends)}
+        here = {record.sandbox.node_address for record in self._sandboxes.records.values()}
+        own = {text: IPv4Address(text) for text in here.intersection(backends)}
         wanted = {text: f"{inner(at)}/{prefix}" for text, at in own.items() if at in self._subnet}
         if wanted:
             self._sandboxes.give_ipv6(wanted, way)
@@ -267,7 +269,7 @@ class IngressIPv6:
         """Return the IPv6 addresses of the tasks with these IPv4 addresses; none if IPv6 is off."""
         if self._subnet is None:
             return set()
-        return {str(inner(IPv4Address(address))) for address in backends if address}
+        return {_inner_text(address) for address in backends if address}
 
     def unanswered(self) -> list[str]:
         return self._published.unanswered()
@@ -297,6 +299,11 @@ def _addresses(subnet: IPv4Network) -> tuple[IPv6Interface, IPv6Interface]:
 def _translated(ports: Backends) -> Backends:
     """Return `ports` with the IPv6 addresses of their tasks instead of the IPv4 addresses."""
     return {
-        port: {(str(inner(IPv4Address(address))), target) for address, target in backends}
+        port: {(_inner_text(address), target) for address, target in backends}
         for port, backends in ports.items()
     }
+
+
+def _inner_text(address: str) -> str:
+    """Like `inner`, but ten times as fast: each change of a service translates all its tasks."""
+    return socket.inet_ntop(socket.AF_INET6, _INNER_PREFIX + socket.inet_aton(address))

@@ -7,7 +7,7 @@ moved could go to its old node for minutes.
 
 import os
 import socket
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import NamedTuple
@@ -51,8 +51,21 @@ class Forwarding(NamedTuple):
 
 
 def forwarding(remotes: Mapping[str, Remote]) -> Forwarding:
-    vteps = {remote.mac: remote.vtep for remote in remotes.values()}
+    vteps = dict(sorted(remotes.values()))  # if two nodes have a MAC, always the same one wins
     return Forwarding(vteps, {address: remote.mac for address, remote in remotes.items()})
+
+
+def part(entries: Forwarding, addresses: Collection[str], new: Forwarding) -> Forwarding | None:
+    """Return the entries for `addresses`, which `new` is to replace.
+
+    Return None if other addresses share a MAC with the old or the new ones.
+    """
+    rest = entries.neighbours.copy()
+    neighbours = {address: rest.pop(address) for address in addresses if address in rest}
+    macs = set(neighbours.values())
+    if not (macs | new.vteps.keys()).isdisjoint(rest.values()):
+        return None
+    return Forwarding({mac: entries.vteps[mac] for mac in macs & entries.vteps.keys()}, neighbours)
 
 
 def plan(old: Forwarding, new: Forwarding) -> tuple[list[Message], list[Message]]:
@@ -189,15 +202,28 @@ class Overlay:
 
         Raises NetlinkError.
         """
-        wanted = forwarding(remotes)
-        remove, add = plan(self._entries, wanted)
+        self._replace(self._entries, forwarding(remotes))
+
+    def program_some(self, addresses: Collection[str], remotes: Mapping[str, Remote]) -> bool:
+        """Like `program`, but only for `addresses`. Return False if that is not possible."""
+        new = forwarding(remotes)
+        old = part(self._entries, addresses, new)
+        if old is not None:
+            self._replace(old, new)
+        return old is not None
+
+    def _replace(self, old: Forwarding, new: Forwarding) -> None:
+        remove, add = plan(old, new)
         try:
             self._channel.send(remove, GONE)
             self._channel.send(add)
         except NetlinkError:
             self._entries = self.read()
             raise
-        self._entries = wanted
+        for entries, was, now in zip(self._entries, old, new, strict=True):
+            for key in was.keys() - now.keys():
+                del entries[key]
+            entries.update(now)
 
     def attach(self, port: str, mac: str) -> None:
         """Connect the outer end of a sandbox's veth pair to the overlay's bridge."""
