@@ -219,6 +219,7 @@ class ClusterMembership:
         self._usage = UsageRoute(series, deps.traffic, state.cluster_id) if series else None
         self._sockets = api_socket_route.ApiSocketRoute(deps.serve_api) if deps.serve_api else None
         self._agent: Agent | None = None
+        self._agent_task: asyncio.Task[None] | None = None
         self._recovered = recovered
         # The Raft id with which this manager has to start again, because the one in `state` was
         # removed; "": the one in `state` is valid
@@ -263,7 +264,7 @@ class ClusterMembership:
                 group.create_task(self.trust.renew_in_time(), name="renewal")
                 group.create_task(self.trust.apply_roots(), name="trust")
                 group.create_task(self._save_news(), name="save")
-                group.create_task(self._run_agent(), name="agent")
+                self._agent_task = group.create_task(self._run_agent(), name="agent")
                 group.create_task(self._record_usage(), name="usage history")
                 group.create_task(self.audit.run(), name="audit")
                 if self.images is not None:
@@ -319,6 +320,11 @@ class ClusterMembership:
     def start_agent(self) -> None:
         """Start the agent, now that the new cluster is stored on disk."""
         self._cluster_exists.set()
+
+    async def stop_agent(self) -> None:
+        """End the agent's session for good. Its containers, and this node's manager, continue."""
+        if self._agent_task is not None:
+            await cancel_and_wait(self._agent_task)
 
     async def stop(self) -> None:
         """Stop this node's manager, which first hands over its leadership.

@@ -200,10 +200,16 @@ class Swarm(LocalNodeState):
         self.run(member)
 
     async def halt(self) -> None:
-        """End the membership's asyncio tasks, and tell the managers that the node's tasks stop."""
-        await self.close()
+        """Tell the managers that the node's tasks stop, and end the membership's asyncio tasks.
+
+        A manager stays until then. Otherwise, the other nodes would learn it only after an election
+        and in new sessions, and would still send requests to the containers when these stop.
+        """
+        await self._stop_retrying()
         if self._member is not None:
+            await self._member.stop_agent()
             await announce_leaving(self._member)
+        await self.close()
 
     async def pause(self) -> None:
         """End the membership's asyncio tasks, and tell the managers that the daemon has stopped.
