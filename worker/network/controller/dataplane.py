@@ -18,6 +18,7 @@ from pathlib import Path
 from socket import AF_INET, AF_INET6
 
 from common.errors import Unavailable
+from common.protocol.endpoint_table import IngressBackend, NetworkChange, key
 from worker.network import ipv6_forwarding
 from worker.network.bridge import node_bridge
 from worker.network.bridge.node_bridge import NodeBridge
@@ -214,6 +215,8 @@ class DataPlane:
         self._networks.remove_unused()
         kept_at = map(self._networks.path_of, self._networks.overlays.keys() | lost)
         self.taken = self.sandboxes.sweep([*kept_at, *self.tunnel.paths])
+        if member is not None:
+            self._forget_ended_backends(member.node_id, table)
         self._program_peers(table)
         self._narrow(table)
         self._published.publish((), all_ports(table))
@@ -221,6 +224,17 @@ class DataPlane:
         if member is not None:
             self.vips.sockets.load()
         return joined
+
+    def _forget_ended_backends(self, node_id: str, table: Table) -> None:
+        """Remove this node's backends from the saved table if their containers are gone.
+
+        After a reboot, their addresses lead nowhere, and soon to containers of other services.
+        """
+        here = {record.sandbox.node_address for record in self._records.values()}
+        here |= set(map(str, self.taken))
+        backends = (item for item in table.items() if isinstance(item, IngressBackend))
+        gone = (item for item in backends if item.node_id == node_id and item.address not in here)
+        table.apply(NetworkChange(removes=tuple(map(key, gone))))
 
     def _rejoin(self, member: Membership) -> bool:
         try:
@@ -354,7 +368,7 @@ class DataPlane:
         self._restore_links()
         self.sandboxes.finish_changes(table)
         self._networks.remove_unused()
-        private = {key: one for key, one in self._records.items() if one.spec.mode == "private"}
+        private = {name: one for name, one in self._records.items() if one.spec.mode == "private"}
         for record in private.values():
             self._reattach(record)
         # `_reattach` makes the overlays send packets for a sandbox's MAC to this sandbox, even if
