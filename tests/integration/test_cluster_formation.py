@@ -371,10 +371,8 @@ async def test_a_shutdown_is_announced_while_the_manager_still_has_its_vote(tmp_
     """Without it, the other one of two managers has no majority, and could store nothing."""
     async with machines(tmp_path, 2) as made:
         await form_cluster(made)
-        node_id, member = made[0].swarm.node_id, made[0].swarm.member
-        await until("it knows the other manager", lambda: len(member.state.managers) == 2)
-        await made[0].swarm.halt()
-        await until("it is down", lambda: made[1].node(node_id).status.state is NodeState.DOWN)
+        await made[1].swarm.halt()
+        assert made[0].node(made[1].swarm.node_id).status.state is NodeState.DOWN
 
 
 async def test_a_shutdown_does_not_wait_for_unreachable_managers(
