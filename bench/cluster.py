@@ -3,7 +3,8 @@
 Needs root, and 70 MB of memory for each machine. Three machines are managers. The service has ten
 replicas for each machine, an overlay network and a published port. A tenth of it is updated at a
 time: first without requests, then with them. All machines share this computer's CPUs, so compare
-the CPU time for one task between two sizes.
+the CPU time for one task between two sizes. Workers get a lower priority: with an equal share, the
+leader and the kernel's threads would have a hundredth of the CPUs.
 
 Exits with 1 if a request failed, a confirmation was missed, or a log has a traceback.
 """
@@ -12,14 +13,18 @@ import argparse
 import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 
 from bench.lab_service import NETWORK, PUBLISHED, LabService, cpu_time, memory
 from lab.api import wait_until
 from lab.cluster import Cluster
+from lab.machine import Machine
 from lab.scenario import PORT, Scenario
 
 MANAGERS = 3
 REQUESTS = 300  # sent before the second update
+_WORKER_NICE = 15
 _MISSED = "did not confirm"
 _TRACEBACK = "Traceback (most recent call last)"
 
@@ -49,11 +54,22 @@ def main() -> int:
     try:
         # While so many daemons start, a join may run out of time. The next call continues.
         wait_until(up, "all machines have joined", args.deadline)
+        for machine in cluster.machines[MANAGERS:]:
+            _lower_priority(machine)
         _show("machines, replicas", f"{args.machines}, {replicas}")
         return 1 if _measure(cluster, replicas, args.deadline) else 0
     finally:
         if not args.keep:
             cluster.down()
+
+
+def _lower_priority(machine: Machine) -> None:
+    for process in machine.processes.values():
+        with suppress(FileNotFoundError, ProcessLookupError):
+            for thread in os.listdir(f"/proc/{process.pid}/task"):
+                os.setpriority(os.PRIO_PROCESS, int(thread), _WORKER_NICE)
+            # With autogroups, a nice value counts only within the process's session.
+            Path(f"/proc/{process.pid}/autogroup").write_text(str(_WORKER_NICE))
 
 
 def _measure(cluster: Cluster, replicas: int, deadline_s: float) -> int:

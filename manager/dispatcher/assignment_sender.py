@@ -1,7 +1,9 @@
 """Sends assignments to the agents, and checks what the agents confirm."""
 
 import asyncio
+import contextlib
 import logging
+import math
 
 import msgspec
 
@@ -17,7 +19,7 @@ from manager.dispatcher.connections import loop_time
 from manager.dispatcher.driver_secrets import SecretRequest
 from manager.dispatcher.endpoint_entries import Topics
 from manager.dispatcher.secret_provider import Ask, Providers
-from manager.dispatcher.send_pause import next_pause
+from manager.dispatcher.send_pause import SHARE, pause_s
 from manager.dispatcher.session import Connection
 from manager.dispatcher.shared import Shared
 
@@ -44,19 +46,24 @@ class AssignmentSender:
         self.turns: asyncio.Queue[Connection] = asyncio.Queue()
         # How often a node's endpoint table or tasks differed from what was sent to it
         self.mismatches = 0
+        self._busy: set[str] = set()  # ids of the nodes that have not applied the last batch
+        self._less_busy = asyncio.Event()
 
     async def flush_often(self) -> None:
-        pause_s = 0.0
         while True:
-            began = loop_time()
             await self._shared.dirty.wait()
-            quiet_s = loop_time() - began
             await asyncio.sleep(COALESCE_S)
             self._shared.dirty.clear()
-            pause_s = next_pause(pause_s, quiet_s, self.flush())
+            self._busy = self.flush()
+            agents, began = len(self._busy), loop_time()
             # Wait while the agents handle these changes. Changes that are made in this time are
             # sent together.
-            await asyncio.sleep(pause_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SHARE * pause_s(agents, math.inf)):
+                    while len(self._busy) > agents / 2:
+                        self._less_busy.clear()
+                        await self._less_busy.wait()
+            await asyncio.sleep(began + pause_s(agents, loop_time() - began) - loop_time())
 
     async def grant_turns(self) -> None:
         """Let connections send complete assignments, to at most SETS_MAX agents at the same time.
@@ -71,11 +78,11 @@ class AssignmentSender:
             connection.grant().add_done_callback(lambda _: places.release())
             await asyncio.sleep(0)
 
-    def flush(self) -> int:
+    def flush(self) -> set[str]:
         """Send the latest changes to the agents.
 
         For tasks whose stop has to wait, the delay starts now (`stop_barrier.py`). Return the
-        number of agents whose assignments have changed.
+        ids of the nodes whose assignments have changed.
         """
         flush = self._shared.assignments.flush()
         for node_id, increment in flush.increments.items():
@@ -102,7 +109,7 @@ class AssignmentSender:
             waits = self._unconfirmed(self._shared.assignments.topics(node_id))
             self._shared.barrier.begin([node_id], waits, loop_time(), self._drain_s)
             self._shared.timers.set()
-        return len(flush.increments)
+        return set(flush.increments)
 
     def _drain_of(self, hold: Hold) -> float:
         """Return the seconds that a task continues after the nodes have confirmed."""
@@ -170,6 +177,9 @@ class AssignmentSender:
 
     def on_applied(self, node_id: str, sequence: int) -> None:
         if self.numbers.apply(node_id, sequence):
+            if sequence == self.numbers.last(node_id):
+                self._busy.discard(node_id)
+                self._less_busy.set()
             self._shared.barrier.applied(node_id, sequence, loop_time())
             self._shared.timers.set()
 

@@ -7,6 +7,7 @@ with one exception: UpdateConfig without Parallelism means one task at a time, n
 
 import dataclasses
 import datetime as dt
+from functools import lru_cache
 
 from msgspec.structs import replace
 
@@ -71,6 +72,7 @@ def restart_rules(spec: TaskSpec) -> RestartRules:
     )
 
 
+@lru_cache(maxsize=16)  # an update asks several times for each slot
 def update_rules(config: UpdateConfig | None) -> UpdateRules:
     """Return the settings of an update or rollback, with default values filled in.
 

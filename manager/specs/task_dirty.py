@@ -34,6 +34,8 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
     if _ports(task.ports) != _ports(defaults.host_ports(service.spec)):
         return True
     wanted = service.spec.task_template
+    if _image(task.spec) != _image(wanted):  # the usual reason, and the fastest to find
+        return True
     actual = _comparable(task, service)
     if actual == wanted:
         return False
@@ -46,6 +48,10 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
 def constraints(spec: TaskSpec) -> tuple[str, ...]:
     """Return the placement constraints of `spec`."""
     return spec.placement.constraints if spec.placement is not None else ()
+
+
+def _image(spec: TaskSpec) -> str:
+    return spec.container_spec.image if spec.container_spec is not None else ""
 
 
 def _full(spec: TaskSpec) -> TaskSpec:

@@ -93,7 +93,7 @@ class Table:
         self._names: dict[tuple[str, str], set[Key]] = defaultdict(set)
         self._addresses: dict[tuple[str, str], set[Key]] = defaultdict(set)
 
-    def items(self) -> Iterable[NetworkItem]:
+    def items(self) -> Collection[NetworkItem]:
         return self._items.values()
 
     def digest(self) -> str:

@@ -73,11 +73,11 @@ def test_a_task_is_idle_if_its_servers_have_no_clients(container, lines, is_idle
 async def test_the_drain_ends_with_the_last_request(container, monkeypatch) -> None:
     monkeypatch.setattr(drain, "DRAIN_S", 3600)
     container.run(SERVER, CLIENT)
-    draining = asyncio.create_task(drain.drain(container.pid))
-    await asyncio.wait([draining], timeout=0.1)
-    assert not draining.done()
-    container.run("server.accept()[0].close()")
-    await draining
+    async with asyncio.TaskGroup() as group:
+        draining = group.create_task(drain.drain(container.pid))
+        await asyncio.wait([draining], timeout=0.1)
+        assert not draining.done()
+        container.run("server.accept()[0].close()")
 
 
 async def test_an_open_connection_does_not_keep_a_task_for_ever(container) -> None:

@@ -20,6 +20,7 @@ from worker.network.controller.own_networks import OwnNetworks
 from worker.network.ipam import node_subnet
 
 _SAVE_AFTER_S = 2.0
+_SAVED_PER_S = 100  # items: a large table is written less often, because it is written whole
 
 log = logging.getLogger(__name__)
 
@@ -111,7 +112,8 @@ class ClusterNetworks:
         await self._own.tidy()
         if self.saving is None:
             loop = asyncio.get_running_loop()
-            self.saving = loop.call_later(_SAVE_AFTER_S, self._save_later)
+            wait_s = max(_SAVE_AFTER_S, len(self._state.table.items()) / _SAVED_PER_S)
+            self.saving = loop.call_later(wait_s, self._save_later)
 
     async def prepare_check(self, check: PathCheck, began: float) -> PathReport:
         if self._state.member is None or not self.joined:

@@ -13,8 +13,8 @@ from worker.network.stale_flows import StaleFlows
 _PAUSE_S = 0.5
 _UDP_PAUSE_S = 0.05
 # In a large cluster, tasks end all the time, and every node searches for each. So the pause grows.
-_EACH_NODE_S = 0.04
-_PAUSE_MAX_S = 4.0
+_EACH_NODE_S = 0.1
+_PAUSE_MAX_S = 10.0
 _RETRY_S = 5.0
 
 log = logging.getLogger(__name__)

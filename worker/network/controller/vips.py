@@ -13,6 +13,7 @@ from worker.network.endpoint_table import Remote, Table, TableChanges
 from worker.network.loadbalancer import nft_maps
 from worker.network.loadbalancer.nft_maps import Groups
 from worker.network.loadbalancer.socket_lb import Reach, SocketBalancer, State
+from worker.network.netlink import codec
 from worker.network.overlay.overlay import Overlay
 from worker.network.sandbox.present import PresentSandboxes
 from worker.network.sandbox.rules import steps
@@ -232,4 +233,4 @@ def _group(table: Table, network_id: str, service_id: str, vip: str) -> tuple[by
     """Return the map key of a VIP, and its backends with the same IP version."""
     live = table.serving(network_id, service_id)
     found = [item.address6 for item in live] if ":" in vip else [item.address for item in live]
-    return nft_maps.address_key(vip), {nft_maps.address_key(at) for at in found if at}
+    return nft_maps.address_key(vip), set(map(codec.address, filter(None, found)))

@@ -418,7 +418,7 @@ class NatTable:
             edits += self._groups.put(nft_maps.port_key(protocol, port), None)
         for (protocol, port), backends in ports.items():
             key = nft_maps.port_key(protocol, port)
-            edits += self._groups.put(key, {nft_maps.port_backend(*item) for item in backends})
+            edits += self._groups.put(key, nft_maps.port_backends(backends))
         if edits:
             self._carry_out(edits)
             self._redirect_udp({nft_maps.port_of(edit.key) for edit in edits})

@@ -15,8 +15,10 @@ chains that lead back to themselves.
 
 import errno
 import struct
+from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import zip_longest
 from typing import NamedTuple
 
@@ -74,16 +76,14 @@ def difference(key: bytes, old: Backends | None, new: Backends | None) -> list[E
 
 
 def _arrange(before: Backends, wanted: Collection[bytes]) -> Backends:
-    kept: list[bytes | None] = [item if item in wanted else None for item in before]
-    fresh = sorted(set(wanted).difference(before))
-    for place, item in enumerate(kept):
-        if item is None and fresh:
-            kept[place] = fresh.pop(0)
-    while None in kept:
-        last = kept.pop()
-        if last is not None:
-            kept[kept.index(None)] = last
-    return tuple(item for item in kept if item is not None) + tuple(fresh)
+    kept, fresh = list(before), deque(sorted(set(wanted).difference(before)))
+    holes = [place for place, item in enumerate(before) if item not in wanted]
+    for place in holes:
+        while not fresh and len(kept) > place and kept[-1] not in wanted:
+            kept.pop()
+        if place < len(kept):
+            kept[place] = fresh.popleft() if fresh else kept.pop()
+    return (*kept, *fresh)
 
 
 def _count_edits(key: bytes, was: int | None, now: int | None) -> list[Edit]:
@@ -210,7 +210,8 @@ def reject(shape: TableLayout, condition: Sequence[bytes] = ()) -> list[bytes]:
     return [shape.load, nft.lookup_set("dead", 0), *condition, nft.goto("rej")]
 
 
-def _draw(table: str, shape: TableLayout, count: int) -> list[Message]:
+@lru_cache(maxsize=16, typed=True)  # all sandboxes of a network need the same chain
+def _draw(table: str, shape: TableLayout, count: int) -> tuple[Message, ...]:
     """Return the chain that chooses one of `count` backends, and its entry in the map `by`.
 
     chain nCOUNT { dnat to KEY . numgen random mod COUNT map @be }
@@ -220,7 +221,7 @@ def _draw(table: str, shape: TableLayout, count: int) -> list[Message]:
     draw = [shape.load, number, nft.lookup("be", 0, 0), shape.target]
     rule = nft.add_rule(table, chain(count), plain, *draw)
     way = nft.Element(_count(count), chain(count))
-    return [nft.add_chain(table, chain(count)), rule, *nft.add_elements(table, "by", [way])]
+    return nft.add_chain(table, chain(count)), rule, *nft.add_elements(table, "by", [way])
 
 
 def _count(number: int) -> bytes:
@@ -233,7 +234,7 @@ def counts(edits: Iterable[Edit]) -> set[int]:
 
 
 def chains(table: str, shape: TableLayout, wanted: Iterable[int]) -> list[Message]:
-    messages = []
+    messages: list[Message] = []
     for count in sorted(wanted):
         messages += _draw(table, shape, count)
     return messages
@@ -302,6 +303,12 @@ def port_of(key: bytes) -> tuple[str, int]:
 
 def port_backend(host: str, port: int) -> bytes:
     return address_key(host) + struct.pack("!H2x", port)
+
+
+def port_backends(backends: Collection[tuple[str, int]]) -> set[bytes]:
+    """Like `port_backend` for each (address, port), but faster for many."""
+    ends = {port: struct.pack("!H2x", port) for port in {port for _, port in backends}}
+    return {address(host) + ends[port] for host, port in backends}
 
 
 def split_backend(backend: bytes) -> tuple[bytes, int]:

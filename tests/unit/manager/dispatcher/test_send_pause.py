@@ -1,30 +1,22 @@
-"""Tests how the batches of changes grow and shrink."""
+"""Tests how long changes add up."""
 
-from manager.dispatcher.send_pause import EACH_S, GROWN_MAX_S, next_pause
+import pytest
 
-
-def pauses(agents: int, quiet_s: float) -> list[float]:
-    found = [next_pause(0, 60, agents)]
-    for _ in range(10):
-        found.append(next_pause(found[-1], quiet_s, agents))
-    return found
+from manager.dispatcher.send_pause import EACH_S, LONGEST_S, SHARE, pause_s
 
 
-def test_batches_of_a_large_cluster_grow_while_changes_keep_coming() -> None:
-    found = pauses(100, 0)
-    assert found[0] == 100 * EACH_S
-    assert found == sorted(found)
-    assert found[5:] == [GROWN_MAX_S] * 6
+def test_busy_agents_of_a_large_cluster_get_larger_batches() -> None:
+    assert pause_s(100, 0.1) == pytest.approx(0.1 / SHARE)
+    assert pause_s(200, 60) == LONGEST_S
 
 
-def test_changes_that_come_one_by_one_do_not_wait_longer() -> None:
-    assert set(pauses(100, 0.05)) == {100 * EACH_S}
-    assert next_pause(GROWN_MAX_S, 1, 100) == 100 * EACH_S
+def test_fast_agents_do_not_wait_longer() -> None:
+    assert pause_s(100, 0.005) == 100 * EACH_S
 
 
 def test_a_small_cluster_hardly_waits() -> None:
-    assert max(pauses(3, 0)) < 0.002
+    assert pause_s(3, 60) < 0.003
 
 
 def test_a_huge_cluster_still_gets_the_time_that_sending_takes() -> None:
-    assert set(pauses(10_000, 0)) == {10_000 * EACH_S}
+    assert pause_s(10_000, 0) == 10_000 * EACH_S
