@@ -57,6 +57,7 @@ class HistoryRecorder:
         objects would be recorded as new ones.
         """
         with self._store.watch(since=self._version or self._store.version, kinds=KINDS) as watcher:
+            self._store.keep_only_unread()
             try:
                 while True:
                     await self._record(watcher)

@@ -104,6 +104,10 @@ class Store:
             return self._ring.watch_lost(kinds)
         return self._ring.watch(since, kinds)
 
+    def keep_only_unread(self) -> None:
+        """Drop changes as soon as all watchers have read them: nobody will use `since` any more."""
+        self._ring.keeps_read = False
+
     async def events(self, kinds: Kinds = None) -> AsyncGenerator[Event, None]:
         """Yield each change of the store from now on.
 

@@ -47,6 +47,7 @@ class Ring:
         self.start = 0
         self._lost_version = 0  # the ring has all changes after this version
         self._watchers: dict[Watcher, None] = {}
+        self.keeps_read = True  # whether commits that all watchers have read stay, for `since`
 
     @property
     def end(self) -> int:
@@ -83,8 +84,13 @@ class Ring:
         self._commits.append((version, events, size))
         self._events += len(events)
         self._bytes += size
+        needed = self.start if self.keeps_read else self._oldest_unread(before)
         while len(self._commits) > self._commits_max or (
-            (self._events > self._events_max or self._bytes > self._bytes_max)
+            (
+                self._events > self._events_max
+                or self._bytes > self._bytes_max
+                or self.start < needed
+            )
             and len(self._commits) > 1
         ):
             lost, gone, freed = self._commits.popleft()
@@ -94,6 +100,10 @@ class Ring:
             self.start += 1
         for watcher in self._watchers:
             watcher.pushed(kinds, before)
+
+    def _oldest_unread(self, newest: int) -> int:
+        places = (watcher.unread for watcher in self._watchers)
+        return min((place for place in places if place is not None), default=newest)
 
     def after(self, version: int) -> int | None:
         """Return the position of the first commit after `version`, or None if it was dropped."""
@@ -143,8 +153,17 @@ class Watcher:
         self._kinds = kinds
         self._place = place  # position of the next commit to read; None: events were lost
         self._news = asyncio.Event()
+        self._has_taken = self._has_woken = self._only_waits = False
         if place != ring.end:
             self._news.set()
+
+    @property
+    def unread(self) -> int | None:
+        """The position of the oldest commit that this watcher still needs, if any.
+
+        One that waits again and again, and has never taken events, needs none.
+        """
+        return None if self._only_waits else self._place
 
     async def next(self) -> list[Event]:
         """Return the events of all commits since the last call.
@@ -159,11 +178,13 @@ class Watcher:
 
     async def wait(self, timeout_s: float | None = None) -> bool:
         """Wait for a commit. Return False if none arrives within `timeout_s` seconds."""
+        self._only_waits = self._has_woken and not self._has_taken
         try:
             async with asyncio.timeout(timeout_s):
                 await self._news.wait()
         except TimeoutError:
             return False
+        self._has_woken = True
         self._news.clear()
         return True
 
@@ -173,6 +194,7 @@ class Watcher:
         The result may be empty. Raises WatchLagged.
         """
         self._news.clear()
+        self._has_taken, self._only_waits = True, False
         place, self._place = self._place, self._ring.end
         if place is None or place < self._ring.start:
             raise WatchLagged(
