@@ -17,7 +17,7 @@ from common.protocol.dispatcher import Assign, task_fingerprint
 from common.protocol.endpoint_table import Digest
 from common.protocol.task_usage import TaskUsage
 from worker.agent.executor import Executor
-from worker.agent.reporter import Reporter
+from worker.agent.reporter import Reporter, can_wait
 from worker.agent.task_db import TaskDatabase
 from worker.agent.task_manager import TURN_S, TaskManager, remove_leftover
 from worker.agent.volume_fence import VolumeFence
@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 # After a start of the daemon, wait up to this many seconds for a manager before starting tasks from
 # the database. The manager may have stopped them while this node was offline.
 OFFLINE_START_S = 5.0
+REPORT_S = 0.1  # longest delay of a report that `can_wait`
 _BOOT = "boot"  # name under which the database stores the machine's boot id
 # stands for the driver of cluster volumes; no real volume driver can have this name
 _CLUSTER = "cluster/"
@@ -53,6 +54,7 @@ class NodeTasks:
         """
         self.reporter = Reporter()
         self.reports = asyncio.Event()
+        self._waiting = asyncio.Event()  # set while a status may wait for its report
         self._executor = executor
         self._database = TaskDatabase(task_db)
         self._clock = clock
@@ -93,6 +95,7 @@ class NodeTasks:
         self._background = [
             group.create_task(self._start_without_manager(), name="offline start"),
             group.create_task(self._database.run(), name="task database"),
+            group.create_task(self._report_late(), name="late reports"),
         ]
 
     async def remove_all(self) -> None:
@@ -244,8 +247,17 @@ class NodeTasks:
 
     def _report(self, task: Task, status: TaskStatus) -> None:
         if task.id in self._task_managers:
-            self.reporter.note(task.id, status)
+            waits = can_wait(task, status)
+            self.reporter.note(task.id, status, waits=waits)
             self._database.put(task, status)
+            (self._waiting if waits else self.reports).set()
+
+    async def _report_late(self) -> None:
+        while True:
+            await self._waiting.wait()
+            await asyncio.sleep(REPORT_S)
+            self._waiting.clear()
+            self.reporter.hurry()
             self.reports.set()
 
 

@@ -3,12 +3,26 @@
 A report has only the newest status of each task. When the manager has stored a report, the next one
 is sent. If the session ends before a report is stored, its tasks are reported again in the next
 session.
+
+Each report is a write on all managers. So the steps of a start, which nobody waits for and which
+mostly take milliseconds, cause no report of their own until `hurry` is called.
 """
 
-from common.model.task import TaskStatus
+from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import StatusReport, TaskStatusUpdate
 
 UPDATES_MAX = 1024  # maximum number of tasks in one report
+
+
+def can_wait(task: Task, status: TaskStatus) -> bool:
+    """Whether `status` is only a step of a start. With volumes, each step may decide their home."""
+    container = task.spec.container_spec
+    return (
+        task.desired_state.to_run
+        and status.state < TaskState.RUNNING
+        and not (status.state is task.desired_state or status.err)
+        and not (task.volumes or (container is not None and container.mounts))
+    )
 
 
 class Reporter:
@@ -18,10 +32,16 @@ class Reporter:
         self._pending: dict[str, TaskStatus] = {}
         self._sent: dict[str, TaskStatus] = {}
         self._number = 0
+        self._is_due = False
 
-    def note(self, task_id: str, status: TaskStatus) -> None:
-        """Record the newest status of a task."""
+    def note(self, task_id: str, status: TaskStatus, *, waits: bool = False) -> None:
+        """Record the newest status of a task. With `waits`, it only joins another report."""
         self._pending[task_id] = status
+        self._is_due |= not waits
+
+    def hurry(self) -> None:
+        """Let the statuses that wait be reported."""
+        self._is_due = bool(self._pending)
 
     def drop(self, task_id: str) -> None:
         """Forget a task that is no longer assigned to this node."""
@@ -36,17 +56,19 @@ class Reporter:
         self._pending = self._sent | self._pending
         self._sent = {}
         self._number = 0
+        self.hurry()
 
     def next(self) -> StatusReport | None:
         """Return the next report of task statuses for the manager.
 
         Returns None if there is nothing new, or if the last report is not stored yet.
         """
-        if self._sent or not self._pending:
+        if self._sent or not (self._pending and self._is_due):
             return None
         self._sent = dict(list(self._pending.items())[:UPDATES_MAX])
         for id in self._sent:
             del self._pending[id]
+        self._is_due = bool(self._pending)
         self._number += 1
         updates = (TaskStatusUpdate(task_id=id, status=s) for id, s in self._sent.items())
         return StatusReport(number=self._number, updates=tuple(updates))

@@ -6,6 +6,7 @@ The tables are for the sandbox's DNS resolver and virtual IPs (VIPs).
 import socket
 import struct
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
@@ -42,7 +43,8 @@ def redirects(udp_port: int, tcp_port: int) -> list[Message]:
     ]
 
 
-def balancing(shape: TableLayout, subnets: Iterable[Range]) -> list[Message]:
+@lru_cache(maxsize=16)  # the same for all sandboxes on the same networks
+def balancing(shape: TableLayout, subnets: tuple[Range, ...]) -> Sequence[Message]:
     """Return netlink messages that add load balancing to a sandbox's table, without backends yet.
 
     The set `gone` has the addresses of removed tasks. TCP packets to them are answered with

@@ -271,7 +271,7 @@ class Namespace:
         self._new = False  # whether nftables has no tables in this namespace yet
         # addresses of removed tasks, to which connections are refused
         self.refused: set[str] = set()
-        self._subnets: list[Range] = []  # of the overlays, at the last `load`
+        self._subnets: tuple[Range, ...] = ()  # of the overlays, at the last `load`
         self._ways_back: list[WayBack] = []  # at the last `load`
         self.earlier = Earlier()
         # table of `isolation.py` -> its number of rules; None if that is not known
@@ -445,7 +445,7 @@ class Namespace:
         if BY_ADDRESS6 in self._layouts:
             requests += make(TABLE6)
         requests += redirects(self.udp.getsockname()[1], self.tcp.getsockname()[1])
-        subnets = [subnet for endpoint in endpoints for subnet in endpoint.overlay_subnets]
+        subnets = tuple(subnet for endpoint in endpoints for subnet in endpoint.overlay_subnets)
         for shape in self._layouts:
             requests += balancing(shape, subnets)
         ways = [way for way in ways_back(endpoints) if way.shape in self._layouts]
