@@ -49,14 +49,15 @@ class Goal(msgspec.Struct, frozen=True):
 
 START = Goal("30 replicas on an overlay running", "s", 2)
 UPDATE = Goal("20 replicas updated, 5 at a time, stop-first", "s", 5)
-BUSY_UPDATE = Goal("… with requests before and meanwhile", "s", 5)
+BUSY_UPDATE = Goal("… with a port, and requests before and meanwhile", "s", 5)
+SLOWER = Goal("… compared with the same without requests", "x", 1.1)
 FAILED = Goal("… requests that failed", "", 1)
 CPU = Goal("… CPU time of all daemons", "s", 3)
 CONTAINER = Goal("one container, API call to running", "ms", 40)
 MEMORY = Goal("memory of a manager's daemons (PSS)", "MB", 80)
 NEXT_WRITE = Goal("leader's machine dies, next write", "s", 2)
 REPLACED = Goal("a machine dies, its tasks replaced", "s", 6)
-GOALS = (START, UPDATE, BUSY_UPDATE, FAILED, CPU, CONTAINER, MEMORY, NEXT_WRITE, REPLACED)
+GOALS = (START, UPDATE, BUSY_UPDATE, SLOWER, FAILED, CPU, CONTAINER, MEMORY, NEXT_WRITE, REPLACED)
 
 Figures = dict[Goal, float]
 
@@ -109,9 +110,9 @@ def _arguments() -> argparse.Namespace:
 def _show(columns: dict[str, Figures]) -> None:
     """Print the table. The first column is Shoal's; the others also say how far it is ahead."""
     (name, own), *peers = columns.items()
-    print(f"{'':<46}{'goal':>9}{name:>14}" + "".join(f"{peer:>24}" for peer, _ in peers))
+    print(f"{'':<50}{'goal':>9}{name:>14}" + "".join(f"{peer:>24}" for peer, _ in peers))
     for goal in (goal for goal in GOALS if goal in own):
-        line = f"{goal.what:<46}{f'< {goal.most:g} {goal.unit}':>9}{_text(goal, own):>14}"
+        line = f"{goal.what:<50}{f'< {goal.most:g} {goal.unit}':>9}{_text(goal, own):>14}"
         for _, peer in peers:
             ahead = f" ({peer[goal] / own[goal]:4.1f} times)" if goal in peer else ""
             line += f"{_text(goal, peer) + ahead:>24}"
@@ -119,7 +120,7 @@ def _show(columns: dict[str, Figures]) -> None:
 
 
 def _text(goal: Goal, figures: Figures) -> str:
-    digits = 2 if goal.unit == "s" else 0
+    digits = 2 if goal.unit in ("s", "x") else 0
     return f"{figures[goal]:.{digits}f} {goal.unit}" if goal in figures else ""
 
 
@@ -176,21 +177,23 @@ def _start(story: Scenario) -> float:
     return seconds
 
 
-def _update(story: Scenario) -> float:
+def _update(story: Scenario, **more: object) -> float:
     service = LabService(story, 20)
-    service.create()
+    service.create(5, **more)
     seconds = service.update()
     service.remove()
     return seconds
 
 
 def _updates_with_requests(story: Scenario, runs: int) -> Figures:
-    seconds, failed, cpu = zip(*(_update_with_requests(story) for _ in range(runs)), strict=True)
+    pairs = [(_update(story, EndpointSpec=PUBLISHED), *_busy_update(story)) for _ in range(runs)]
+    quiet, busy, failed, cpu = zip(*pairs, strict=True)
     median = statistics.median
-    return {BUSY_UPDATE: median(seconds), FAILED: sum(failed), CPU: median(cpu)}
+    slower = median(busy) / median(quiet)
+    return {BUSY_UPDATE: median(busy), SLOWER: slower, FAILED: sum(failed), CPU: median(cpu)}
 
 
-def _update_with_requests(story: Scenario) -> tuple[float, int, float]:
+def _busy_update(story: Scenario) -> tuple[float, int, float]:
     service = LabService(story, 20)
     service.create(EndpointSpec=PUBLISHED)
     machines = story.cluster.machines
