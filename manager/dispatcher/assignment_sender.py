@@ -54,6 +54,7 @@ class AssignmentSender:
             await self._shared.dirty.wait()
             await asyncio.sleep(COALESCE_S)
             self._shared.dirty.clear()
+            self._shared.node_lost.clear()
             self._busy = self.flush()
             agents, began = len(self._busy), loop_time()
             # Wait while the agents handle these changes. Changes that are made in this time are
@@ -63,7 +64,9 @@ class AssignmentSender:
                     while len(self._busy) > agents / 2:
                         self._less_busy.clear()
                         await self._less_busy.wait()
-            await asyncio.sleep(began + pause_s(agents, loop_time() - began) - loop_time())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(began + pause_s(agents, loop_time() - began)):
+                    await self._shared.node_lost.wait()
 
     async def grant_turns(self) -> None:
         """Let connections send complete assignments, to at most SETS_MAX agents at the same time.
@@ -117,7 +120,9 @@ class AssignmentSender:
             return self._notice_s
         node_id = self._shared.assignments.node_of(hold.task_id)
         connection = self._shared.connections.by_node.get(node_id)
-        return 0 if connection is not None and connection.drains else self._drain_s
+        # A client that has just got the task's address from DNS has no connection yet.
+        is_seen = connection is not None and connection.drains and not hold.is_found_by_dns
+        return 0 if is_seen else self._drain_s
 
     def _polled_service(self, hold: Hold) -> str:
         """Return the id of the task's service if its stop waits for polls of proxies, else ""."""

@@ -54,6 +54,7 @@ class Hold(msgspec.Struct, frozen=True):
     # True: proxies in other containers may keep a list of the service's tasks. They need time to
     # get a new list without this task.
     needs_notice: bool
+    is_found_by_dns: bool = False  # whether the service has the endpoint mode dnsrr
 
 
 class Flush(msgspec.Struct, frozen=True):
@@ -347,9 +348,15 @@ class Assignments:
                 id,
                 self._table.topics(_owner(Task, id)),
                 needs_notice[self._tasks[id].service_id],
+                self._is_dnsrr(self._tasks[id].service_id),
             )
             for id in holds
         )
+
+    def _is_dnsrr(self, service_id: str) -> bool:
+        service = self._services.get(service_id)
+        endpoint = service.spec.endpoint_spec if service is not None else None
+        return endpoint is not None and endpoint.mode == "dnsrr"
 
     def _needs_notice(self, task: Task) -> bool:
         """Whether proxies may keep a list of the service's tasks, and need time to notice the stop.

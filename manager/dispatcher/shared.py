@@ -47,6 +47,7 @@ class Shared:
         self.clock = clock
         self.serving = asyncio.Event()  # set when the cluster's state is loaded
         self.dirty = asyncio.Event()  # set when there are changes to send
+        self.node_lost = asyncio.Event()  # set when these changes must not wait for a batch
         self.timers = asyncio.Event()  # set when the next deadline may have changed
         self.down_since: dict[str, float] = {}
         self.assignments = Assignments()

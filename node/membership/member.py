@@ -220,6 +220,7 @@ class ClusterMembership:
         self._sockets = api_socket_route.ApiSocketRoute(deps.serve_api) if deps.serve_api else None
         self._agent: Agent | None = None
         self._agent_task: asyncio.Task[None] | None = None
+        self._is_agent_stopped = False
         self._recovered = recovered
         # The Raft id with which this manager has to start again, because the one in `state` was
         # removed; "": the one in `state` is valid
@@ -281,6 +282,8 @@ class ClusterMembership:
 
     async def _run_agent(self) -> None:
         await self._cluster_exists.wait()
+        if self._is_agent_stopped:
+            return
         self._agent = self._deps.make_agent(self)
         await self._agent.run()
         raise removed(self.state.node_id)
@@ -323,6 +326,7 @@ class ClusterMembership:
 
     async def stop_agent(self) -> None:
         """End the agent's session for good. Its containers, and this node's manager, continue."""
+        self._is_agent_stopped = True  # it may not have started yet
         if self._agent_task is not None:
             await cancel_and_wait(self._agent_task)
 

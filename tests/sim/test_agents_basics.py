@@ -171,6 +171,19 @@ async def test_a_task_stops_after_all_nodes_have_removed_its_endpoint(world: Age
         assert asyncio.get_running_loop().time() - begin >= 0.2
 
 
+async def test_the_leader_does_not_wait_for_a_node_that_drains_itself(world: AgentsWorld) -> None:
+    world.machines[0].engine.drains = True
+    async with world.running():
+        first, second = world.machines[:2]
+        a, b = await world.create(first, "a"), await world.create(second, "b")
+        await world.until(lambda: first.networks.active(b) and second.networks.active(a))
+        second.networks.error = Invalid("the kernel refuses")
+        begin = asyncio.get_running_loop().time()
+        await world.want(a, S.SHUTDOWN)
+        await world.until_state(a, S.SHUTDOWN)
+        assert 10 <= asyncio.get_running_loop().time() - begin < 10.2  # the confirmation's limit
+
+
 async def test_a_node_that_does_not_answer_delays_a_stop_until_it_is_down(
     world: AgentsWorld,
 ) -> None:

@@ -44,6 +44,7 @@ class FakeEngine:
         self.step_s = 0.05  # maximum number of seconds that each operation takes
         # called when a container gets its stop signal
         self.on_stop: Callable[[str], None] = lambda _: None
+        self.drains = False
         # called when a container's process begins
         self.on_start: Callable[[Task], None] = lambda _: None
         self.stop_s = 0.0  # seconds that containers with volumes need after their stop signal

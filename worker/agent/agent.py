@@ -313,7 +313,7 @@ class Agent:
                 digest=self._networks.digest(),
                 volumes=self._local_volumes.inventory() if self._local_volumes else None,
                 checks_paths=self._paths is not None,
-                drains=True,
+                drains=self._executor.drains,
             )
             # Run the session in an asyncio task of its own. Otherwise, if `stream.close` times out
             # after a failed session, Python could report a cancellation instead of the timeout.

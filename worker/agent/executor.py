@@ -62,6 +62,8 @@ class Executor(Protocol):
     All methods may raise ShoalError. Unavailable means that another try may succeed.
     """
 
+    drains: bool  # whether `stop` lets a task answer its last requests; otherwise the leader waits
+
     def tasks(self) -> list[str]:
         """Return the ids of the tasks that have a container on this node."""
         ...
@@ -101,8 +103,7 @@ class Executor(Protocol):
     async def stop(self, task: Task) -> None:
         """Stop the task's container: send the stop signal, and SIGKILL after the grace period.
 
-        If the manager has ordered the stop, the task may first answer its last requests. Returns
-        when the container has ended.
+        Returns when the container has ended.
         """
         ...
 
@@ -133,6 +134,8 @@ class Executor(Protocol):
 
 class EngineExecutor:
     """Runs tasks with this node's container engine."""
+
+    drains = True
 
     def __init__(
         self,

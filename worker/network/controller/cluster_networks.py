@@ -20,7 +20,9 @@ from worker.network.controller.own_networks import OwnNetworks
 from worker.network.ipam import node_subnet
 
 _SAVE_AFTER_S = 2.0
-_SAVED_PER_S = 100  # items: a large table is written less often, because it is written whole
+# A large table is written less often, because it is written whole. But after a crash, the kernel
+# gets the saved table until a manager sends the present one.
+_LARGE_ITEMS, _SAVE_LARGE_AFTER_S = 500, 6.0
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +114,8 @@ class ClusterNetworks:
         await self._own.tidy()
         if self.saving is None:
             loop = asyncio.get_running_loop()
-            wait_s = max(_SAVE_AFTER_S, len(self._state.table.items()) / _SAVED_PER_S)
+            is_large = len(self._state.table.items()) > _LARGE_ITEMS
+            wait_s = _SAVE_LARGE_AFTER_S if is_large else _SAVE_AFTER_S
             self.saving = loop.call_later(wait_s, self._save_later)
 
     async def prepare_check(self, check: PathCheck, began: float) -> PathReport:

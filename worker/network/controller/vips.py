@@ -233,4 +233,4 @@ def _group(table: Table, network_id: str, service_id: str, vip: str) -> tuple[by
     """Return the map key of a VIP, and its backends with the same IP version."""
     live = table.serving(network_id, service_id)
     found = [item.address6 for item in live] if ":" in vip else [item.address for item in live]
-    return nft_maps.address_key(vip), set(map(codec.address, filter(None, found)))
+    return nft_maps.address_key(vip), {codec.address(at) for at in found if at}

@@ -36,6 +36,19 @@ def test_statuses_noted_during_a_report_are_sent_in_the_next_report() -> None:
     assert next_statuses(reporter) == {"a": RUNNING, "b": READY}
 
 
+def test_a_status_that_waits_joins_another_report_or_is_hurried() -> None:
+    reporter = Reporter()
+    reporter.note("a", READY, waits=True)
+    assert next_statuses(reporter) is None
+    reporter.note("b", RUNNING)
+    assert next_statuses(reporter) == {"a": READY, "b": RUNNING}
+    reporter.stored(1)
+    reporter.note("c", READY, waits=True)
+    assert next_statuses(reporter) is None
+    reporter.hurry()
+    assert next_statuses(reporter) == {"c": READY}
+
+
 def test_unconfirmed_statuses_are_sent_again_in_the_next_session() -> None:
     reporter = Reporter()
     reporter.note("a", READY)
