@@ -186,7 +186,7 @@ class Client:
 def ask(
     connection: socket.socket, name: str, headers: Mapping[str, str] | None = None, put: str = ""
 ) -> Answer:
-    """Send GET, or PUT with the body `put`. If the answer says so, close `connection`."""
+    """Send GET, or PUT with the body `put`. Close `connection` after `Connection: close`."""
     host, _, path = name.partition("/")
     lines = "".join(f"{key}: {text}\r\n" for key, text in {"Host": host, **(headers or {})}.items())
     lines += f"Content-Length: {len(put.encode())}\r\n" if put else ""

@@ -70,7 +70,7 @@ def uninstall(
         raise CliError(f"there is no {settings.state_dir}; give the daemon's file with --config")
     run_dir = settings.run_dir
     data = () if keep_data else (settings.state_dir,)
-    # Volumes are mounted in two directories beside `run_dir`: see `mount.py` and
+    # Volumes are mounted in two directories next to `run_dir`: see `mount.py` and
     # `cluster_mounts.py` in worker/volumes.
     mounts = ("volume-mounts", "cluster-volumes")
     beside = (run_dir.with_name(f"{run_dir.name}-{name}") for name in mounts)

@@ -13,7 +13,7 @@ class AuditRecord(Model, frozen=True, kw_only=True, omit_defaults=False):
     """One act of a client. It never contains a secret value."""
 
     time: dt.datetime
-    who: str  # `Caller.name`
+    who: str  # `Caller.signature`
     via: str  # `Caller.via`
     action: str  # such as create, update, remove, exec or start
     kind: str  # of the object, such as service or container

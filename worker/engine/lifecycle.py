@@ -207,7 +207,7 @@ class Lifecycle:
             raise kind(f"failed to start container {container.name}: {error}") from error
 
     async def end_late_start(self, container: Container) -> None:
-        """End a container that the shim may have started, although the start has failed.
+        """Kill the container after a failed start, because the shim may have started it.
 
         Wait until the container's process has ended, because another start would fail until then.
         But wait at most `_KILL_S` seconds.
