@@ -30,7 +30,7 @@ from manager.orchestrator.reconcile_state import (
 from manager.specs import defaults
 from manager.store.view import ENTRY_CHANGES_MAX, View
 
-LARGE = 200  # number of slots; services with fewer slots are always checked as a whole
+LARGE = 50  # number of slots; services with fewer slots are always checked as a whole
 WRITES_PER_KEY = 3  # maximum number of tasks that one pass writes for a slot
 
 
