@@ -228,6 +228,21 @@ async def test_tasks_of_a_lost_node_get_no_new_requests(
         assert other.networks.active(far)
 
 
+async def test_the_loss_of_a_node_does_not_wait_for_the_next_batch(
+    world: AgentsWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world.running():
+        dead, other = world.machines[:2]
+        id, _ = await world.create(dead), await world.create(other)
+        await world.until(lambda: other.networks.active(id))
+        monkeypatch.setattr("manager.dispatcher.assignment_sender.pause_s", lambda *_: 600)
+        await world.create(other)
+        await asyncio.sleep(1)  # that batch is applied, and the pause has begun
+        dead.silence(True)
+        await world.until(lambda: node_state(world, 0) is NodeState.DOWN)
+        await world.until(lambda: not other.networks.active(id), 0.1)
+
+
 async def test_a_stopped_task_keeps_its_container_until_its_removal(world: AgentsWorld) -> None:
     """The desired state of a removed task is REMOVE."""
     async with world.running():

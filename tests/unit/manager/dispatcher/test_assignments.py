@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from common.model.network import Network
 from common.model.node import Node, NodeState, NodeStatus
-from common.model.service import Endpoint, Service, VirtualIP
+from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
 from common.model.task import (
     NetworkAttachment,
     NetworkAttachmentConfig,
@@ -305,6 +305,15 @@ def test_a_stop_waits_for_proxies_only_if_another_service_is_on_the_network(
     )
     assignments.observe(replace(one, desired_state=S.SHUTDOWN), removed=False)
     assert [hold.needs_notice for hold in assignments.flush().holds] == [alone_on == "a"]
+
+
+@pytest.mark.parametrize("mode", ["vip", "dnsrr"])
+def test_a_hold_says_whether_clients_find_the_task_by_dns(assignments: Assignments, mode) -> None:
+    web = service("a")
+    web = replace(web, spec=replace(web.spec, endpoint_spec=EndpointSpec(mode=mode)))
+    observe(assignments, web, one := task(1, 1, "a"))
+    assignments.observe(replace(one, desired_state=S.SHUTDOWN), removed=False)
+    assert [hold.is_found_by_dns for hold in assignments.flush().holds] == [mode == "dnsrr"]
 
 
 def test_a_task_without_networks_stops_without_waiting_for_proxies(
