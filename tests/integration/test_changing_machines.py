@@ -130,6 +130,10 @@ def with_clock(machine: Machine, offset: Path, monkeypatch: pytest.MonkeyPatch) 
     library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
     faked = [f"LD_PRELOAD={library}", f"FAKETIME_TIMESTAMP_FILE={offset}"]
     faked += ["FAKETIME_CACHE_DURATION=1", "DONT_FAKE_MONOTONIC=1", "NO_FAKE_STAT=1"]
+    # The library makes `time.sleep` fail with EINVAL, and `subprocess.run` sleeps now and then.
+    sleep = "import select, time\ntime.sleep = lambda seconds: select.select([], [], [], seconds)\n"
+    (offset.parent / "sitecustomize.py").write_text(sleep)
+    faked.append(f"PYTHONPATH={offset.parent}")
     command = machine.daemon_command()
     monkeypatch.setattr(machine, "daemon_command", lambda: ["env", *faked, *command])
     machine.stop_daemon()

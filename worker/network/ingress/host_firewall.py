@@ -32,7 +32,9 @@ from worker.network.netlink import nft
 from worker.network.netlink.connection import Channel
 
 _DEADLINE_S = 10
-_LOCKED = 4  # exit code of iptables if it waited in vain for its lock
+# Exit code of iptables if it waited in vain for its lock. It also stands for other failures that
+# pass, such as a lack of memory or descriptors.
+_TEMPORARY = 4
 # /proc/net would show the namespace of the process, not of this thread
 _LEGACY_TABLES = Path("/proc/thread-self/net")
 # Matches a rule that refuses all packets, without any condition. Options may follow its target.
@@ -221,8 +223,7 @@ class Firewall:
             have = self._have(tool, wanted)
             for rule in sorted(wanted - {rule for rule, _ in have}):
                 done = _done(tool, "--insert", "FORWARD", *rule.words(self._own))
-                # If another program holds the lock of iptables, the next comparison tries again.
-                if done.returncode not in (0, _LOCKED):
+                if done.returncode not in (0, _TEMPORARY):  # else the next comparison tries again
                     self._refusing.add(tool)
             for rule, words in have:
                 if rule not in wanted:
@@ -260,13 +261,18 @@ class Firewall:
         """Return Shoal's rules in the chain of an iptables program, with their arguments.
 
         If iptables cannot list the chain, because `nft` has added rules to it, only rules in
-        `wanted` are found.
+        `wanted` are found. Rules that cannot be checked now count as found, or they would be added
+        twice.
         """
         done = _done(tool, "--list-rules", "FORWARD")
         if done.returncode == 0:
             return listed(done.stdout, self._own)
         asked = [(rule, rule.words(self._own)) for rule in wanted]
-        return [item for item in asked if _run(tool, "--check", "FORWARD", *item[1])]
+        return [
+            (rule, words)
+            for rule, words in asked
+            if _done(tool, "--check", "FORWARD", *words).returncode in (0, _TEMPORARY)
+        ]
 
     def _check_chains(self) -> list[str]:
         """Return the iptables programs whose chain needs Shoal's rules.
@@ -333,5 +339,5 @@ def _output(*argv: str) -> "subprocess.CompletedProcess[str]":
         return programs.run_text(argv, _DEADLINE_S)
     except (OSError, subprocess.TimeoutExpired) as error:
         _warn(argv[0], str(error))
-        code = _LOCKED if isinstance(error, subprocess.TimeoutExpired) else 127
+        code = 127 if isinstance(error, FileNotFoundError | PermissionError) else _TEMPORARY
         return subprocess.CompletedProcess(argv, code, "", str(error))

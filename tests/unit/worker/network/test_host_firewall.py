@@ -1,11 +1,13 @@
 """Tests which chains of the machine's own firewall block containers, and the rules for them."""
 
+import errno
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import cast
 
 import pytest
 
+from common import programs
 from worker.network.ingress import firewalld, host_firewall
 from worker.network.ingress.host_firewall import BlockingChain, Firewall, Pass
 from worker.network.netlink import nft
@@ -207,3 +209,30 @@ def test_rules_are_added_later_if_iptables_is_locked(
     iptables.broken = ""
     firewall.admit()
     assert len(iptables.rules) == count
+
+
+@pytest.mark.parametrize("is_admitted", [False, True])
+def test_a_daemon_without_descriptors_adds_each_rule_once_afterwards(
+    monkeypatch: pytest.MonkeyPatch, is_admitted: bool
+) -> None:
+    iptables, errors = FakeIptables(), []
+
+    def run_text(argv: list[str], timeout_s: float) -> CompletedProcess[str]:
+        if errors:
+            raise errors[0]
+        return iptables(argv[0], *argv[3:])
+
+    forward = BaseChain(IP, "filter", "FORWARD", nft.FORWARD, nft.DROP)
+    monkeypatch.setattr(nft, "base_chains", lambda _: [forward])
+    monkeypatch.setattr(host_firewall, "_LEGACY_TABLES", Path("/nonexistent"))
+    monkeypatch.setattr(programs, "run_text", run_text)
+    firewall = Firewall(cast(Channel, None), "shoal0", dict)
+    if is_admitted:
+        firewall.admit()
+    errors.append(OSError(errno.EMFILE, "Too many open files"))
+    assert firewall.missing() == set()
+    firewall.admit()
+    errors.clear()
+    assert len(firewall.missing()) == (0 if is_admitted else 2)
+    firewall.admit()
+    assert (len(iptables.rules), firewall.warnings) == (2, ())
