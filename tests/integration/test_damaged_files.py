@@ -1,5 +1,6 @@
 """Damages each small file of a node, restarts the daemon, and checks that nothing is lost."""
 
+import contextlib
 import re
 
 import pytest
@@ -70,6 +71,8 @@ class Node:
         made = self.api.post("/containers/create", wanted, name="plain")
         self.api.post(f"/containers/{made['Id']}/start")
         wait_until(lambda: len(self.running()) == 2, "both containers run", 30)
+        self.machine.stop_daemon()  # now it writes the files that it otherwise saves once a minute
+        self.machine.start_daemon()
         wait_until(self.answers, "both ports answer", 30)
         self.report = self.state_dir / "volumes/data/_data/report"
         self.report.write_text("worth a year")
@@ -104,14 +107,27 @@ class Node:
         return found
 
     def restart_with(self, damaged):
-        """Kill the daemon, write the `damaged` files, start it, and return its log."""
+        """Kill the daemon, write the `damaged` files, and start it."""
         self.machine.kill_daemon()
         for path, data in damaged.items():
             path.write_bytes(data)
-        before = self.machine.log.stat().st_size
+        self.log_start = self.machine.log.stat().st_size
         self.machine.start_daemon()
         self.api.get("/info")
-        return self.machine.log.read_bytes()[before:].decode()
+
+    def log(self):
+        return self.machine.log.read_bytes()[self.log_start :].decode(errors="replace")
+
+    def unnamed(self, names):
+        """Return those `names` of files that the log lacks. Some are read after the API answers."""
+
+        def missing():
+            log = self.log()
+            return [name for name in names if not (name in log or UNNAMED.search(name))]
+
+        with contextlib.suppress(LabError):
+            wait_until(lambda: not missing(), "the log names the files", 30)
+        return missing()
 
     def losses(self):
         """Return a text if a container has ended, or the volume's data has changed."""
@@ -147,10 +163,10 @@ def test_a_node_starts_although_all_its_files_are_damaged(node, of_copies, shift
         for number, path in enumerate(wanted)
         if (data := path.read_bytes())
     }
-    log = node.restart_with(damaged)
+    node.restart_with(damaged)
     assert node.losses() == []
     assert node.refusals() == ""
-    assert [path for path in damaged if not (path.name in log or UNNAMED.search(path.name))] == []
+    assert node.unnamed([path.name for path in damaged]) == []
 
 
 def test_containers_continue_on_a_read_only_disk(node):
@@ -160,8 +176,10 @@ def test_containers_continue_on_a_read_only_disk(node):
     node.machine.exec("mount", "--bind", place, place)
     try:
         node.machine.exec("mount", "-o", "remount,bind,ro", place)
-        log = node.restart_with({})
-        losses, refusals = node.losses(), node.refusals()
+        node.restart_with({})
+        # The manager opens its Raft log after the API answers.
+        wait_until(lambda: node.api.get("/info")["Swarm"]["Error"], "it says why", 30)
+        losses, refusals, log = node.losses(), node.refusals(), node.log()
         error = node.api.get("/info")["Swarm"]["Error"]
     finally:
         node.machine.kill_daemon()
@@ -183,14 +201,13 @@ def test_containers_continue_when_files_and_their_copies_are_damaged(node, area)
     """
     wanted = [path for path in node.files() if path.is_relative_to(node.state_dir / area)]
     before = {path: path.read_bytes() for path in wanted}
-    log = node.restart_with({path: flipped(data) for path, data in before.items() if data})
+    node.restart_with({path: flipped(data) for path, data in before.items() if data})
     losses = node.losses()
     refusals = "" if area in ("network", "swarm") else node.refusals()
-    node.restart_with(before)
-    assert losses == []
-    assert refusals == ""
     names = [path.name.removesuffix(".copy") for path in wanted]
     # the node stops at the first damaged file that it needs, so the log names no others
     if area == "swarm":
         names = ["state.json"]
-    assert [name for name in names if not (name in log or UNNAMED.search(name))] == []
+    unnamed = node.unnamed(names)
+    node.restart_with(before)
+    assert (losses, refusals, unnamed) == ([], "", [])

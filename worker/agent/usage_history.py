@@ -9,6 +9,7 @@ import asyncio
 import logging
 import math
 import time
+import zlib
 from array import array
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -16,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from common.clock import Clock
-from common.disk import files
+from common.disk import files, stored
 from common.protocol.usage_history import LENGTH, STEP_S, UsageSeries
 from worker.engine.container_usage import ContainerUsage
 from worker.engine.stats import available_memory, machine_cpu_ns, machine_memory
@@ -34,6 +35,11 @@ SAVE_STEPS = 4
 class _Saved(msgspec.Struct, frozen=True):
     last: int
     series: dict[str, bytes]
+    crc32: int | None = None  # release 0.2.0 wrote none
+
+
+def _checksum(last: int, series: dict[str, bytes]) -> int:
+    return zlib.crc32(msgspec.msgpack.encode((last, series)))
 
 
 class Hour:
@@ -81,7 +87,7 @@ class Hour:
     def pack(self) -> bytes:
         """Return all data in a form that `unpack` can read after a restart."""
         series = {name: values.tobytes() for name, values in self._series.items()}
-        return msgspec.msgpack.encode(_Saved(self.last, series))
+        return msgspec.msgpack.encode(_Saved(self.last, series, _checksum(self.last, series)))
 
     def unpack(self, data: bytes) -> None:
         """Replace all data by `data`, which `pack` returned.
@@ -89,6 +95,8 @@ class Hour:
         Raises msgspec.MsgspecError, ValueError.
         """
         saved = msgspec.msgpack.decode(data, type=_Saved)
+        if saved.crc32 not in (None, _checksum(saved.last, saved.series)):
+            raise ValueError("its checksum is wrong")
         series = {name: array("f", values) for name, values in saved.series.items()}
         if any(len(values) != 2 * LENGTH for values in series.values()):
             raise ValueError("a series has the wrong length")
@@ -159,10 +167,16 @@ class UsageHistory:
 
     def _load(self) -> None:
         try:
-            self.hour.unpack(self._path.read_bytes())
+            data = self._path.read_bytes()
+            try:
+                self.hour.unpack(data)
+            except (ValueError, msgspec.MsgspecError) as error:
+                if not data:  # an empty file can remain after a power failure
+                    raise OSError("it is empty") from error
+                stored.put_aside(self._path, error, "The charts of the last hour start again.")
         except FileNotFoundError:
             pass
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
+        except OSError as error:
             log.warning("the usage of the last hour, in %s, cannot be read: %s", self._path, error)
 
     def _save(self, data: bytes) -> None:

@@ -1,5 +1,6 @@
 """Tests the resource use of the last hour that a node stores, and the total of the cluster."""
 
+import contextlib
 import math
 
 import msgspec
@@ -49,6 +50,17 @@ def test_the_usage_history_is_kept_across_a_restart():
     assert next_hour.series("web").cpus[-3:] == (1.0, None, 3.0)
     with pytest.raises(ValueError, match="wrong length"):
         hour.unpack(msgspec.msgpack.encode({"last": 1, "series": {"web": b"abcd"}}))
+
+
+def test_a_flipped_bit_never_changes_the_usage_history():
+    hour = Hour()
+    hour.add(1000, {"web": (1.0, 1.0)})
+    data = hour.pack()
+    for at in range(len(data)):
+        read = Hour()
+        with contextlib.suppress(ValueError, msgspec.MsgspecError):
+            read.unpack(data[:at] + bytes([data[at] ^ 0x10]) + data[at + 1 :])
+            assert read.pack() == data
 
 
 def test_the_usage_history_has_a_maximum_number_of_services():
