@@ -86,10 +86,14 @@ class TaskPlan:
     """The tasks of one service, including all changes planned so far.
 
     With `of`, the plan covers only some slots of the service, and `of` is the number of all slots.
+    `busy_elsewhere` counts the other slots for whose new tasks an update waits.
     """
 
-    def __init__(self, tasks: Iterable[Task], of: int | None = None) -> None:
+    def __init__(
+        self, tasks: Iterable[Task], of: int | None = None, busy_elsewhere: int = 0
+    ) -> None:
         self._of = of
+        self.busy_elsewhere = busy_elsewhere
         self._tasks = {task.id: task for task in sorted(tasks, key=by_age)}
         self._slots: dict[Key, Slot] | None = None
         self.changed: dict[str, Task] = {}

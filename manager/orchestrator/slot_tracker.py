@@ -46,6 +46,8 @@ class SlotTracker:
         self._changed: dict[Key, None] = {}
         # Slot that a later pass has to check again -> latest time for this check, or None.
         self._moving: dict[Key, dt.datetime | None] = {}
+        # Those of them that only count as in progress, until they change or their time has come.
+        self._busy: set[Key] = set()
         # Slots that the update still has to replace, in the order of their replacement.
         self._waiting: dict[Key, None] = {}
         # Task id -> planned desired state that is not written yet.
@@ -168,19 +170,25 @@ class SlotTracker:
         keys = dict.fromkeys(itertools.islice(self._changed, most))
         for key in keys:
             del self._changed[key]
+        due = (key for key, at in self._moving.items() if at is not None and at <= context.now)
+        busy: set[Key] = set()
         if update.is_under_way(context.service):
             # How many more slots the update may replace depends on all slots in progress.
-            keys |= dict.fromkeys(self._moving)
-            keys |= dict.fromkeys(self._next_to_update(context, view))
+            busy = self._busy.difference(keys, due)
+            keys |= dict.fromkeys(key for key in self._moving if key not in busy)
+            # At least one, so that the status says why the next slot waits.
+            free = max(update.parallelism(context.service) - len(busy), 1)
+            keys |= dict.fromkeys(self._next_to_update(context, view, free))
         else:
-            due = (key for key, at in self._moving.items() if at is not None and at <= context.now)
             keys |= dict.fromkeys(itertools.islice(due, most))
-        return TaskPlan((task for key in keys for task in _tasks(view, context, key)), of=self.size)
+        tasks = (task for key in keys for task in _tasks(view, context, key))
+        self._busy = busy.difference(keys)  # `update_after_pass` adds the others again
+        return TaskPlan(tasks, of=self.size, busy_elsewhere=len(self._busy))
 
-    def _next_to_update(self, context: ServiceContext, view: View) -> Iterable[Key]:
+    def _next_to_update(self, context: ServiceContext, view: View, most: int) -> Iterable[Key]:
         found: list[Key] = []
         for key in list(self._waiting):
-            if len(found) == update.parallelism(context.service):
+            if len(found) == most:
                 break
             tasks = _tasks(view, context, key)
             if tasks and update.needs(context, tasks):
@@ -208,6 +216,8 @@ class SlotTracker:
         for key, slot in task_plan.slots().items():
             if moves(context, slot):
                 self._moving[key] = task_plan.wake_at
+                if self._updates and update.waits_for_nodes(context, slot):
+                    self._busy.add(key)
             else:
                 self._moving.pop(key, None)
 

@@ -186,6 +186,12 @@ def is_engaged(context: ServiceContext, slot: Slot) -> bool:
     return _is_busy(context, TaskPlan(()), slot, _started(context.service))
 
 
+def waits_for_nodes(context: ServiceContext, slot: Slot) -> bool:
+    """Whether the update waits for `slot`, whose tasks all have a node."""
+    has_nodes = not any(map(is_unassigned, slot.active))
+    return has_nodes and _is_busy(context, TaskPlan(()), slot, _started(context.service))
+
+
 def advance(
     context: ServiceContext, task_plan: TaskPlan, updatable: Callable[[Key], bool]
 ) -> Service:
@@ -203,14 +209,15 @@ def advance(
     since = _started(service)
     busy = [slot for slot in slots if _is_busy(context, task_plan, slot, since)]
     rules = _rules(service)
-    free = len(waiting) if not rules.parallelism else max(rules.parallelism - len(busy), 0)
+    taken = len(busy) + task_plan.busy_elsewhere
+    free = len(waiting) if not rules.parallelism else max(rules.parallelism - taken, 0)
     if context.update_waits_for:
         free = 0
     waits = context.update_waits_for if waiting else ""
     service = _with_wait_reason(service, waits or _without_place(context, task_plan, busy))
     for slot in sorted(waiting, key=_runs)[:free]:
         _replace(context, task_plan, slot, start_first=rules.start_first)
-    if waiting or busy:
+    if waiting or busy or task_plan.is_part:
         return service
     return _finish(context, task_plan, slots, service)
 

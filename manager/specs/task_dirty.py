@@ -34,7 +34,7 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
     if _ports(task.ports) != _ports(defaults.host_ports(service.spec)):
         return True
     wanted = service.spec.task_template
-    if _image(task.spec) != _image(wanted):  # the usual reason, and the fastest to find
+    if _image(task.spec) != _image(wanted):  # fast path: most updates change the image
         return True
     actual = _comparable(task, service)
     if actual == wanted:

@@ -1,0 +1,100 @@
+"""Compares passes over some slots of a service with passes over all of them."""
+
+import asyncio
+import random
+
+import pytest
+
+from common.model.node import NodeState
+from common.model.service import UpdateConfig
+from common.model.task import SECOND, Task, TaskState
+from manager.orchestrator import orchestrator, update
+from manager.store.store import View
+from tests.support.fake_agents import image_of, running
+from tests.unit.manager.orchestrator.conftest import World
+
+
+def uneven(world: World, seed: int) -> None:
+    """Give each slot its own times for a start and a stop, so that the slots finish one by one."""
+    step = world.agents._next
+
+    def next_step(view: View, task: Task) -> tuple[TaskState, float]:
+        state, wait_s = step(view, task)
+        return state, wait_s and random.Random(f"{seed} {task.slot} {state}").uniform(1, 20)
+
+    world.agents._next = next_step
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_an_update_replaces_each_slot_at_the_same_time(
+    world: World, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    rng = random.Random(seed)
+    config = UpdateConfig(
+        parallelism=rng.randint(1, 6),
+        order=rng.choice(["stop-first", "start-first"]),
+        delay=rng.choice([0, 7]) * SECOND,
+    )
+    uneven(world, seed)
+    began: list[dict[int, float]] = []
+    for large in (1, 1000):
+        monkeypatch.setattr(orchestrator, "LARGE", large)
+        service = await world.create(f"web{large}", replicas=16, update=config)
+        await world.all_running(service, 16)
+        await world.update(service, image="web:2")
+        started = (await world.state(service, "completed")).update_status.started_at
+        new = running(world.tasks(service.id), "web:2")
+        began.append({task.slot: (task.created_at - started).total_seconds() for task in new})
+    assert len(began[0]) == 16
+    assert began[0] == pytest.approx(began[1], abs=0.9)
+
+
+async def test_a_pass_leaves_out_the_slots_that_only_wait_for_their_nodes(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uneven(world, 0)
+    service = await world.create(replicas=120, update=UpdateConfig(parallelism=30))
+    await world.all_running(service, 120)
+    sizes, advance = [], update.advance
+
+    def counted(context, task_plan, updatable):
+        sizes.extend([len(task_plan.slots())] * task_plan.is_part)
+        return advance(context, task_plan, updatable)
+
+    monkeypatch.setattr(update, "advance", counted)
+    await world.update(service, image="web:2")
+    await world.state(service, "completed")
+    assert sorted(sizes)[len(sizes) // 2] <= 4
+
+
+async def test_a_slot_in_progress_follows_the_loss_of_its_node(world: World) -> None:
+    service = await world.create(replicas=60, update=UpdateConfig(parallelism=9))
+    await world.all_running(service, 60)
+    world.agents.starts_s = 30
+    await world.update(service, image="web:2")
+    await asyncio.sleep(10)
+    await world.node("n1", state=NodeState.DOWN)
+    await asyncio.sleep(20)
+    wanted = [task for task in world.tasks(service.id) if task.desired_state.to_run]
+    assert "n1" not in {task.node_id for task in wanted}
+    await world.state(service, "completed")
+    assert set(map(image_of, running(world.tasks(service.id)))) == {"web:2"}
+
+
+async def test_a_rollback_completes_only_when_no_slot_has_the_new_spec(world: World) -> None:
+    config = UpdateConfig(
+        parallelism=2, order="start-first", delay=30 * SECOND, failure_action="rollback"
+    )
+    service = await world.create(replicas=60, update=config)
+    await world.all_running(service, 60)
+    step = world.agents._next
+
+    def fail_in_slot_7(view: View, task: Task) -> tuple[TaskState, float]:
+        state, wait_s = step(view, task)
+        fails = (state, task.slot, image_of(task)) == (TaskState.RUNNING, 7, "web:2")
+        return (TaskState.FAILED, 3) if fails else (state, wait_s)
+
+    world.agents._next = fail_in_slot_7
+    await world.update(service, image="web:2")
+    await world.state(service, "rollback_completed")
+    assert running(world.tasks(service.id), "web:2") == []
