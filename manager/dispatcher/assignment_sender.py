@@ -1,9 +1,8 @@
 """Sends assignments to the agents, and checks what the agents confirm."""
 
 import asyncio
-import contextlib
 import logging
-import math
+from collections.abc import Mapping
 
 import msgspec
 
@@ -19,7 +18,6 @@ from manager.dispatcher.connections import loop_time
 from manager.dispatcher.driver_secrets import SecretRequest
 from manager.dispatcher.endpoint_entries import Topics
 from manager.dispatcher.secret_provider import Ask, Providers
-from manager.dispatcher.send_pause import SHARE, pause_s
 from manager.dispatcher.session import Connection
 from manager.dispatcher.shared import Shared
 
@@ -46,27 +44,29 @@ class AssignmentSender:
         self.turns: asyncio.Queue[Connection] = asyncio.Queue()
         # How often a node's endpoint table or tasks differed from what was sent to it
         self.mismatches = 0
-        self._busy: set[str] = set()  # ids of the nodes that have not applied the last batch
-        self._less_busy = asyncio.Event()
+        self._is_waiting = False  # whether there are changes that wait for the next batch
 
     async def flush_often(self) -> None:
+        """Send changes in batches. Between two batches, send the starts and stops of tasks."""
+        shared = self._shared
         while True:
-            await self._shared.dirty.wait()
-            await asyncio.sleep(COALESCE_S)
-            self._shared.dirty.clear()
-            self._shared.node_lost.clear()
-            self._busy = self.flush()
-            agents, began = len(self._busy), loop_time()
-            # Wait while the agents handle these changes. Changes that are made in this time are
-            # sent together.
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SHARE * pause_s(agents, math.inf)):
-                    while len(self._busy) > agents / 2:
-                        self._less_busy.clear()
-                        await self._less_busy.wait()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(began + pause_s(agents, loop_time() - began)):
-                    await self._shared.node_lost.wait()
+            try:
+                async with asyncio.timeout_at(shared.pace.due_at if self._is_waiting else None):
+                    await shared.dirty.wait()
+                    await asyncio.sleep(COALESCE_S)
+                self._is_waiting = loop_time() < shared.pace.due_at
+            except TimeoutError:
+                self._is_waiting = False
+            shared.dirty.clear()
+            if self._is_waiting:
+                self._send(shared.assignments.flush_known_tasks())
+            else:
+                shared.pace.sent(self.flush(), loop_time())
+
+    def _send(self, increments: Mapping[str, EncodedAssign]) -> None:
+        for node_id, increment in increments.items():
+            self._shared.connections.by_node[node_id].assign(self._numbered(node_id, increment))
+        self._ask_drivers()
 
     async def grant_turns(self) -> None:
         """Let connections send complete assignments, to at most SETS_MAX agents at the same time.
@@ -88,12 +88,10 @@ class AssignmentSender:
         ids of the nodes whose assignments have changed.
         """
         flush = self._shared.assignments.flush()
-        for node_id, increment in flush.increments.items():
-            self._shared.connections.by_node[node_id].assign(self._numbered(node_id, increment))
+        self._send(flush.increments)
         for node_id in self._shared.volumes.changed():
             if node_id in self._shared.connections.by_node:
                 self._shared.connections.by_node[node_id].queue(self._shared.volumes.of(node_id))
-        self._ask_drivers()
         # Send the changed assignments first, so that agents know a task before they are asked for
         # its logs.
         changed, self.changed_tasks = self.changed_tasks, {}
@@ -182,9 +180,9 @@ class AssignmentSender:
 
     def on_applied(self, node_id: str, sequence: int) -> None:
         if self.numbers.apply(node_id, sequence):
-            if sequence == self.numbers.last(node_id):
-                self._busy.discard(node_id)
-                self._less_busy.set()
+            is_last = sequence == self.numbers.last(node_id)
+            if is_last and self._shared.pace.applied(node_id, loop_time()) and self._is_waiting:
+                self._shared.dirty.set()
             self._shared.barrier.applied(node_id, sequence, loop_time())
             self._shared.timers.set()
 

@@ -111,7 +111,9 @@ class Assignments:
         self._fence = VolumeFence(self._is_removed)
         self._held: dict[str, None] = {}
         self._new_holds: dict[str, None] = {}
+        self._unsettled: set[str] = set()
         self._dirty: dict[str, dict[str, None]] = {}  # node id -> tasks to send or remove
+        self._marked: dict[str, None] = {}  # those that `flush_known_tasks` has not seen yet
         self._unsent: dict[str, None] = {}  # new tasks; `flush` sends them with their networks
         self._moved: dict[str, None] = {}  # nodes whose networks may have changed
         self._shares: dict[str, _Share] = {}  # node id -> summary of the sent assignments
@@ -215,6 +217,11 @@ class Assignments:
     def node_count(self) -> int:
         return len(self._nodes)
 
+    @property
+    def unsettled(self) -> int:
+        """Return the number of tasks that are starting or stopping on nodes that are not down."""
+        return len(self._unsettled)
+
     def node_of(self, task_id: str) -> str:
         """Return the node id of a task, or "" if it has no node."""
         task = self._tasks.get(task_id)
@@ -227,6 +234,10 @@ class Assignments:
     def tasks_of_service(self, service_id: str) -> list[Task]:
         """Return the tasks of the service that have a node."""
         return [self._tasks[id] for id in self._of_service.get(service_id, ())]
+
+    def is_unsent(self, task_id: str) -> bool:
+        """Whether the task is new, and waits for the next `flush`."""
+        return task_id in self._unsent
 
     def holders(self, node_id: str, task_id: str) -> dict[str, bool]:
         """Return at most HOLDERS_MAX nodes where tasks of the same service use the task's image.
@@ -305,7 +316,7 @@ class Assignments:
         deltas = self._table.drain()
         networks = self._advance(deltas)
         dirty, self._dirty = self._dirty, {}
-        self._unsent = {}
+        self._unsent, self._marked = {}, {}
         increments = {}
         change = self._routes.drain()
         concerned = (*dirty, *(self._routes.nodes if change else ()))
@@ -318,6 +329,25 @@ class Assignments:
                 network = network or EncodedChange()
                 increments[node_id] = self._assign(share, tasks, removed, network, routes)
         return Flush(increments, self._take_holds())
+
+    def flush_known_tasks(self) -> dict[str, EncodedAssign]:
+        """Like `flush`, but only for changes of tasks that their nodes already have.
+
+        These concern one node each, and need no newer endpoint table.
+        """
+        self._refresh_fence()
+        marked, self._marked = self._marked, {}
+        known: dict[str, list[str]] = {}
+        for task in filter(None, map(self._tasks.get, marked)):
+            share = self._shares.get(task.node_id)
+            # Cluster volumes are sent with the batch.
+            if share and task.id in share.marks and task.status.state.on_node and not task.volumes:
+                known.setdefault(task.node_id, []).append(task.id)
+                _discard(self._dirty, task.node_id, task.id)
+        return {
+            id: self._assign(self._shares[id], *self._task_changes(id, own), EncodedChange(), None)
+            for id, own in known.items()
+        }
 
     def _routes_for(self, node_id: str, change: RouteChange | None) -> RouteChange | None:
         """Return what the node lacks of the route table, if it has a proxy."""
@@ -647,6 +677,7 @@ class Assignments:
         _discard(self._of_node, old.node_id, id)
         _discard(self._of_service, old.service_id, id)
         self._unhold(id)
+        self._unsettled.discard(id)
         self._fence.remove(old)
         self._provisions.forget(id)
         self._table.replace(_owner(Task, id), ())
@@ -658,6 +689,10 @@ class Assignments:
         entries = endpoint_entries.task_entries(task, ingress=ingress, active=self._serves(task))
         self._table.replace(_owner(Task, task.id), entries)
         self._routes.task_changed(task)
+        if endpoint_entries.changes_state(task) and not self._is_down(task.node_id):
+            self._unsettled.add(task.id)
+        else:
+            self._unsettled.discard(task.id)
 
     def _judge_hold(self, old: Task | None, task: Task) -> None:
         if task.id in self._held:
@@ -690,7 +725,7 @@ class Assignments:
         return task
 
     def _mark_dirty(self, task: Task) -> None:
-        self._dirty.setdefault(task.node_id, {})[task.id] = None
+        self._dirty.setdefault(task.node_id, {})[task.id] = self._marked[task.id] = None
 
     def _count(self, task: Task | None, step: int) -> None:
         """Add the networks of `task` to the counts of its node (`step` 1), or remove them (-1)."""

@@ -84,7 +84,7 @@ class Deadlines:
             await self._shared.store.update(
                 partial(node_status.set_down, node_ids=gone, now=self._shared.clock.now())
             )
-        self._shared.node_lost.set()
+        self._shared.send_at_once()
         more = f" and {len(lost) - NAMED_MAX} more" if len(lost) > NAMED_MAX else ""
         log.warning("nodes are down: %s%s", " ".join(lost[:NAMED_MAX]), more)
 

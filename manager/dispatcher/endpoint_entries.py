@@ -168,6 +168,12 @@ def stopping(task: Task) -> bool:
     return not task.desired_state.to_run
 
 
+def changes_state(task: Task) -> bool:
+    """Whether the node of `task` still has to prepare, start or stop it."""
+    goal = min(task.desired_state, TaskState.RUNNING)
+    return has_endpoints(task) and (stopping(task) or task.status.state < goal)
+
+
 def serving(task: Task, boot_id: str = "") -> bool:
     """Whether `task` can receive requests, according to its own state.
 

@@ -17,6 +17,7 @@ from manager.dispatcher.leaving_nodes import LeavingNodes
 from manager.dispatcher.liveness import Liveness
 from manager.dispatcher.log_broker import LogRelay
 from manager.dispatcher.path_checks import PathChecks
+from manager.dispatcher.send_pause import Pace
 from manager.dispatcher.silent_nodes import SilentNodes, TakesConnections
 from manager.dispatcher.status_updates import StatusIntake
 from manager.dispatcher.stop_barrier import StopBarrier
@@ -47,7 +48,7 @@ class Shared:
         self.clock = clock
         self.serving = asyncio.Event()  # set when the cluster's state is loaded
         self.dirty = asyncio.Event()  # set when there are changes to send
-        self.node_lost = asyncio.Event()  # set when these changes must not wait for a batch
+        self.pace = Pace()
         self.timers = asyncio.Event()  # set when the next deadline may have changed
         self.down_since: dict[str, float] = {}
         self.assignments = Assignments()
@@ -67,7 +68,9 @@ class Shared:
             now=clock.now,
             twin_refusal=self.twins.refusal,
         )
-        self.intake = StatusIntake(store, self.assignments.node_of, agents.on_stored)
+        self.intake = StatusIntake(
+            store, self.assignments.node_of, agents.on_stored, lambda: self.assignments.unsettled
+        )
         self.attaching = AttachmentIntake(store, agents.queue)
         self.volumes = VolumeAssignments(store)
         self.relay = LogRelay(ids, agents.queue, lambda: int(clock.now().timestamp() * SECOND))
@@ -77,6 +80,11 @@ class Shared:
         self.usage = TaskUsageCache(agents.queue, clock.now, MEASURED)
         self.shown_usage = TaskUsageCache(agents.queue, clock.now)
         self.paths = PathChecks(store, clock, rng)
+
+    def send_at_once(self) -> None:
+        """Send the latest changes without waiting for the next batch."""
+        self.pace.hurry()
+        self.dirty.set()
 
     def heard(self, node_id: str) -> None:
         """Record a sign of life of a node."""

@@ -3,6 +3,9 @@
 While one write is in progress, the next reports are collected. Therefore, many reports need only a
 few Raft entries, and a single report is written at once. Only the newest status of each task is
 kept, which limits the memory.
+
+Each write wakes the control loops, whose passes take longer the more tasks are starting or
+stopping. So with many such tasks, reports also add up for a moment after a write.
 """
 
 import asyncio
@@ -19,6 +22,10 @@ from manager.store.store import Store, Tx
 STATUSES_MAX = 500  # maximum number of task statuses in one transaction
 # Maximum number of characters of a status message, so that agents cannot fill the Raft log.
 TEXT_MAX = 4096
+# The pause after a write is this many seconds times the square of the number of tasks that are
+# starting or stopping: 2 ms for 10 tasks, and 50 ms for 50.
+_SQUARE_S = 0.00002
+PAUSE_MAX_S = 0.2
 
 
 def newer(old: TaskStatus, new: TaskStatus) -> bool:
@@ -59,15 +66,17 @@ class StatusIntake:
         store: Store,
         node_of: Callable[[str], str],
         stored: Callable[[str, str, int], None],
+        unsettled: Callable[[], int] = int,
     ) -> None:
         """`node_of` returns the node of a task.
 
         `stored(node_id, session_id, number)` is called when all reports of the session up to
-        `number` have been written.
+        `number` have been written. `unsettled` counts the tasks that are starting or stopping.
         """
         self._store = store
         self._node_of = node_of
         self._stored = stored
+        self._unsettled = unsettled
         self._pending: dict[str, TaskStatus] = {}
         self._nodes: dict[str, str] = {}  # task id -> node id, for the tasks in `_pending`
         self._numbers: dict[tuple[str, str], int] = {}
@@ -104,6 +113,8 @@ class StatusIntake:
             self._news.clear()
             while self._pending or self._numbers:
                 await self._write_once()
+                if len(self._pending) < STATUSES_MAX:
+                    await asyncio.sleep(min(self._unsettled() ** 2 * _SQUARE_S, PAUSE_MAX_S))
 
     async def _write_once(self) -> None:
         statuses = _taken(self._pending)

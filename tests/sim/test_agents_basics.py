@@ -235,7 +235,7 @@ async def test_the_loss_of_a_node_does_not_wait_for_the_next_batch(
         dead, other = world.machines[:2]
         id, _ = await world.create(dead), await world.create(other)
         await world.until(lambda: other.networks.active(id))
-        monkeypatch.setattr("manager.dispatcher.assignment_sender.pause_s", lambda *_: 600)
+        monkeypatch.setattr("manager.dispatcher.send_pause.pause_s", lambda *_: 600)
         await world.create(other)
         await asyncio.sleep(1)  # that batch is applied, and the pause has begun
         dead.silence(True)
@@ -754,6 +754,23 @@ async def test_logs_of_a_service_come_from_all_nodes_each_line_once(world: Agent
         one = [line.data async for line in world.dispatcher.logs(task_id=ids[1])]
         assert one == [b"1.%d\n" % i for i in range(700)]
         assert [line async for line in world.dispatcher.logs(task_id="nobody's")] == []
+
+
+async def test_followed_logs_have_a_task_that_waits_for_the_next_batch(
+    world: AgentsWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world.running():
+        machine = world.machines[0]
+        await world.until_state(await world.create(machine), S.RUNNING)
+        monkeypatch.setattr("manager.dispatcher.send_pause.pause_s", lambda *_: 6)
+        await world.create(machine)
+        await asyncio.sleep(1)  # the pause has begun
+        id = await world.create(machine, "late")
+        machine.engine.lines[id] = [b"first\n"]
+        await asyncio.sleep(1)
+        lines = world.dispatcher.logs(service_id="late", follow=True)
+        async with contextlib.aclosing(lines), asyncio.timeout(60):
+            assert (await anext(lines)).data == b"first\n"
 
 
 async def test_followed_logs_survive_a_broken_connection_and_have_new_tasks(

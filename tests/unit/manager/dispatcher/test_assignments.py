@@ -362,6 +362,36 @@ def test_the_stop_of_an_ended_or_deleted_task_is_not_held_back(assignments: Assi
     assert assignments.flush().increments == {}
 
 
+def test_only_starts_and_released_stops_are_sent_ahead_of_the_table(
+    assignments: Assignments,
+) -> None:
+    mirror = connect(assignments, 1)
+    old, new = task(1, 1, "a"), task(2, 1, "a", state=S.READY, desired=S.READY)
+    mirror.take(observe(assignments, old, new)["node-1"])
+
+    def ahead(*changed: Task) -> dict[str, TaskState]:
+        for one in changed:
+            assignments.observe(one, removed=False)
+        items = dict(mirror.items)
+        for assign in assignments.flush_known_tasks().values():
+            mirror.take(assign)
+        assert mirror.items == items
+        return {id: one.desired_state for id, one in mirror.tasks.items()}
+
+    stopping, third = replace(old, desired_state=S.SHUTDOWN), task(3, 1, "b", state=S.ASSIGNED)
+    assert ahead(stopping, third) == {"task-1": S.RUNNING, "task-2": S.READY}
+    assert assignments.unsettled == 2
+    flush = assignments.flush()
+    assert [hold.task_id for hold in flush.holds] == ["task-1"]
+    mirror.take(flush.increments["node-1"])
+    assignments.release("task-1")
+    assert ahead()["task-1"] is S.SHUTDOWN
+    stopped = replace(stopping, status=TaskStatus(state=S.SHUTDOWN))
+    assert ahead(stopped, replace(new, desired_state=S.RUNNING))["task-2"] is S.RUNNING
+    assignments.observe(node(1, NodeState.DOWN), removed=False)
+    assert assignments.unsettled == 0
+
+
 def test_an_orphaned_task_is_removed_from_its_node(assignments: Assignments) -> None:
     mirror = connect(assignments, 1)
     mirror.take(observe(assignments, one := task(1, 1, "a"))["node-1"])
@@ -382,6 +412,9 @@ def test_incremental_and_complete_messages_give_the_same_result(seed: int) -> No
         if rng.random() < 0.4:
             for id, assign in assignments.flush().increments.items():
                 mirrors[id].take(assign)
+        if rng.random() < 0.4:
+            for id, assign in assignments.flush_known_tasks().items():
+                mirrors[id].take(assign)
     flush = assignments.flush()
     for id, assign in flush.increments.items():
         mirrors[id].take(assign)
@@ -389,6 +422,7 @@ def test_incremental_and_complete_messages_give_the_same_result(seed: int) -> No
     by_kind = {kind: [o for o in world.values() if isinstance(o, kind)] for kind in _KINDS}
     fresh.load(by_kind[Node], by_kind[Network], by_kind[Service], by_kind[Task])  # type: ignore[arg-type]
     fresh.flush()
+    assert assignments.unsettled == fresh.unsettled
     for id, mirror in mirrors.items():
         number = int(id.removeprefix("node-"))
         wanted = connect(fresh, number)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import StatusReport, TaskStatusUpdate
-from manager.dispatcher.status_updates import TEXT_MAX, StatusIntake, newer
+from manager.dispatcher.status_updates import PAUSE_MAX_S, TEXT_MAX, StatusIntake, newer
 from manager.store.store import Store
 from tests.support import build
 from tests.support.memory_proposer import LoopClock, MemoryProposer
@@ -26,7 +26,10 @@ class World:
         self.proposer = MemoryProposer(self.store)
         self.store.lead(self.proposer)
         self.stored: list[tuple[str, str, int]] = []
-        self.intake = StatusIntake(self.store, self.node_of, lambda *a: self.stored.append(a))
+        self.unsettled = 0
+        self.intake = StatusIntake(
+            self.store, self.node_of, lambda *a: self.stored.append(a), lambda: self.unsettled
+        )
 
     def node_of(self, task_id: str) -> str:
         task = self.store.view().get(Task, task_id)
@@ -164,3 +167,18 @@ async def test_invalid_addresses_times_and_sizes_in_a_status_are_refused(
 )
 def test_task_states_only_move_forward(old: TaskState, new: TaskState, expect: bool) -> None:
     assert newer(TaskStatus(state=old), TaskStatus(state=new)) is expect
+
+
+@pytest.mark.parametrize(("unsettled", "waits"), [(2, False), (10_000, True)])
+async def test_reports_add_up_while_many_tasks_start(
+    world: World, unsettled: int, waits: bool
+) -> None:
+    world.unsettled = unsettled
+    world.report(1, one=S.RUNNING)
+    await asyncio.sleep(PAUSE_MAX_S / 4)
+    assert world.state("one") is S.RUNNING
+    world.report(2, two=S.RUNNING)
+    await asyncio.sleep(PAUSE_MAX_S / 4)
+    assert (world.state("two") is S.ASSIGNED) is waits
+    await asyncio.sleep(PAUSE_MAX_S)
+    assert world.state("two") is S.RUNNING
