@@ -15,6 +15,7 @@ packets of other machines to all of its networks.
 """
 
 import logging
+import os
 import re
 import shutil
 import subprocess
@@ -29,12 +30,11 @@ from worker.network.drift import KernelFact
 from worker.network.host_settings import FORWARDING
 from worker.network.ingress import firewalld
 from worker.network.netlink import nft
-from worker.network.netlink.connection import Channel
+from worker.network.netlink.connection import PASSING, Channel
 
 _DEADLINE_S = 10
-# Exit code of iptables if it waited in vain for its lock. It also stands for other failures that
-# pass, such as a lack of memory or descriptors.
-_TEMPORARY = 4
+_LOCKED = 4  # exit code of iptables if it waited in vain for its lock
+_NOT_NOW = os.EX_TEMPFAIL  # stands for an exit code if, for example, the daemon lacks descriptors
 # /proc/net would show the namespace of the process, not of this thread
 _LEGACY_TABLES = Path("/proc/thread-self/net")
 # Matches a rule that refuses all packets, without any condition. Options may follow its target.
@@ -223,7 +223,7 @@ class Firewall:
             have = self._have(tool, wanted)
             for rule in sorted(wanted - {rule for rule, _ in have}):
                 done = _done(tool, "--insert", "FORWARD", *rule.words(self._own))
-                if done.returncode not in (0, _TEMPORARY):  # else the next comparison tries again
+                if done.returncode not in (0, _LOCKED, _NOT_NOW):  # else it is tried again later
                     self._refusing.add(tool)
             for rule, words in have:
                 if rule not in wanted:
@@ -271,7 +271,7 @@ class Firewall:
         return [
             (rule, words)
             for rule, words in asked
-            if _done(tool, "--check", "FORWARD", *words).returncode in (0, _TEMPORARY)
+            if _done(tool, "--check", "FORWARD", *words).returncode in (0, _NOT_NOW)
         ]
 
     def _check_chains(self) -> list[str]:
@@ -339,5 +339,6 @@ def _output(*argv: str) -> "subprocess.CompletedProcess[str]":
         return programs.run_text(argv, _DEADLINE_S)
     except (OSError, subprocess.TimeoutExpired) as error:
         _warn(argv[0], str(error))
-        code = 127 if isinstance(error, FileNotFoundError | PermissionError) else _TEMPORARY
+        is_lasting = isinstance(error, OSError) and error.errno not in PASSING
+        code = 127 if is_lasting else _NOT_NOW
         return subprocess.CompletedProcess(argv, code, "", str(error))
