@@ -326,7 +326,7 @@ class ClusterMembership:
 
     async def stop_agent(self) -> None:
         """End the agent's session for good. Its containers, and this node's manager, continue."""
-        self._is_agent_stopped = True  # it may not have started yet
+        self._is_agent_stopped = True  # keeps `_run_agent` from starting the agent later
         if self._agent_task is not None:
             await cancel_and_wait(self._agent_task)
 

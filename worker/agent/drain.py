@@ -8,6 +8,7 @@ import asyncio
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from io import RawIOBase
 from ipaddress import IPv6Address, ip_address
 from itertools import islice
 from pathlib import Path
@@ -15,6 +16,7 @@ from pathlib import Path
 from common.protocol.dispatcher import DRAIN_S
 
 _LOOK_S = 0.025
+_SHORT_READ = 2048  # bytes; half of the smallest page
 # States in /proc/net/tcp, from the kernel's tcp_states.h. With FIN_WAIT2, TIME_WAIT and CLOSE, the
 # server has sent everything. A UDP socket without a peer has the state CLOSE.
 _CLOSE, _LISTEN = "07", "0A"
@@ -31,7 +33,9 @@ async def drain(pid: int) -> None:
 
 
 def is_idle(tcp: Iterable[str], udp: Iterable[str]) -> bool:
-    """Whether these lines of /proc/net show TCP servers without clients, and no UDP server.
+    """Whether the task has listening TCP sockets, no open connections to them, and no UDP server.
+
+    `tcp` and `udp` are lines of /proc/net.
 
     Without a TCP server nothing is known: a runtime such as gVisor has its own sockets. The kernel
     lists the servers of each IP version first, so a busy task's list is not read to its end.
@@ -56,8 +60,22 @@ def _looks_idle(directory: Path) -> bool:
 
 def _lines(directory: Path, protocol: str) -> Iterator[str]:
     for name in (protocol, f"{protocol}6"):
-        with suppress(FileNotFoundError), (directory / name).open() as file:  # IPv6 may be off
-            yield from islice(file, 1, None)
+        # tcp6 and udp6 are missing if IPv6 is disabled
+        with suppress(FileNotFoundError), (directory / name).open("rb", buffering=0) as file:
+            yield from islice(_read_lines(file), 1, None)
+
+
+def _read_lines(file: RawIOBase) -> Iterator[str]:
+    """Yield the lines of a list of sockets, without a read at its end.
+
+    That read would search the sockets of all namespaces again, which takes 3 ms. The kernel returns
+    whole lines, and fills a page unless the list ends.
+    """
+    while True:
+        data = file.read(1 << 17) or b""
+        yield from data.decode().splitlines()
+        if len(data) < _SHORT_READ:
+            return
 
 
 def _socket(line: str) -> tuple[str, str, str]:

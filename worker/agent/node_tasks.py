@@ -54,7 +54,7 @@ class NodeTasks:
         """
         self.reporter = Reporter()
         self.reports = asyncio.Event()
-        self._waiting = asyncio.Event()  # set while a status may wait for its report
+        self._waiting = asyncio.Event()  # set while a status report is delayed
         self._executor = executor
         self._database = TaskDatabase(task_db)
         self._clock = clock

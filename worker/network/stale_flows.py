@@ -162,4 +162,5 @@ class StaleFlows:
     def _check(self, search: Search) -> None:
         if search.error is not None:
             self._due[search.sandbox] = search.stale.then(self._due.get(search.sandbox, Stale()))
+            self.is_urgent |= search.stale.has_udp
             raise search.error

@@ -5,10 +5,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from common.model.task import NetworkAttachment, TaskState
+from common.protocol.endpoint_table import IngressBackend, NetworkChange
+from tests.support import build
 from worker.agent import drain
+from worker.agent.executor import EngineExecutor
+from worker.network.endpoint_table import Table
 
 pytestmark = [pytest.mark.root, pytest.mark.real_time]
 
@@ -27,6 +33,7 @@ for line in sys.stdin:
 SERVER = "server = create_server(('', 80))"
 CLIENT = "client = create_connection(('127.0.0.1', 80))"
 DUAL = "server = create_server(('', 80), family=AF_INET6, dualstack_ipv6=True)"
+MANY = "many = [create_server(('', port)) for port in range(100, 200)]"  # several pages
 RESOLVER = "resolver = udp('127.0.0.11'), create_server(('127.0.0.11', 53))"
 
 
@@ -59,6 +66,8 @@ def container() -> Iterator[Container]:
         ([SERVER, CLIENT, "one, _ = server.accept()", "client.shutdown(SHUT_WR)"], False),
         ([SERVER, CLIENT, "server.accept()[0].close()", "client.close()"], True),
         ([SERVER, "db = create_server(('127.0.0.1', 5432))", CLIENT.replace("80", "5432")], True),
+        ([MANY], True),
+        ([MANY, SERVER, CLIENT], False),
         ([SERVER, "dns = udp('')"], False),
         ([SERVER, "dns = udp('::', AF_INET6)"], False),
         ([SERVER, "dns = udp('::1', AF_INET6)"], True),
@@ -84,3 +93,30 @@ async def test_an_open_connection_does_not_keep_a_task_for_ever(container) -> No
     container.run(SERVER, CLIENT)
     await drain.drain(container.pid)
     assert not drain._looks_idle(Path(f"/proc/{container.pid}/net"))
+
+
+@pytest.mark.parametrize("reached_by", ["virtual IP", "published port", "nothing"])
+async def test_a_balanced_task_gets_its_stop_signal_after_its_last_request(
+    container, monkeypatch, reached_by
+) -> None:
+    monkeypatch.setattr(drain, "DRAIN_S", 3600)
+    overlay = NetworkAttachment(network_id="a", network_name="a", addresses=("10.0.1.3/24",))
+    overlays = (overlay,) * (reached_by == "virtual IP")
+    task = build.task(desired=TaskState.SHUTDOWN, networks_attachments=overlays)
+    table, stopped = Table(), asyncio.Event()
+    backend = IngressBackend(task_id=task.id, service_id="s", node_id="n", address="10.192.0.2")
+    table.apply(NetworkChange(puts=(backend,) * (reached_by == "published port")))
+    found = SimpleNamespace(id="c", task=task.id, pid=container.pid)
+
+    async def stop(container_id, timeout_s):
+        stopped.set()
+
+    engine = SimpleNamespace(list=lambda all: [found], find=lambda _: found, stop=stop)
+    unused = dict.fromkeys(("images", "describe", "files", "volumes", "peers", "proxy", "sockets"))
+    executor = EngineExecutor(engine, **unused, is_backend=table.is_backend)
+    container.run(SERVER, CLIENT)
+    async with asyncio.TaskGroup() as group:
+        await asyncio.wait([group.create_task(executor.stop(task))], timeout=0.1)
+        stopped_early = stopped.is_set()
+        container.run("server.accept()[0].close()")
+    assert (stopped_early, stopped.is_set()) == (reached_by == "nothing", True)

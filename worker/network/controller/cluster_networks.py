@@ -22,7 +22,8 @@ from worker.network.ipam import node_subnet
 _SAVE_AFTER_S = 2.0
 # A large table is written less often, because it is written whole. But after a crash, the kernel
 # gets the saved table until a manager sends the present one.
-_LARGE_ITEMS, _SAVE_LARGE_AFTER_S = 500, 6.0
+_SAVE_EACH_ITEM_S, _SAVE_AFTER_MAX_S = 0.01, 20.0
+_NO_CHANGE = NetworkChange()
 
 log = logging.getLogger(__name__)
 
@@ -100,6 +101,9 @@ class ClusterNetworks:
         await self._own.tidy()
 
     async def apply(self, change: NetworkChange) -> None:
+        if change == _NO_CHANGE and not self._state.damaged:
+            await self._own.tidy()
+            return
         touched = self._state.table.apply(change)
         try:
             if self._state.damaged:
@@ -114,8 +118,8 @@ class ClusterNetworks:
         await self._own.tidy()
         if self.saving is None:
             loop = asyncio.get_running_loop()
-            is_large = len(self._state.table.items()) > _LARGE_ITEMS
-            wait_s = _SAVE_LARGE_AFTER_S if is_large else _SAVE_AFTER_S
+            wait_s = len(self._state.table.items()) * _SAVE_EACH_ITEM_S
+            wait_s = min(max(wait_s, _SAVE_AFTER_S), _SAVE_AFTER_MAX_S)
             self.saving = loop.call_later(wait_s, self._save_later)
 
     async def prepare_check(self, check: PathCheck, began: float) -> PathReport:

@@ -13,8 +13,8 @@ from worker.network.stale_flows import StaleFlows
 _PAUSE_S = 0.5
 _UDP_PAUSE_S = 0.05
 # In a large cluster, tasks end all the time, and every node searches for each. So the pause grows.
-_EACH_NODE_S = 0.1
-_PAUSE_MAX_S = 10.0
+_EACH_NODE_S = 0.2
+_PAUSE_MAX_S = 20.0
 _RETRY_S = 5.0
 
 log = logging.getLogger(__name__)
@@ -74,10 +74,14 @@ class FlowSweeper:
         now, all_at = asyncio.get_running_loop().time, 0.0
         while True:
             await self._woken.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(all_at):
+                    while not self._flows.is_urgent:
+                        self._woken.clear()
+                        await self._woken.wait()
             self._woken.clear()
-            everything, succeeded = now() >= all_at, True
-            if everything or self._flows.is_urgent:
-                succeeded = await self.sweep(urgent_only=not everything)
+            everything = now() >= all_at or not self._flows.is_urgent
+            succeeded = await self.sweep(urgent_only=not everything)
             if everything:
                 all_at = now() + min(max(_PAUSE_S, self._nodes() * _EACH_NODE_S), _PAUSE_MAX_S)
             await asyncio.sleep(_UDP_PAUSE_S if succeeded else _RETRY_S)

@@ -305,5 +305,5 @@ def _translated(ports: Backends) -> Backends:
 
 
 def _inner_text(address: str) -> str:
-    """Like `inner`, but ten times as fast: each change of a service translates all its tasks."""
+    """Like `inner`, without address objects: each change of a service translates all its tasks."""
     return socket.inet_ntop(socket.AF_INET6, _INNER_PREFIX + socket.inet_aton(address))

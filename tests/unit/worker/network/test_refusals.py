@@ -227,6 +227,11 @@ async def test_an_address_is_released_only_when_no_published_port_uses_it(
     """
     one, two = (Attachment(network_id=id * 64, network_name=id) for id in ("1", "2"))
     port = HostPort(protocol="tcp", published=8080, target=80)
+
+    async def work(networks: NetworkController) -> None:
+        await (networks.reconnect("box", (two,)) if moves else networks.close_sandbox("box"))
+        await networks.forget_stale_flows()  # or it depends on chance whether this is refused
+
     number, refused = 0, True
     while refused:
         number += 1
@@ -235,8 +240,7 @@ async def test_an_address_is_released_only_when_no_published_port_uses_it(
                 await networks.create(NetworkSpec(name=item.network_name), item.network_id)
             spec = SandboxSpec(id="box", attachments=(one,), host_ports=(port,))
             await networks.open_sandbox(spec)
-            work = networks.reconnect("box", (two,)) if moves else networks.close_sandbox("box")
-            refused = await is_refused(kernel, work, number, later=later)
+            refused = await is_refused(kernel, work(networks), number, later=later)
             ports = kernel.namespace(cast(int, networks._namespace)).tables["shoal0"].maps["hp"]
             leads_to = {str(IPv4Address(cast(bytes, data)[:4])) for data in ports.values()}
             assert leads_to <= reserved_addresses(networks), f"request {number} was refused"
