@@ -36,6 +36,8 @@ class LabService:
         self._deadline_s = deadline_s
         self._machine = story.manager
         self._version = 1
+        # CPU time of this computer in the last step, in seconds: all, and that of the kernel
+        self.cost = (0.0, 0.0)
 
     def create(self, at_a_time: int = 5, **more: object) -> float:
         """Create the service. Return the seconds until all its tasks run."""
@@ -68,7 +70,7 @@ class LabService:
         wait_until(gone, "the containers are gone", self._deadline_s, POLL_S)
 
     def _timed(self, change: Callable[[], object]) -> float:
-        began = time.time()
+        began, before = time.time(), computer_time()
         change()
         tasks: list[dict[str, Any]] = []
 
@@ -76,7 +78,10 @@ class LabService:
             tasks[:] = self._running() if self._may_be_done() else []
             return len(tasks) == self._replicas
 
-        wait_until(done, f"{self._replicas} tasks run", self._deadline_s, POLL_S)
+        period_s = max(POLL_S, self._replicas / 500)  # each poll counts all tasks
+        wait_until(done, f"{self._replicas} tasks run", self._deadline_s, period_s)
+        after = computer_time()
+        self.cost = (after[0] - before[0], after[1] - before[1])
         if isinstance(self._machine, VirtualMachine):  # it has a clock of its own
             return time.time() - began
         return max(datetime.fromisoformat(task["UpdatedAt"]).timestamp() for task in tasks) - began
@@ -106,6 +111,13 @@ def cpu_time(machines: Iterable[Machine]) -> float:
         fields = Path(f"/proc/{daemon.pid}/stat").read_text().rpartition(")")[2].split()
         ticks += int(fields[11]) + int(fields[12])
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def computer_time() -> tuple[float, float]:
+    """Return the seconds of CPU time that this computer has used: all, and those of the kernel."""
+    ticks = Path("/proc/stat").read_text().split(maxsplit=8)[1:8]
+    user, nice, system, _, _, irq, softirq = (int(one) / os.sysconf("SC_CLK_TCK") for one in ticks)
+    return user + nice + system + irq + softirq, system + irq + softirq
 
 
 def memory(machine: Machine) -> float:

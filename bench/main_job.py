@@ -49,6 +49,9 @@ class Goal(msgspec.Struct, frozen=True):
 
 START = Goal("30 replicas on an overlay running", "s", 2)
 UPDATE = Goal("20 replicas updated, 5 at a time, stop-first", "s", 5)
+# Even a daemon that needed no CPU time of its own would take this long.
+START_KERNEL = Goal("… CPU time of the kernel for it, per core", "s", 0.5)
+UPDATE_KERNEL = Goal("… CPU time of the kernel for it, per core", "s", 1)
 BUSY_UPDATE = Goal("… with a port, and requests before and meanwhile", "s", 5)
 SLOWER = Goal("… compared with the same without requests", "x", 1.1)
 FAILED = Goal("… requests that failed", "", 1)
@@ -57,7 +60,20 @@ CONTAINER = Goal("one container, API call to running", "ms", 40)
 MEMORY = Goal("memory of a manager's daemons (PSS)", "MB", 80)
 NEXT_WRITE = Goal("leader's machine dies, next write", "s", 2)
 REPLACED = Goal("a machine dies, its tasks replaced", "s", 6)
-GOALS = (START, UPDATE, BUSY_UPDATE, SLOWER, FAILED, CPU, CONTAINER, MEMORY, NEXT_WRITE, REPLACED)
+GOALS = (
+    START,
+    START_KERNEL,
+    UPDATE,
+    UPDATE_KERNEL,
+    BUSY_UPDATE,
+    SLOWER,
+    FAILED,
+    CPU,
+    CONTAINER,
+    MEMORY,
+    NEXT_WRITE,
+    REPLACED,
+)
 
 Figures = dict[Goal, float]
 
@@ -128,6 +144,10 @@ def _median(runs: int, measure: Callable[[], float]) -> float:
     return statistics.median(measure() for _ in range(runs))
 
 
+def _medians(goals: tuple[Goal, Goal], runs: list[tuple[float, float]]) -> Figures:
+    return dict(zip(goals, map(statistics.median, zip(*runs, strict=True)), strict=True))
+
+
 def _measure(cluster: Cluster, runs: int) -> tuple[str, Figures]:
     """Return the version of Shoal or Docker, and the figures that this cluster allows."""
     cluster.down()
@@ -138,8 +158,8 @@ def _measure(cluster: Cluster, runs: int) -> tuple[str, Figures]:
         first.api.post("/networks/create", {"Name": NETWORK, "Driver": "overlay"})
         versions = {one["Name"]: one["Version"] for one in first.api.get("/version")["Components"]}
         figures = {
-            START: _median(runs, lambda: _start(story)),
-            UPDATE: _median(runs, lambda: _update(story)),
+            **_medians((START, START_KERNEL), [_start(story) for _ in range(runs)]),
+            **_medians((UPDATE, UPDATE_KERNEL), [_update(story) for _ in range(runs)]),
             **(_updates_with_requests(story, runs) if type(cluster) is Cluster else {}),
             CONTAINER: _median(STARTS, lambda: _start_container(first)) * 1000,
             MEMORY: statistics.mean(map(memory, cluster.machines)),
@@ -170,23 +190,25 @@ def _measure_nomad(cluster: NomadCluster, runs: int) -> tuple[str, Figures]:
         cluster.down()
 
 
-def _start(story: Scenario) -> float:
+def _start(story: Scenario) -> tuple[float, float]:
     service = LabService(story, 30)
-    seconds = service.create()
-    service.remove()
-    return seconds
+    return _end(service, service.create())
 
 
-def _update(story: Scenario, **more: object) -> float:
+def _update(story: Scenario, **more: object) -> tuple[float, float]:
     service = LabService(story, 20)
     service.create(5, **more)
-    seconds = service.update()
+    return _end(service, service.update())
+
+
+def _end(service: LabService, seconds: float) -> tuple[float, float]:
+    """Remove the service. Return the `seconds` of its last step, and the kernel's per core."""
     service.remove()
-    return seconds
+    return seconds, service.cost[1] / (os.cpu_count() or 1)
 
 
 def _updates_with_requests(story: Scenario, runs: int) -> Figures:
-    pairs = [(_update(story, EndpointSpec=PUBLISHED), *_busy_update(story)) for _ in range(runs)]
+    pairs = [(_update(story, EndpointSpec=PUBLISHED)[0], *_busy_update(story)) for _ in range(runs)]
     quiet, busy, failed, cpu = zip(*pairs, strict=True)
     median = statistics.median
     slower = median(busy) / median(quiet)
