@@ -48,7 +48,7 @@ def stock(debian: str, arch: str) -> Image:
 
 
 def rented(debian: str, arch: str) -> Image:
-    """Return a disk like a provider's: cloud-init brings Python and the CAs. Raises LabError."""
+    """Return a disk with python3 and ca-certificates, like a cloud image. Raises LabError."""
     return _with_packages(stock(debian, arch), "rented", "python3 ca-certificates")
 
 
