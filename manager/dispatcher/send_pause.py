@@ -10,9 +10,9 @@ from collections.abc import Iterable
 # Seconds to wait at least for each agent that got changes. This is twice the time to send a change
 # to one agent and to receive the confirmation.
 EACH_S = 0.0003
-# The pause is at most this many seconds times the square of the number of agents: 5 ms for 3
-# agents, and 60 ms for 10.
-_SQUARE_S = 0.0006
+# The pause is at most this many seconds times the square of the number of agents: 9 ms for 3
+# agents, and 0.1 s for 10.
+_SQUARE_S = 0.001
 LONGEST_S = 6.0
 SHARE = 0.2  # largest fraction of an agent's time for applying batches
 

@@ -15,7 +15,7 @@ def test_fast_agents_do_not_wait_longer() -> None:
 
 
 def test_a_small_cluster_hardly_waits() -> None:
-    assert pause_s(3, 60) < 0.006
+    assert pause_s(3, 60) < 0.01
 
 
 def test_a_huge_cluster_still_gets_the_time_that_sending_takes() -> None:
