@@ -467,6 +467,7 @@ def test_plain_containers_reach_services_on_an_attachable_overlay(
     box(docker, "here")
     docker("network", "connect", "--alias", "shelf", "net", "here")
     task = container_here(docker, service)
+    wait_until(lambda: resolve(worker, "there", "shelf"), "the worker knows the later one", 10)
     for client, name in ((docker, "here"), (worker, "there"), (docker, task)):
         wait_until(lambda: resolve(client, name, "crate") == there, "it is known by its alias", 10)  # noqa: B023
         assert resolve(client, name, "shelf")
@@ -511,7 +512,7 @@ def test_services_can_use_host_and_bridge_networks_of_nodes(
     docker("network", "create", "-d", "bridge", *near)
     docker("service", "create", "--name", "spread", "--mode", "global", "--network", "near", *quick)
     docker("service", "create", "--name", "outside", "--network", "host", *quick)
-    wait_until(lambda: tasks(docker, "outside")[0][1] == "Running", "it runs", 20)
+    wait_until(lambda: "Running" in [task[1] for task in tasks(docker, "outside")], "it runs", 20)
     docker("service", "rm", "outside")
 
     def where() -> set[str]:

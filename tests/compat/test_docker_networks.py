@@ -69,7 +69,7 @@ def test_containers_on_a_users_network_reach_each_other_by_name(docker: Docker) 
     docker("exec", "client", "ping", "-c1", "-W2", "www")
     back = endpoints(docker, "db")["back"]["IPAddress"]
     assert docker.run("exec", "client", "ping", "-c1", "-W1", back).returncode
-    docker("exec", "-d", web, "httpd", "-f", "-p", "80", "-h", "/etc")
+    docker("exec", web, "httpd", "-p", "80", "-h", "/etc")  # it returns when it listens
     gateway = "172.30.7.1"
     for place in ("client", web):
         assert "root" in docker("exec", place, "wget", "-qO-", f"http://{gateway}:8090/passwd")
@@ -98,7 +98,7 @@ def test_networks_and_published_ports_support_ipv6(docker: Docker) -> None:
     assert sorted((one["HostIp"], one["HostPort"]) for one in shown) == [
         ("0.0.0.0", "8091"), ("0.0.0.0", "8093"), ("::", "8091"), ("::1", "8092"),
     ]  # fmt: skip
-    docker("exec", "-d", "server", "httpd", "-f", "-p", "80", "-h", "/etc")
+    docker("exec", "server", "httpd", "-p", "80", "-h", "/etc")
     assert lookup(docker, "asker", "server") == [found["IPAddress"], "fd00:30::77"]
     for place in ("[fd00:30::77]", "[fd00:30::1]:8091"):
         assert "root" in docker("exec", "asker", "wget", "-qO-", f"http://{place}/passwd")

@@ -75,8 +75,8 @@ def test_the_only_manager_gets_another_address_while_it_runs(lab: Cluster) -> No
 
 def test_a_worker_gets_another_address_and_name_while_it_runs(lab: Cluster) -> None:
     worker = lab.machines[1]
-    change_address(worker, 20)
     worker.exec("hostname", "renamed")
+    change_address(worker, 20)
     wait_ready(lab, worker)
     assert node(lab, worker)["Description"]["Hostname"] == "renamed"
     assert worker.api.get("/info")["Name"] == "renamed"

@@ -97,12 +97,14 @@ class Node:
         return True
 
     def files(self):
-        """Return the paths in the state directory that the test damages."""
+        """Kill the daemon, and return the paths in the state directory that the test damages."""
+        self.machine.kill_daemon()
         found = []
         for path in sorted(self.state_dir.rglob("*")):
             name = str(path.relative_to(self.state_dir))
             is_ours = not (LARGE.search(name) or LOG.search(name) or path.name in FOR_PROCESSES)
-            if path.is_file() and not path.is_symlink() and is_ours and ".damaged" not in name:
+            is_read = ".damaged" not in name and not name.endswith(".new")
+            if path.is_file() and not path.is_symlink() and is_ours and is_read:
                 found.append(path)
         return found
 

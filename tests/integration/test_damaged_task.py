@@ -36,6 +36,7 @@ def test_a_task_continues_without_the_record_of_its_container(cluster):
     for name in RECORDS:
         (directory / name).write_bytes(b"")
     machine.start_daemon()
+    wait_until(lambda: machine.api.get("/swarm/unlockkey") is not None, "it leads", 30)
     # when this second task runs, the agent has received all tasks of the node
     run_service(machine, "other")
     assert states(machine, "web") == {task: "running"}

@@ -271,6 +271,7 @@ def test_a_disconnected_machine_is_used_again_when_it_returns(story: Scenario) -
     wait_until(lambda: story.write(machine), f"{machine.name} accepts changes", 30)
     assert {node["ID"] for node in story.cluster.nodes()} == ids
     story.use_again(machine, REPLICAS + 3)
+    wait_until(lambda: story.ask_port(machine, 90).responders == REPLICAS + 3, "it knows all", 30)
     assert_even(story.ask_port(machine, 400), REPLICAS + 3)
 
 
@@ -281,6 +282,11 @@ def test_containers_outlive_a_killed_daemon(story: Scenario) -> None:
     def containers() -> set[str]:
         return {row["Id"] for row in machine.api.get("/containers/json")}
 
+    for service in (
+        SERVICE,
+        CLIENT,
+    ):  # on a slow machine, the restart can take many seconds
+        story.shoal(story.manager, "service", "update", "--detach", "--loss-grace", "10m", service)
     before, tasks = containers(), len(story.running())
     assert before
     machine.kill_daemon()

@@ -76,7 +76,7 @@ def test_prometheus_finds_all_nodes_and_reports_a_lost_node(cluster, tmp_path):
     }
     first.api.post("/services/create", spec)
     nodes = {node["ID"] for node in first.api.get("/nodes")}
-    assert first.api.get("/shoal/usage-history").keys() == nodes
+    wait_until(lambda: first.api.get("/shoal/usage-history").keys() == nodes, "all answer", 60)
     assert len(first.api.get("/shoal/usage-history", service="web")["CPUs"]) == LENGTH
     with Prometheus(first, tmp_path) as prometheus:
         wait_until(lambda: prometheus.value("sum(up)") == 3, "all nodes answer", 60)

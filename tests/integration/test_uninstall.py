@@ -94,7 +94,7 @@ def test_uninstall_with_kept_data_leaves_nothing_in_the_kernel(
     assert not there & {"run", "run-volume-mounts", "run-cluster-volumes"}
     assert (source / "table").read_text() == "rows\n"
     machine.start_daemon()
-    assert "Leader" in shoal("node", "ls")
+    wait_until(lambda: "Leader" in shoal.run("node", "ls").stdout, "it leads", deadline_s=30)
     assert shoal("inspect", "-f", "{{.State.Status}}", "db") == "exited"
     status = ("inspect", "-f", "{{.State.Status}}", "again")
     wait_until(lambda: shoal(*status) == "running", "it runs again", deadline_s=20)

@@ -153,6 +153,8 @@ def test_a_volume_moves_with_its_service(cluster):
     before = numbers(old)[-1]
     wait_until(lambda: numbers(old)[-1] > before, "db writes again", 10)
 
+    # Otherwise, "ready" could still be the state from before the kill.
+    wait_until(lambda: manager.api.get("/nodes/m3")["Status"]["State"] == "down", "it is down", 30)
     new.start_daemon()
     cluster.wait_ready(3)
     said = shoal(manager, "volume", "move", "data", "m3")
