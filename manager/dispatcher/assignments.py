@@ -10,7 +10,7 @@ the part for its topics. These are the networks that the node uses, and EVERYWHE
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import cache, partial
 from itertools import islice
 
@@ -218,9 +218,9 @@ class Assignments:
         return len(self._nodes)
 
     @property
-    def unsettled(self) -> int:
-        """Return the number of tasks that are starting or stopping on nodes that are not down."""
-        return len(self._unsettled)
+    def unsettled(self) -> Collection[str]:
+        """Return the ids of the tasks that are starting or stopping on nodes that are not down."""
+        return self._unsettled
 
     def node_of(self, task_id: str) -> str:
         """Return the node id of a task, or "" if it has no node."""

@@ -4,12 +4,14 @@ While one write is in progress, the next reports are collected. Therefore, many 
 few Raft entries, and a single report is written at once. Only the newest status of each task is
 kept, which limits the memory.
 
-Each write wakes the control loops, whose passes take longer the more tasks are starting or
-stopping. So with many such tasks, reports also add up for a moment after a write.
+Each write wakes the control loops and leads to work on all nodes, however few statuses it has. So
+a write waits a moment for the other nodes that are starting or stopping tasks. The slots of an
+update then advance together, and share their writes.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgspec
 
@@ -22,10 +24,11 @@ from manager.store.store import Store, Tx
 STATUSES_MAX = 500  # maximum number of task statuses in one transaction
 # Maximum number of characters of a status message, so that agents cannot fill the Raft log.
 TEXT_MAX = 4096
-# The pause after a write is this many seconds times the square of the number of tasks that are
-# starting or stopping: 2 ms for 10 tasks, and 50 ms for 50.
+# A write waits for at most this many seconds times the square of the number of tasks that are
+# starting or stopping, because the passes of the loops grow with them: 50 ms for 50 tasks.
 _SQUARE_S = 0.00002
-PAUSE_MAX_S = 0.2
+GATHER_MIN_S, GATHER_MAX_S = 0.04, 0.2
+_UNPLANNED_ENDS = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 
 def newer(old: TaskStatus, new: TaskStatus) -> bool:
@@ -66,12 +69,12 @@ class StatusIntake:
         store: Store,
         node_of: Callable[[str], str],
         stored: Callable[[str, str, int], None],
-        unsettled: Callable[[], int] = int,
+        unsettled: Callable[[], Collection[str]] = tuple,
     ) -> None:
         """`node_of` returns the node of a task.
 
         `stored(node_id, session_id, number)` is called when all reports of the session up to
-        `number` have been written. `unsettled` counts the tasks that are starting or stopping.
+        `number` have been written. `unsettled` returns the tasks that are starting or stopping.
         """
         self._store = store
         self._node_of = node_of
@@ -81,6 +84,8 @@ class StatusIntake:
         self._nodes: dict[str, str] = {}  # task id -> node id, for the tasks in `_pending`
         self._numbers: dict[tuple[str, str], int] = {}
         self._news = asyncio.Event()
+        self._has_ended = False  # whether a pending task has ended while it may still get requests
+        self._awaited: set[str] = set()  # nodes for whose reports the next write waits
 
     def take(self, node_id: str, session_id: str, report: StatusReport) -> list[str]:
         """Add a report to the next write.
@@ -98,8 +103,10 @@ class StatusIntake:
                 if pending is None or newer(pending, status):
                     self._pending[id] = status
                     self._nodes[id] = node_id
+                    self._has_ended |= status.state in _UNPLANNED_ENDS
         at = node_id, session_id
         self._numbers[at] = max(report.number, self._numbers.get(at, 0))
+        self._awaited.discard(node_id)
         self._news.set()
         return refused
 
@@ -112,11 +119,28 @@ class StatusIntake:
             await self._news.wait()
             self._news.clear()
             while self._pending or self._numbers:
+                if self._can_wait:
+                    await self._gather()
                 await self._write_once()
-                if len(self._pending) < STATUSES_MAX:
-                    await asyncio.sleep(min(self._unsettled() ** 2 * _SQUARE_S, PAUSE_MAX_S))
+                await asyncio.sleep(0)  # lets `unsettled` follow the write
+
+    @property
+    def _can_wait(self) -> bool:
+        return 0 < len(self._pending) < STATUSES_MAX and not self._has_ended
+
+    async def _gather(self) -> None:
+        """Wait a moment for a report of each node that is starting or stopping tasks."""
+        tasks = self._unsettled()
+        self._awaited = set(map(self._node_of, tasks)) - {node_id for node_id, _ in self._numbers}
+        limit_s = min(max(len(tasks) ** 2 * _SQUARE_S, GATHER_MIN_S), GATHER_MAX_S)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                while self._can_wait and self._awaited:
+                    self._news.clear()
+                    await self._news.wait()
 
     async def _write_once(self) -> None:
+        self._has_ended = False
         statuses = _taken(self._pending)
         nodes = {id: self._nodes.pop(id) for id in statuses}
         numbers, more = dict(self._numbers), bool(self._pending)

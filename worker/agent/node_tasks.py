@@ -17,7 +17,7 @@ from common.protocol.dispatcher import Assign, task_fingerprint
 from common.protocol.endpoint_table import Digest
 from common.protocol.task_usage import TaskUsage
 from worker.agent.executor import Executor
-from worker.agent.reporter import Reporter, can_wait
+from worker.agent.reporter import Reporter, delay_s, is_unsettled
 from worker.agent.task_db import TaskDatabase
 from worker.agent.task_manager import TURN_S, TaskManager, remove_leftover
 from worker.agent.volume_fence import VolumeFence
@@ -28,7 +28,6 @@ log = logging.getLogger(__name__)
 # After a start of the daemon, wait up to this many seconds for a manager before starting tasks from
 # the database. The manager may have stopped them while this node was offline.
 OFFLINE_START_S = 5.0
-REPORT_S = 0.1  # longest delay of a report that `can_wait`
 _BOOT = "boot"  # name under which the database stores the machine's boot id
 # stands for the driver of cluster volumes; no real volume driver can have this name
 _CLUSTER = "cluster/"
@@ -54,7 +53,7 @@ class NodeTasks:
         """
         self.reporter = Reporter()
         self.reports = asyncio.Event()
-        self._waiting = asyncio.Event()  # set while a status report is delayed
+        self._delayed: asyncio.TimerHandle | None = None  # sends the statuses that wait
         self._executor = executor
         self._database = TaskDatabase(task_db)
         self._clock = clock
@@ -95,7 +94,6 @@ class NodeTasks:
         self._background = [
             group.create_task(self._start_without_manager(), name="offline start"),
             group.create_task(self._database.run(), name="task database"),
-            group.create_task(self._report_late(), name="late reports"),
         ]
 
     async def remove_all(self) -> None:
@@ -109,6 +107,7 @@ class NodeTasks:
     async def close(self) -> None:
         """Write the last changes to the database. Call this when the group has ended."""
         self._group = None
+        self._cancel_delay()
         await self._database.close()
 
     def apply(self, assign: Assign) -> None:
@@ -246,19 +245,29 @@ class NodeTasks:
             self._digest.add(new)
 
     def _report(self, task: Task, status: TaskStatus) -> None:
-        if task.id in self._task_managers:
-            waits = can_wait(task, status)
-            self.reporter.note(task.id, status, waits=waits)
-            self._database.put(task, status)
-            (self._waiting if waits else self.reports).set()
+        if task.id not in self._task_managers:
+            return
+        self._database.put(task, status)
+        self.reporter.note(task.id, status, waits=True)
+        newest_first = reversed(self._task_managers.values())
+        is_busy = any(is_unsettled(one.task, one.status) for one in newest_first)
+        seconds = delay_s(task, status, is_node_busy=is_busy)
+        loop = asyncio.get_running_loop()
+        if not seconds:
+            self._send_reports()
+        elif self._delayed is None or loop.time() + seconds < self._delayed.when():
+            self._cancel_delay()
+            self._delayed = loop.call_later(seconds, self._send_reports)
 
-    async def _report_late(self) -> None:
-        while True:
-            await self._waiting.wait()
-            await asyncio.sleep(REPORT_S)
-            self._waiting.clear()
-            self.reporter.hurry()
-            self.reports.set()
+    def _send_reports(self) -> None:
+        self._cancel_delay()
+        self.reporter.hurry()
+        self.reports.set()
+
+    def _cancel_delay(self) -> None:
+        if self._delayed is not None:
+            self._delayed.cancel()
+            self._delayed = None
 
 
 async def _after(

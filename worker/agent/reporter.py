@@ -4,25 +4,37 @@ A report has only the newest status of each task. When the manager has stored a 
 is sent. If the session ends before a report is stored, its tasks are reported again in the next
 session.
 
-Each report is a write on all managers. So the steps of a start, which nobody waits for and which
-mostly take milliseconds, cause no report of their own until `hurry` is called.
+Each report is a write on all managers. So some statuses wait a moment for others (`delay_s`).
 """
 
-from common.model.task import Task, TaskState, TaskStatus
+from common.model.task import Task, TaskStatus
 from common.protocol.dispatcher import StatusReport, TaskStatusUpdate
 
 UPDATES_MAX = 1024  # maximum number of tasks in one report
+STEP_S = 0.25  # longest delay for a step of a start, which nobody waits for
+RESULT_S = 0.04  # longest delay for a task that is done, while others of this node are not
 
 
-def can_wait(task: Task, status: TaskStatus) -> bool:
-    """Whether `status` is only a step of a start. With volumes, each step may decide their home."""
+def is_unsettled(task: Task, status: TaskStatus) -> bool:
+    """Whether this node still has to prepare, start or stop `task`."""
+    if task.desired_state.to_run:
+        return status.state < task.desired_state
+    return not status.state.has_ended
+
+
+def delay_s(task: Task, status: TaskStatus, *, is_node_busy: bool) -> float:
+    """Return how long `status` may wait for its report.
+
+    `is_node_busy`: whether any task of this node is unsettled. With volumes, each step may decide
+    their home.
+    """
     container = task.spec.container_spec
-    return (
-        task.desired_state.to_run
-        and status.state < TaskState.RUNNING
-        and not (status.state is task.desired_state or status.err)
-        and not (task.volumes or (container is not None and container.mounts))
-    )
+    has_volumes = task.volumes or (container is not None and container.mounts)
+    if has_volumes or status.err or (status.state.has_ended and task.desired_state.to_run):
+        return 0
+    if is_unsettled(task, status):
+        return STEP_S
+    return RESULT_S if is_node_busy else 0
 
 
 class Reporter:

@@ -380,7 +380,7 @@ def test_only_starts_and_released_stops_are_sent_ahead_of_the_table(
 
     stopping, third = replace(old, desired_state=S.SHUTDOWN), task(3, 1, "b", state=S.ASSIGNED)
     assert ahead(stopping, third) == {"task-1": S.RUNNING, "task-2": S.READY}
-    assert assignments.unsettled == 2
+    assert assignments.unsettled == {"task-1", "task-3"}
     flush = assignments.flush()
     assert [hold.task_id for hold in flush.holds] == ["task-1"]
     mirror.take(flush.increments["node-1"])
@@ -389,7 +389,7 @@ def test_only_starts_and_released_stops_are_sent_ahead_of_the_table(
     stopped = replace(stopping, status=TaskStatus(state=S.SHUTDOWN))
     assert ahead(stopped, replace(new, desired_state=S.RUNNING))["task-2"] is S.RUNNING
     assignments.observe(node(1, NodeState.DOWN), removed=False)
-    assert assignments.unsettled == 0
+    assert not assignments.unsettled
 
 
 def test_an_orphaned_task_is_removed_from_its_node(assignments: Assignments) -> None:

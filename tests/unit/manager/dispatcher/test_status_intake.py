@@ -10,7 +10,13 @@ from msgspec.structs import replace
 
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import StatusReport, TaskStatusUpdate
-from manager.dispatcher.status_updates import PAUSE_MAX_S, TEXT_MAX, StatusIntake, newer
+from manager.dispatcher.status_updates import (
+    GATHER_MAX_S,
+    GATHER_MIN_S,
+    TEXT_MAX,
+    StatusIntake,
+    newer,
+)
 from manager.store.store import Store
 from tests.support import build
 from tests.support.memory_proposer import LoopClock, MemoryProposer
@@ -26,7 +32,7 @@ class World:
         self.proposer = MemoryProposer(self.store)
         self.store.lead(self.proposer)
         self.stored: list[tuple[str, str, int]] = []
-        self.unsettled = 0
+        self.unsettled: list[str] = []
         self.intake = StatusIntake(
             self.store, self.node_of, lambda *a: self.stored.append(a), lambda: self.unsettled
         )
@@ -169,16 +175,31 @@ def test_task_states_only_move_forward(old: TaskState, new: TaskState, expect: b
     assert newer(TaskStatus(state=old), TaskStatus(state=new)) is expect
 
 
-@pytest.mark.parametrize(("unsettled", "waits"), [(2, False), (10_000, True)])
-async def test_reports_add_up_while_many_tasks_start(
-    world: World, unsettled: int, waits: bool
-) -> None:
-    world.unsettled = unsettled
+async def test_nodes_that_start_tasks_share_one_write(world: World) -> None:
+    world.unsettled, before = ["one", "other"], world.store.version
     world.report(1, one=S.RUNNING)
-    await asyncio.sleep(PAUSE_MAX_S / 4)
-    assert world.state("one") is S.RUNNING
-    world.report(2, two=S.RUNNING)
-    await asyncio.sleep(PAUSE_MAX_S / 4)
-    assert (world.state("two") is S.ASSIGNED) is waits
-    await asyncio.sleep(PAUSE_MAX_S)
-    assert world.state("two") is S.RUNNING
+    await asyncio.sleep(GATHER_MIN_S / 4)
+    assert (world.state("one"), world.stored) == (S.ASSIGNED, [])
+    world.report(1, "b", other=S.RUNNING)
+    await asyncio.sleep(GATHER_MIN_S / 4)
+    assert world.state("one") is world.state("other") is S.RUNNING
+    assert world.store.version == before + 1
+
+
+@pytest.mark.parametrize(
+    ("unsettled", "state", "waits_s"),
+    [
+        pytest.param(["one", "two"], S.RUNNING, 0, id="no other node is busy"),
+        pytest.param(["other"], S.RUNNING, GATHER_MIN_S, id="a node is slow"),
+        pytest.param(["other"] * 10_000, S.RUNNING, GATHER_MAX_S, id="many tasks"),
+        pytest.param(["other"] * 10_000, S.FAILED, 0, id="a failed task gets no more requests"),
+    ],
+)
+async def test_how_long_a_report_waits(world: World, unsettled, state, waits_s) -> None:
+    world.unsettled = unsettled
+    world.report(1, one=state)
+    if waits_s:
+        await asyncio.sleep(waits_s - 0.005)
+        assert world.state("one") is S.ASSIGNED
+    await asyncio.sleep(0.01)
+    assert world.state("one") is state
