@@ -1,5 +1,6 @@
 """Tries starts with a user namespace and with another runtime, and then starts for real."""
 
+import asyncio
 import os
 import shutil
 from pathlib import Path
@@ -8,8 +9,10 @@ import pytest
 
 from common.errors import Invalid
 from common.model.container import ContainerCreate, HostConfig
+from lab.api import wait_until
 from tests.integration.test_engine_secrets import node, printed  # noqa: F401
 from tests.support.fake_node import EngineNode
+from worker.engine import trial_start
 
 pytestmark = pytest.mark.root
 
@@ -33,3 +36,12 @@ async def test_a_trial_runs_nothing_and_changes_nothing(node: EngineNode, tmp_pa
         wrong = ContainerCreate(image="busybox", cmd=("/srv/seed",), host_config=host)
         with pytest.raises(Invalid, match="permission denied"):
             await node.engine.try_start(await node.engine.create(wrong, owner="task"))
+
+
+async def test_a_trial_that_fails_itself_refuses_nothing(node: EngineNode, caplog) -> None:  # noqa: F811
+    shim = node.engine._shared.shim
+    await trial_start.try_process(shim, {"process": "not an object"}, [])
+    assert "cannot try the start of a container" in caplog.text
+    pid = node.engine.shim_pid
+    children = Path(f"/proc/{pid}/task/{pid}/children")
+    await asyncio.to_thread(wait_until, lambda: not children.read_text(), "it is reaped", 30)

@@ -131,7 +131,7 @@ class Lifecycle:
         remapped = bool(self._bundles.userns(container))
         unknown = trial_start.unknown_targets(container, volumes - shared, remapped=remapped)
         async with self._shared.volumes.held(sorted(shared), f"trial of {container.id}"):
-            await trial_start.try_process(configuration, unknown)
+            await trial_start.try_process(self._shared.shim, configuration, unknown)
 
     def check_undamaged(self, container: Container) -> None:
         """Raise Conflict if the container is corrupt."""

@@ -6,29 +6,21 @@ What cannot be found out is no reason to refuse: the real start decides then.
 import asyncio
 import errno
 import logging
-import subprocess
-import sys
-from pathlib import Path
+import socket
 from typing import Any
 
 import msgspec
 
 from common import programs
-from common.asyncio_tasks import run_in_own_thread
-from common.errors import Invalid, describe
+from common.errors import Invalid, Unavailable, describe
 from worker.engine.config import devices
 from worker.engine.config.etc_files import FILES
 from worker.engine.model.container import Container
 from worker.network.model import HostPort
 from worker.runtime.cgroups import Hierarchy
+from worker.runtime.init.exec import TRIAL_S, VERDICT, failure
+from worker.runtime.shim_client import ShimClient, ShimError
 
-LIMIT_S = 20.0
-_ROOT = str(Path(__file__).resolve().parents[2])
-# Without site-packages, Python starts in a fifth of the time.
-_PROGRAM = (
-    "import sys; sys.path.append(sys.argv[1]); from worker.runtime.init import trial; "
-    "sys.exit(trial.main())"
-)
 _log = logging.getLogger(__name__)
 
 
@@ -75,20 +67,30 @@ def try_limits(hierarchy: Hierarchy, parent: str, resources: dict[str, Any]) -> 
             raise Invalid(error.strerror or str(error)) from error
 
 
-async def try_process(configuration: dict[str, Any], unknown: list[str]) -> None:
+async def try_process(shim: ShimClient, configuration: dict[str, Any], unknown: list[str]) -> None:
     """Raise Invalid if the process would not get as far as its program (`init/trial.py`)."""
-    command = [sys.executable, "-I", "-S", "-X", "utf8", "-c", _PROGRAM, _ROOT]
-    question = msgspec.json.encode((configuration, unknown))
-
     try:
-        # A process that waits for a file server does not end even if it is killed.
-        async with asyncio.timeout(LIMIT_S + 1):
-            done = await run_in_own_thread(lambda: programs.run(command, LIMIT_S, question))
-    except (OSError, subprocess.SubprocessError) as error:
+        # A process that waits for a file server may not end even if it is killed.
+        async with asyncio.timeout(TRIAL_S + 1):
+            report = failure(await _ask(shim, msgspec.json.encode((configuration, unknown))))
+    except (OSError, ShimError, Unavailable) as error:
         _log.warning("cannot try the start of a container: %s", describe(error))
         return
-    if done.returncode:
-        said = done.stderr.decode(errors="replace")[-300:] or f"exit code {done.returncode}"
+    if report is None or report.code != VERDICT:
+        said = report.message if report else "the trial was killed"
         _log.warning("cannot try the start of a container: %s", said)
-    elif done.stdout:
-        raise Invalid(done.stdout.decode(errors="replace")[:4000])
+    elif report.message:
+        raise Invalid(report.message)
+
+
+async def _ask(shim: ShimClient, question: bytes) -> bytes:
+    """Return the trial's report, when its process has ended."""
+    ours, theirs = socket.socketpair()
+    with ours:
+        with theirs, programs.memory_file(question) as file:
+            await shim.request("try", (file.fileno(), theirs.fileno()))
+        ours.setblocking(False)
+        report = b""
+        while data := await asyncio.get_running_loop().sock_recv(ours, 4096):
+            report += data
+        return report

@@ -5,9 +5,12 @@ little memory and can fork.
 """
 
 import heapq
+import os
 import select
 import time
 from collections.abc import Callable
+
+from worker.runtime import syscalls as sc
 
 READ = select.EPOLLIN
 WRITE = select.EPOLLOUT
@@ -40,6 +43,16 @@ class Reactor:
         """Stop watching a descriptor. Call this before the descriptor is closed."""
         if self._handlers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
+
+    def reap(self, pidfd: int) -> None:
+        """Reap a child when it has ended, and close its `pidfd`."""
+
+        def ended(_: int) -> None:
+            self.forget(pidfd)
+            sc.reap(pidfd)
+            os.close(pidfd)
+
+        self.watch(pidfd, READ, ended)
 
     def later(self, seconds: float, action: Callable[[], None]) -> None:
         self._count += 1

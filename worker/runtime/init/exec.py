@@ -6,6 +6,9 @@ import os
 import stat
 from typing import NamedTuple, NoReturn
 
+TRIAL_S = 20  # a trial of a start (`trial.py`) is killed after this many seconds
+VERDICT = 0  # code of a trial's report about the container; with others, the trial has failed
+
 
 class Failure(NamedTuple):
     """The reason why a process did not start.

@@ -121,7 +121,7 @@ class Launcher:
         self._spares.close()
 
     def run_in_child(self, body: Callable[[], None], report: int) -> tuple[int, int]:
-        """Fork a child that calls `body`, which must execute a program.
+        """Fork a child that calls `body`, and ends unless that executes a program.
 
         Return the child's pid and pidfd. The child reports errors through the pipe `report`.
         """

@@ -30,7 +30,7 @@ from worker.runtime.init.clone_vm import clone_sharing_memory
 from worker.runtime.init.container_init import Child, ChildFds, StartContext
 from worker.runtime.ipc import LARGEST
 from worker.runtime.plan import BASE_DIRECTORIES, BaseMounts
-from worker.runtime.reactor import READ, Reactor
+from worker.runtime.reactor import Reactor
 
 _PLACE = "/root"
 
@@ -181,24 +181,15 @@ class Prefork:
             return
         if pid == 0:
             _wait(self._children, self._last, self._end, shim)
-        # Write to the memory pages that a start writes to, so that the kernel copies them now. The
-        # child does the same in `_wait`.
-        pack(self._last)
         self._spare = PreforkedChild(self._last.base, pidfd, ours)
 
 
 def _end(pidfd: int, reactor: Reactor) -> None:
     """Kill a child, and reap it when it has ended."""
-
-    def reap(_: int) -> None:
-        reactor.forget(pidfd)
-        sc.reap(pidfd)
-        os.close(pidfd)
-
     # `Supervisor.reap_strays` may have reaped the child already.
     with contextlib.suppress(ProcessLookupError):
         signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-    reactor.watch(pidfd, READ, reap)
+    reactor.reap(pidfd)
 
 
 def _fits(base: BaseMounts) -> bool:
@@ -230,9 +221,6 @@ def _wait(children: Child, model: StartContext, channel: int, shim: int) -> NoRe
         pid = os.readlink("/proc/self").encode()
         try:
             mounted = container_init.mount_base(model.base, _alone())
-            # Write to the memory pages that a start writes to, so that the kernel copies them now,
-            # and not during the start.
-            unpack(*pack(model))
         except OSError:
             # The next start may come much later, and must not fail with this old error.
             connection.send(b"-" + pid)

@@ -1,22 +1,20 @@
 """Finds out why the start of a container would fail, without running its program.
 
-This runs in a process of its own, and takes the steps of a start in private namespaces. The
-container's changes go to a tmpfs, and nothing is created in volumes and binds. Standard input has a
-`Question` as JSON. The reason is written to standard output. If the trial itself fails, the process
-ends with an error, which says nothing about the container.
+This runs in a child of the shim, and takes the steps of a start in private namespaces. The
+container's changes go to a tmpfs, and nothing is created in volumes and binds.
 """
 
 import contextlib
 import json
 import os
 import resource
-import sys
+import signal
 from typing import Any, NamedTuple
 
 from worker.runtime import oci_plan, secure_join
 from worker.runtime import syscalls as sc
 from worker.runtime.init import executable_format, mounts, process_setup, tmpfs_modes
-from worker.runtime.init.exec import NotExecutable, find_executable
+from worker.runtime.init.exec import TRIAL_S, VERDICT, NotExecutable, find_executable, tell
 from worker.runtime.plan import Plan, Process
 
 _KERNELS = ("/proc", "/sys", "/dev")
@@ -34,19 +32,25 @@ class _Undecided(Exception):
     """The next step depends on files that only the real start has."""
 
 
-def main() -> int:
-    """Answer the question on standard input, and return the exit code."""
-    question = Question(*json.load(sys.stdin))
+def answer(asked: int, report: int) -> None:
+    """Answer the `Question` that the file `asked` has as JSON. Runs in a new child.
+
+    `report` gets the code `VERDICT`, with the reason if the start would fail.
+    """
+    sc.close_all_but(asked, report)
+    signal.alarm(TRIAL_S)
+    with open(asked, "rb") as file:
+        question = Question(*json.load(file))
     plan = oci_plan.plan(question.configuration)
     handlers = executable_format.handlers()
     root = _private_root(plan)
-    sys.meta_path.clear()  # from here on, modules could be loaded from the image
+    reason = ""
     try:
         with contextlib.suppress(_Undecided):
             _try(plan, root, (*_KERNELS, *question.unknown), handlers)
     except (OSError, ValueError, NotExecutable) as error:
-        os.write(1, (getattr(error, "strerror", "") or str(error)).encode(errors="replace"))
-    return 0
+        reason = getattr(error, "strerror", "") or str(error)
+    tell(report, VERDICT, reason)
 
 
 def _private_root(plan: Plan) -> int:

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from typing import Any
 
 from worker.runtime import cgroups, ipc, logfile, oci_plan, state_file
-from worker.runtime.init import container_init, launcher
+from worker.runtime.init import container_init, launcher, trial
 from worker.runtime.plan import Plan, powerless
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import renewal, restore
@@ -78,8 +78,7 @@ class Shim:
         self._waiting_viewers: dict[str, relay.Relay] = {}
         # Containers with new output that was not reported to the daemon yet.
         self._grown: set[str] = set()
-        # Directory of the last started container, until the shim process prepares for the next one.
-        self._started = ""
+        self._has_started = False  # True from a start until a child is forked for the next one
         # Number and session of the last request for a renewal; None if none is in progress.
         self._renewal_asked: tuple[int, int] | None = None
 
@@ -136,19 +135,11 @@ class Shim:
         for identity in self._grown:
             self._link.send({"event": "log", "container": identity})
         self._grown.clear()
-        if self._started and not self._supervisor.is_starting:
-            directory, self._started = self._started, ""
-            self._reactor.later(_ANSWERED_S, lambda: self._get_ready(directory))
+        if self._has_started and not self._supervisor.is_starting:
+            self._has_started = False
+            self._reactor.later(_ANSWERED_S, lambda: self._launcher.replenish(self._reactor))
         if self._link.left and self._supervisor.idle:
             self._reactor.running = False
-
-    def _get_ready(self, directory: str) -> None:
-        """Do some work of the next start in advance. `directory` is that of the last container."""
-        self._launcher.replenish(self._reactor)
-        with contextlib.suppress(OSError, ValueError):
-            # Write to the memory pages that a start writes to, so that the kernel copies them now,
-            # and not during the start.
-            restore.read_plan(directory)
 
     def _check_lonely(self) -> None:
         if self._link.connected:
@@ -227,7 +218,7 @@ class Shim:
         container = Container(identity, directory, stdio)
         restore.set_from_plan(container, steps)
         self._containers[identity] = container
-        self._started = directory
+        self._has_started = True
         try:
             self._start(container, steps, request["n"], fds[0] if fds else -1)
         except Exception:
@@ -329,6 +320,13 @@ class Shim:
         if fds:
             os.set_inheritable(fds[0], False)
             container.relay.connect_terminal(fds[0])
+
+    def op_try(self, request: dict[str, Any], fds: list[int]) -> dict[str, Any]:
+        """Begin the trial of a start. Descriptors: the arguments of `trial.answer`."""
+        question, report = fds
+        _, pidfd = self._launcher.run_in_child(lambda: trial.answer(question, report), report)
+        self._reactor.reap(pidfd)
+        return {}
 
     def op_exec(self, request: dict[str, Any], fds: list[int]) -> None:
         """Start another process in a container.
