@@ -5,6 +5,7 @@ The leader tells a node to stop a task only when no node sends it new requests a
 """
 
 import asyncio
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -53,23 +54,36 @@ def is_idle(tcp: Iterable[str], udp: Iterable[str]) -> bool:
 
 def _looks_idle(directory: Path) -> bool:
     try:
-        return is_idle(_lines(directory, "tcp"), _lines(directory, "udp"))
+        counts = _counts(directory)
+        # Each list of TCP sockets searches those of all namespaces, which takes 3 ms. Mostly, a
+        # task uses one IP version, and the only IPv4 socket is the resolver's. If it is a server's
+        # instead, it has no connection.
+        tcp = [name for name, few in (("tcp", 1), ("tcp6", 0)) if counts.get(name, 0) > few]
+        udp = [name for name in ("udp", "udp6") if name in counts]
+        return is_idle(_lines(directory, tcp), _lines(directory, udp))
     except OSError:
         return False
 
 
-def _lines(directory: Path, protocol: str) -> Iterator[str]:
-    for name in (protocol, f"{protocol}6"):
-        # tcp6 and udp6 are missing if IPv6 is disabled
-        with suppress(FileNotFoundError), (directory / name).open("rb", buffering=0) as file:
+def _counts(directory: Path) -> dict[str, int]:
+    """Return the number of sockets in each list, from lines such as "TCP6: inuse 2"."""
+    text = (directory / "sockstat").read_text()
+    with suppress(FileNotFoundError):  # IPv6 is disabled
+        text += (directory / "sockstat6").read_text()
+    return {name.lower(): int(count) for name, count in re.findall(r"(\w+): inuse (\d+)", text)}
+
+
+def _lines(directory: Path, names: Iterable[str]) -> Iterator[str]:
+    for name in names:
+        with (directory / name).open("rb", buffering=0) as file:
             yield from islice(_read_lines(file), 1, None)
 
 
 def _read_lines(file: RawIOBase) -> Iterator[str]:
     """Yield the lines of a list of sockets, without a read at its end.
 
-    That read would search the sockets of all namespaces again, which takes 3 ms. The kernel returns
-    whole lines, and fills a page unless the list ends.
+    That read would search the sockets of all namespaces again. The kernel returns whole lines, and
+    fills a page unless the list ends.
     """
     while True:
         data = file.read(1 << 17) or b""

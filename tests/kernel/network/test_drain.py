@@ -33,6 +33,7 @@ for line in sys.stdin:
 SERVER = "server = create_server(('', 80))"
 CLIENT = "client = create_connection(('127.0.0.1', 80))"
 DUAL = "server = create_server(('', 80), family=AF_INET6, dualstack_ipv6=True)"
+OTHER6 = "other = create_server(('', 81), family=AF_INET6)"
 MANY = "many = [create_server(('', port)) for port in range(100, 200)]"  # several pages
 RESOLVER = "resolver = udp('127.0.0.11'), create_server(('127.0.0.11', 53))"
 
@@ -77,6 +78,12 @@ def container() -> Iterator[Container]:
 def test_a_task_is_idle_if_its_servers_have_no_clients(container, lines, is_idle) -> None:
     container.run(RESOLVER, *lines)
     assert drain._looks_idle(Path(f"/proc/{container.pid}/net")) is is_idle
+
+
+@pytest.mark.parametrize("lines", [[SERVER, CLIENT], [DUAL, CLIENT], [SERVER, CLIENT, OTHER6]])
+def test_a_task_without_resolver_is_not_idle_with_a_client(container, lines) -> None:
+    container.run(*lines)
+    assert not drain._looks_idle(Path(f"/proc/{container.pid}/net"))
 
 
 async def test_the_drain_ends_with_the_last_request(container, monkeypatch) -> None:
