@@ -128,19 +128,23 @@ def write_sysctl(name: str, value: str) -> None:
 
     `name` is written with dots, like "net.ipv4.ip_forward", or with slashes.
     """
-    _sysctl(name).write_text(value)
+    descriptor = os.open(_sysctl(name), os.O_WRONLY | os.O_CLOEXEC)
+    try:
+        os.write(descriptor, value.encode())
+    finally:
+        os.close(descriptor)
 
 
 def read_sysctl(name: str) -> str:
     """Return the value of the sysctl `name`; "" if it cannot be read."""
     try:
-        return _sysctl(name).read_text().strip()
+        return Path(_sysctl(name)).read_text().strip()
     except OSError:
         return ""
 
 
-def _sysctl(name: str) -> Path:
-    return Path("/proc/sys") / (name if "/" in name else name.replace(".", "/"))
+def _sysctl(name: str) -> str:
+    return "/proc/sys/" + (name if "/" in name else name.replace(".", "/"))
 
 
 def try_sysctl(name: str, value: str) -> None:

@@ -8,7 +8,8 @@ milliseconds, so call `send` only on the thread of `NamespaceHelper`.
 import errno
 import os
 import socket
-from collections.abc import Collection, Iterable, Sequence
+import struct
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from worker.network.netlink.codec import (
     NLM_F_ACK,
@@ -44,7 +45,7 @@ _SO_RCVBUFFORCE = 33
 # receive buffer even if all fail.
 _CHUNK = 128
 _RECEIVE = 1 << 17
-_DEADLINE_S = 10.0  # if the kernel gives no answer for this long, methods raise TimeoutError
+_DEADLINE_S = 10  # if the kernel gives no answer for this long, methods raise TimeoutError
 _DUMPS = 10  # how often a list is requested if it changes while the kernel sends it
 _SEQUENCE_MAX = 1 << 31  # sequence numbers begin again at 1 after this one
 
@@ -62,7 +63,8 @@ class Channel:
     def __init__(self, sock: socket.socket) -> None:
         sock.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)
         sock.setsockopt(_SOL_NETLINK, _NETLINK_EXT_ACK, 1)
-        sock.settimeout(_DEADLINE_S)
+        # With `settimeout`, Python would poll before each call, and release the GIL twice as often.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", _DEADLINE_S, 0))
         _enlarge(sock, _SO_RCVBUFFORCE, socket.SO_RCVBUF, 1 << 20)
         self._socket = sock
         self._sequence = 0
@@ -128,7 +130,7 @@ class Channel:
         self._socket.send(encode(message._replace(flags=flags), self._sequence))
         found: list[Message] = []
         while True:
-            for answer in decode(self._socket.recv(_RECEIVE)):
+            for answer in self._receive():
                 if answer.sequence != self._sequence:
                     continue
                 found.append(answer)
@@ -148,7 +150,7 @@ class Channel:
             encode(message._replace(flags=message.flags | NLM_F_REQUEST), self._sequence)
         )
         while True:
-            for answer in decode(self._socket.recv(_RECEIVE)):
+            for answer in self._receive():
                 if answer.sequence != self._sequence:
                     continue
                 if answer.kind == NLMSG_ERROR:
@@ -172,6 +174,12 @@ class Channel:
         ends = {first, self._sequence - 1} if transaction else {self._sequence}
         return self._collect(first, ends)
 
+    def _receive(self) -> Iterator[Message]:
+        try:
+            return decode(self._socket.recv(_RECEIVE))
+        except BlockingIOError:
+            raise TimeoutError(errno.ETIMEDOUT, "the kernel does not answer") from None
+
     def _next_sequence(self) -> int:
         """Go on to the next sequence number, and return it.
 
@@ -188,7 +196,7 @@ class Channel:
         failures: list[Failure] = []
         done = False
         while not done:
-            for answer in decode(self._socket.recv(_RECEIVE)):
+            for answer in self._receive():
                 if answer.kind != NLMSG_ERROR or answer.sequence < first:
                     continue
                 result = failure(answer)

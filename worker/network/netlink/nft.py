@@ -9,7 +9,7 @@ import errno
 import struct
 import zlib
 from collections.abc import Iterable, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from ipaddress import IPv4Network, IPv6Network
 from socket import IPPROTO_TCP, IPPROTO_UDP
 from typing import NamedTuple
@@ -57,6 +57,8 @@ _REGISTER = 8  # the kernel's number for the first of sixteen 4-byte registers o
 _ELEMENTS_A_MESSAGE = 400
 _ASKED_SINGLY = 2  # for more keys, it is faster to list a short set than to ask for each key
 _SHORT_LIST = 64  # the first part of a list has a page or more, and room for more keys than this
+# Each new sandbox needs mostly the same parts. `typed` tells the families of tables apart.
+_reused = lru_cache(maxsize=64, typed=True)
 
 
 class Ip6(str):
@@ -103,6 +105,7 @@ def transaction(channel: Channel, messages: Sequence[Message]) -> None:
     channel.transact(begin, messages, end)
 
 
+@_reused
 def add_table(table: str) -> Message:
     """Return the netlink message for `add table ip TABLE`."""
     return _message(_NEWTABLE, NLM_F_CREATE, {1: text(table)}, family(table))
@@ -132,6 +135,7 @@ def add_chain(table: str, chain: str) -> Message:
     return _message(_NEWCHAIN, NLM_F_CREATE, {1: text(table), 3: text(chain)}, family(table))
 
 
+@_reused
 def add_base_chain(
     table: str, chain: str, kind: str, hook: int, priority: int, device: str = ""
 ) -> Message:
@@ -423,6 +427,7 @@ def _expression(name: str, values: dict[int, Value]) -> bytes:
     return attribute(1, {1: text(name), 2: values})
 
 
+@_reused
 def _payload(base: int, offset: int, length: int, register: int) -> bytes:
     return _expression(
         "payload",
@@ -526,6 +531,7 @@ def vni(register: int) -> bytes:
     return _payload(2, 12, 4, register) + mask(register, b"\xff\xff\xff\0")
 
 
+@_reused
 def set_port(register: int, *, tcp: bool, source: bool = False) -> bytes:
     """Return the expression that changes a port and the checksum: `tcp|udp dport|sport set`."""
     return _expression(
@@ -541,6 +547,7 @@ def set_port(register: int, *, tcp: bool, source: bool = False) -> bytes:
     )
 
 
+@_reused
 def meta(key: int, register: int) -> bytes:
     return _expression("meta", {1: be32(_REGISTER + register), 2: be32(key)})
 
@@ -596,10 +603,12 @@ def set_priority(register: int) -> bytes:
     return _expression("meta", {2: be32(PRIORITY), 3: be32(_REGISTER + register)})
 
 
+@_reused
 def compare(register: int, value: bytes, unequal: bool = False) -> bytes:
     return _expression("cmp", {1: be32(_REGISTER + register), 2: be32(int(unequal)), 3: {1: value}})
 
 
+@_reused
 def mask(register: int, bits: bytes) -> bytes:
     """Return the expression `& BITS`, which changes the register."""
     place = be32(_REGISTER + register)
@@ -615,6 +624,7 @@ def to_network_order(register: int) -> bytes:
     return _expression("byteorder", {1: place, 2: place, 3: be32(1), 4: be32(4), 5: be32(4)})
 
 
+@_reused
 def load(register: int, value: bytes) -> bytes:
     """Return the expression that loads the constant `value` into a register."""
     return _expression("immediate", {1: be32(_REGISTER + register), 2: {1: value}})
@@ -688,6 +698,7 @@ def dnat(address: int, port_register: int | None = None, *, ipv6: bool = False) 
     return _expression("nat", values)
 
 
+@_reused
 def snat(address: int, *, ipv6: bool = False) -> bytes:
     """Return the expression `snat to`, with the address in this register."""
     version = _IPV6 if ipv6 else _IPV4
@@ -768,6 +779,7 @@ CT_STATE, CT_DIRECTION, CT_STATUS, CT_MARK = 0, 1, 2, 3
 _CT_ZONE, _ORIGINAL = 17, b"\0"
 
 
+@_reused
 def ct(key: int, register: int) -> bytes:
     return _expression("ct", {1: be32(_REGISTER + register), 2: be32(key)})
 

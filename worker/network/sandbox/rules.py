@@ -7,7 +7,6 @@ import socket
 import struct
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from worker.network.ipam import Range
@@ -132,7 +131,7 @@ def _redirect(protocol: int, port: int, *, answer: bool) -> Message:
         TABLE,
         "answer" if answer else "ask",
         nft.ip_source(0) if answer else nft.ip_destination(0),
-        nft.compare(0, IPv4Address(RESOLVER).packed),
+        nft.compare(0, nft_maps.address_key(RESOLVER)),
         nft.protocol(0) + nft.compare(0, bytes([protocol])),
         nft.source_port(0) if answer else nft.port(0),
         nft.compare(0, struct.pack("!H", old)),
