@@ -143,16 +143,12 @@ class RoleManager:
                         await news.wait()
 
     async def _watch_nodes(self, news: asyncio.Event) -> None:
-        with self._store.watch() as watcher:
+        with self._store.watch(kinds=frozenset({Node})) as watcher:
             while True:
-                try:
-                    events = await watcher.next()
-                except WatchLagged:
-                    # Some events were lost. This does no harm, because each round checks all nodes.
-                    news.set()
-                    continue
-                if any(isinstance(event.object, Node) for event in events):
-                    news.set()
+                # Lost events do no harm, because each round checks all nodes.
+                with contextlib.suppress(WatchLagged):
+                    await watcher.next()
+                news.set()
 
     async def _watch_members(self, news: asyncio.Event) -> None:
         status = self._raft.status

@@ -133,6 +133,11 @@ class RaftNode:
         return status_of(self._raft, self._snapshots.applied)
 
     @property
+    def is_leader(self) -> bool:
+        """Like `status.is_leader`, but fast enough for each message."""
+        return self._raft.role is Role.LEADER
+
+    @property
     def silence_s(self) -> float | None:
         """Return the seconds since this member last led, or last received a leader's message.
 

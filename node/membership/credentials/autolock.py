@@ -52,16 +52,11 @@ class LockFollower:
 
         The keyring records the progress, so these steps continue after an error or a crash.
         """
-        with manager.store.watch() as watcher:
+        with manager.store.watch(kinds=frozenset({Cluster})) as watcher:
             while True:
                 await self._apply_with_retries(manager, keyring, renew)
-                found = False
-                while not found:
-                    try:
-                        events = await watcher.next()
-                    except WatchLagged:
-                        break
-                    found = any(isinstance(event.object, Cluster) for event in events)
+                with contextlib.suppress(WatchLagged):
+                    await watcher.next()
 
     async def _apply_with_retries(
         self, manager: Manager, keyring: Keyring, renew: Callable[[], Awaitable[None]]
