@@ -16,6 +16,7 @@ _PLACES = (
     "images/steps/*",
     "network/*/*",
     "swarm/*",
+    "usage-history",
     "volumes/*/*",
 )
 _SHOWN_MAX = 10

@@ -118,6 +118,7 @@ class UsageHistory:
         self._measure = measure
         self._clock = clock
         self._path = path
+        self._is_unread = False  # True: the file could not be read, so it is not overwritten
         # CPU time in nanoseconds up to the last measurement, by container id; "" is the whole
         # machine
         self._before: dict[str, int] = {}
@@ -167,19 +168,20 @@ class UsageHistory:
 
     def _load(self) -> None:
         try:
-            data = self._path.read_bytes()
             try:
-                self.hour.unpack(data)
+                if data := self._path.read_bytes():  # a power failure can leave an empty file
+                    self.hour.unpack(data)
             except (ValueError, msgspec.MsgspecError) as error:
-                if not data:  # an empty file can remain after a power failure
-                    raise OSError("it is empty") from error
                 stored.put_aside(self._path, error, "The charts of the last hour start again.")
         except FileNotFoundError:
             pass
         except OSError as error:
             log.warning("the usage of the last hour, in %s, cannot be read: %s", self._path, error)
+            self._is_unread = True
 
     def _save(self, data: bytes) -> None:
+        if self._is_unread:
+            return
         try:
             files.replace(self._path, data, sync=False, mode=0o600)
         except OSError as error:

@@ -1,5 +1,6 @@
 """Tests the resource use of the last hour that a node stores, and the total of the cluster."""
 
+import asyncio
 import contextlib
 import math
 
@@ -8,7 +9,9 @@ import pytest
 
 from common.protocol.usage_history import LENGTH, UsageSeries
 from manager.history.usage import total
-from worker.agent.usage_history import SERVICES_MAX, Hour
+from node.host import damaged_files
+from tests.support.memory_proposer import LoopClock
+from worker.agent.usage_history import SERVICES_MAX, Hour, UsageHistory
 
 
 def test_the_newest_value_of_a_usage_series_is_last():
@@ -80,3 +83,18 @@ def test_the_usage_of_a_service_is_the_sum_over_its_nodes():
     assert len(added.memory) == LENGTH
     assert total([]).cpus == (None,) * LENGTH
     assert not any(isinstance(value, float) and math.isnan(value) for value in added.cpus)
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+async def test_a_history_that_cannot_be_used_is_not_overwritten(tmp_path, is_readable):
+    path = tmp_path / "usage-history"
+    path.write_bytes(b"damaged") if is_readable else path.symlink_to(path.name)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(1):
+            await UsageHistory(None, LoopClock(), path).run()
+    if is_readable:
+        [aside] = set(tmp_path.iterdir()) - {path}
+        assert aside.read_bytes() == b"damaged"
+        assert str(aside) in damaged_files.warnings(tmp_path)[0]
+    else:
+        assert path.is_symlink()
