@@ -19,6 +19,7 @@ from lab.vm_machine import VirtualMachine
 
 NETWORK = "bench"
 POLL_S = 0.25
+_SAMPLES = 10  # readings of the CPU time for each poll
 PUBLISHED = {"Ports": [{"Protocol": "tcp", "PublishedPort": PORT, "TargetPort": 80}]}
 # Prints how much memory the daemons of Shoal or Docker use. Other programs of the machine are not
 # included.
@@ -36,7 +37,7 @@ class LabService:
         self._deadline_s = deadline_s
         self._machine = story.manager
         self._version = 1
-        # CPU time of this computer in the last step, in seconds: all, and that of the kernel
+        # (total, kernel) CPU seconds of the host during the last create or update
         self.cost = (0.0, 0.0)
 
     def create(self, at_a_time: int = 5, **more: object) -> float:
@@ -70,21 +71,29 @@ class LabService:
         wait_until(gone, "the containers are gone", self._deadline_s, POLL_S)
 
     def _timed(self, change: Callable[[], object]) -> float:
-        began, before = time.time(), computer_time()
+        began = time.time()
+        samples = [(began, host_cpu_time())]
         change()
         tasks: list[dict[str, Any]] = []
+        # Poll large services less often: each poll makes the leader count all tasks.
+        period_s, polled = max(POLL_S, self._replicas / 500), began
 
         def done() -> bool:
+            nonlocal polled
+            samples.append((time.time(), host_cpu_time()))
+            if time.time() < polled + period_s:
+                return False
+            polled = time.time()
             tasks[:] = self._running() if self._may_be_done() else []
             return len(tasks) == self._replicas
 
-        period_s = max(POLL_S, self._replicas / 500)  # each poll counts all tasks
-        wait_until(done, f"{self._replicas} tasks run", self._deadline_s, period_s)
-        after = computer_time()
-        self.cost = (after[0] - before[0], after[1] - before[1])
+        wait_until(done, f"{self._replicas} tasks run", self._deadline_s, period_s / _SAMPLES)
+        ended = max(datetime.fromisoformat(task["UpdatedAt"]).timestamp() for task in tasks)
         if isinstance(self._machine, VirtualMachine):  # it has a clock of its own
-            return time.time() - began
-        return max(datetime.fromisoformat(task["UpdatedAt"]).timestamp() for task in tasks) - began
+            ended = time.time()
+        before, after = samples[0][1], [used for at, used in samples if at <= ended][-1]
+        self.cost = (after[0] - before[0], after[1] - before[1])
+        return ended - began
 
     def _may_be_done(self) -> bool:
         """Whether it is worth listing the tasks, which costs much more."""
@@ -102,19 +111,19 @@ class LabService:
         ]
 
 
-def cpu_time(machines: Iterable[Machine]) -> float:
-    """Return the seconds of user and system CPU time that the machines' daemons have used."""
+def cpu_time(machines: Iterable[Machine], *, system: bool = True) -> float:
+    """Return the seconds of user and `system` CPU time that the machines' daemons have used."""
     ticks = 0
     for machine in machines:
         daemon = machine.daemon
         assert daemon is not None, f"the daemon of {machine.name} has ended"
         fields = Path(f"/proc/{daemon.pid}/stat").read_text().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
+        ticks += int(fields[11]) + (int(fields[12]) if system else 0)
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def computer_time() -> tuple[float, float]:
-    """Return the seconds of CPU time that this computer has used: all, and those of the kernel."""
+def host_cpu_time() -> tuple[float, float]:
+    """Return the (total, kernel) CPU seconds that the host has used."""
     ticks = Path("/proc/stat").read_text().split(maxsplit=8)[1:8]
     user, nice, system, _, _, irq, softirq = (int(one) / os.sysconf("SC_CLK_TCK") for one in ticks)
     return user + nice + system + irq + softirq, system + irq + softirq

@@ -32,6 +32,7 @@ from lab.vms import VirtualCluster, be_patient
 RUNS = 3  # repetitions of the first measurements; the median is shown
 REQUESTS = 300  # sent before the update that has requests
 STARTS = 20  # number of single containers to start
+_CORES = os.cpu_count() or 1
 # peer -> its program, and how to get it
 _PROGRAMS = {
     "docker": ("dockerd", "apt-get install docker.io"),
@@ -49,8 +50,9 @@ class Goal(msgspec.Struct, frozen=True):
 
 START = Goal("30 replicas on an overlay running", "s", 2)
 UPDATE = Goal("20 replicas updated, 5 at a time, stop-first", "s", 5)
-# Even a daemon that needed no CPU time of its own would take this long.
 START_KERNEL = Goal("… CPU time of the kernel for it, per core", "s", 0.5)
+# Even daemons that needed no user CPU time would take this long.
+START_FLOOR = Goal("… and of the shim and the containers", "s", 0.6)
 UPDATE_KERNEL = Goal("… CPU time of the kernel for it, per core", "s", 1)
 BUSY_UPDATE = Goal("… with a port, and requests before and meanwhile", "s", 5)
 SLOWER = Goal("… compared with the same without requests", "x", 1.1)
@@ -58,11 +60,13 @@ FAILED = Goal("… requests that failed", "", 1)
 CPU = Goal("… CPU time of all daemons", "s", 3)
 CONTAINER = Goal("one container, API call to running", "ms", 40)
 MEMORY = Goal("memory of a manager's daemons (PSS)", "MB", 80)
+NEW_MEMORY = Goal("… before its first task", "MB", 70)
 NEXT_WRITE = Goal("leader's machine dies, next write", "s", 2)
 REPLACED = Goal("a machine dies, its tasks replaced", "s", 6)
 GOALS = (
     START,
     START_KERNEL,
+    START_FLOOR,
     UPDATE,
     UPDATE_KERNEL,
     BUSY_UPDATE,
@@ -71,6 +75,7 @@ GOALS = (
     CPU,
     CONTAINER,
     MEMORY,
+    NEW_MEMORY,
     NEXT_WRITE,
     REPLACED,
 )
@@ -144,8 +149,8 @@ def _median(runs: int, measure: Callable[[], float]) -> float:
     return statistics.median(measure() for _ in range(runs))
 
 
-def _medians(goals: tuple[Goal, Goal], runs: list[tuple[float, float]]) -> Figures:
-    return dict(zip(goals, map(statistics.median, zip(*runs, strict=True)), strict=True))
+def _medians(runs: list[Figures]) -> Figures:
+    return {goal: statistics.median(run[goal] for run in runs) for goal in runs[0]}
 
 
 def _measure(cluster: Cluster, runs: int) -> tuple[str, Figures]:
@@ -158,8 +163,9 @@ def _measure(cluster: Cluster, runs: int) -> tuple[str, Figures]:
         first.api.post("/networks/create", {"Name": NETWORK, "Driver": "overlay"})
         versions = {one["Name"]: one["Version"] for one in first.api.get("/version")["Components"]}
         figures = {
-            **_medians((START, START_KERNEL), [_start(story) for _ in range(runs)]),
-            **_medians((UPDATE, UPDATE_KERNEL), [_update(story) for _ in range(runs)]),
+            NEW_MEMORY: statistics.mean(map(memory, cluster.machines)),
+            **_medians([_start(story) for _ in range(runs)]),
+            **_medians([_update(story) for _ in range(runs)]),
             **(_updates_with_requests(story, runs) if type(cluster) is Cluster else {}),
             CONTAINER: _median(STARTS, lambda: _start_container(first)) * 1000,
             MEMORY: statistics.mean(map(memory, cluster.machines)),
@@ -190,25 +196,34 @@ def _measure_nomad(cluster: NomadCluster, runs: int) -> tuple[str, Figures]:
         cluster.down()
 
 
-def _start(story: Scenario) -> tuple[float, float]:
-    service = LabService(story, 30)
-    return _end(service, service.create())
+def _start(story: Scenario) -> Figures:
+    service, is_own = LabService(story, 30), type(story.cluster) is Cluster
+
+    def spent() -> float:
+        """Return the user CPU time of the daemons, and the CPU time of this benchmark."""
+        daemons = story.cluster.machines if is_own else ()
+        return cpu_time(daemons, system=False) + time.process_time()
+
+    before = spent()
+    figures = {START: service.create(), START_KERNEL: service.cost[1] / _CORES}
+    if is_own:
+        figures[START_FLOOR] = (service.cost[0] - (spent() - before)) / _CORES
+    service.remove()
+    return figures
 
 
-def _update(story: Scenario, **more: object) -> tuple[float, float]:
+def _update(story: Scenario, **more: object) -> Figures:
     service = LabService(story, 20)
     service.create(5, **more)
-    return _end(service, service.update())
-
-
-def _end(service: LabService, seconds: float) -> tuple[float, float]:
-    """Remove the service. Return the `seconds` of its last step, and the kernel's per core."""
+    figures = {UPDATE: service.update(), UPDATE_KERNEL: service.cost[1] / _CORES}
     service.remove()
-    return seconds, service.cost[1] / (os.cpu_count() or 1)
+    return figures
 
 
 def _updates_with_requests(story: Scenario, runs: int) -> Figures:
-    pairs = [(_update(story, EndpointSpec=PUBLISHED)[0], *_busy_update(story)) for _ in range(runs)]
+    pairs = [
+        (_update(story, EndpointSpec=PUBLISHED)[UPDATE], *_busy_update(story)) for _ in range(runs)
+    ]
     quiet, busy, failed, cpu = zip(*pairs, strict=True)
     median = statistics.median
     slower = median(busy) / median(quiet)
