@@ -1,5 +1,6 @@
 """Loses, moves and removes managers, and checks what still works and how the cluster recovers."""
 
+import itertools
 import shutil
 import subprocess
 import sys
@@ -16,6 +17,12 @@ from lab.machine import Machine
 from lab.scenario import Scenario
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
+
+
+def wait_for_writes(machine: Machine) -> None:
+    """Each try has a name of its own, because one that fails may still be committed."""
+    specs = (service(f"more{number}", 1) for number in itertools.count())
+    wait_until(lambda: machine.api.post("/services/create", next(specs)), "writes go on", 30)
 
 
 @pytest.fixture(autouse=True)
@@ -77,7 +84,7 @@ def test_without_quorum_reads_work_and_writes_fail_at_once(cluster: Cluster) -> 
         first.api.post("/services/create", service("more", 1))
     assert refused.value.status == 503
     rest[0].start_daemon()
-    wait_until(lambda: first.api.post("/services/create", service("more", 1)), "writes go on", 30)
+    wait_for_writes(first)
     assert "no leader" not in shoal(first, "service", "ls").stderr
 
 
@@ -260,4 +267,4 @@ def test_the_last_of_three_machines_can_force_a_new_cluster(cluster: Cluster) ->
     cluster.join(new, "manager", via=survivor)
     wait_until(lambda: len(voters(survivor)) == 3, "three manage", 30)
     survivor.kill_daemon()
-    wait_until(lambda: new.api.post("/services/create", service("more", 1)), "writes go on", 30)
+    wait_for_writes(new)
