@@ -46,7 +46,7 @@ class SlotTracker:
         self._changed: dict[Key, None] = {}
         # Slot that a later pass has to check again -> latest time for this check, or None.
         self._moving: dict[Key, dt.datetime | None] = {}
-        # Those of them that only count as in progress, until they change or their time has come.
+        # In-progress slots that are skipped until a task changes or their timer expires.
         self._busy: set[Key] = set()
         # Slots that the update still has to replace, in the order of their replacement.
         self._waiting: dict[Key, None] = {}
@@ -176,7 +176,7 @@ class SlotTracker:
             # How many more slots the update may replace depends on all slots in progress.
             busy = self._busy.difference(keys, due)
             keys |= dict.fromkeys(key for key in self._moving if key not in busy)
-            # At least one, so that the status says why the next slot waits.
+            # Include one pending slot, so that the update status can say why it is blocked.
             free = max(update.parallelism(context.service) - len(busy), 1)
             keys |= dict.fromkeys(self._next_to_update(context, view, free))
         else:
