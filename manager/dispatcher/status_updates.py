@@ -1,8 +1,7 @@
 """Stores the task states that agents report.
 
 While one write is in progress, the next reports are collected. Therefore, many reports need only a
-few Raft entries, and a single report is written at once. Only the newest status of each task is
-kept, which limits the memory.
+few Raft entries. Only the newest status of each task is kept, which limits the memory.
 
 Each write wakes the control loops and leads to work on all nodes, however few statuses it has. So
 a write waits a moment for the other nodes that are starting or stopping tasks. The slots of an
@@ -84,7 +83,7 @@ class StatusIntake:
         self._nodes: dict[str, str] = {}  # task id -> node id, for the tasks in `_pending`
         self._numbers: dict[tuple[str, str], int] = {}
         self._news = asyncio.Event()
-        self._has_ended = False  # whether a pending task has ended while it may still get requests
+        self._ended: set[str] = set()  # pending tasks that have ended, but may still get requests
         self._awaited: set[str] = set()  # nodes for whose reports the next write waits
 
     def take(self, node_id: str, session_id: str, report: StatusReport) -> list[str]:
@@ -103,7 +102,8 @@ class StatusIntake:
                 if pending is None or newer(pending, status):
                     self._pending[id] = status
                     self._nodes[id] = node_id
-                    self._has_ended |= status.state in _UNPLANNED_ENDS
+                    if status.state in _UNPLANNED_ENDS:
+                        self._ended.add(id)
         at = node_id, session_id
         self._numbers[at] = max(report.number, self._numbers.get(at, 0))
         self._awaited.discard(node_id)
@@ -126,7 +126,7 @@ class StatusIntake:
 
     @property
     def _can_wait(self) -> bool:
-        return 0 < len(self._pending) < STATUSES_MAX and not self._has_ended
+        return 0 < len(self._pending) < STATUSES_MAX and not self._ended
 
     async def _gather(self) -> None:
         """Wait a moment for a report of each node that is starting or stopping tasks."""
@@ -140,7 +140,6 @@ class StatusIntake:
                     await self._news.wait()
 
     async def _write_once(self) -> None:
-        self._has_ended = False
         statuses = _taken(self._pending)
         nodes = {id: self._nodes.pop(id) for id in statuses}
         numbers, more = dict(self._numbers), bool(self._pending)
@@ -149,6 +148,7 @@ class StatusIntake:
                 more = True
                 if id not in self._pending or not newer(statuses[id], self._pending[id]):
                     self._pending[id], self._nodes[id] = statuses[id], nodes[id]
+        self._ended = {id for id in self._ended if id in self._pending}
         if more:  # some statuses are not written yet, so their reports cannot be confirmed
             return
         self._numbers = {

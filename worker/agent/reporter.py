@@ -7,7 +7,7 @@ session.
 Each report is a write on all managers. So some statuses wait a moment for others (`delay_s`).
 """
 
-from common.model.task import Task, TaskStatus
+from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import StatusReport, TaskStatusUpdate
 
 UPDATES_MAX = 1024  # maximum number of tasks in one report
@@ -18,7 +18,7 @@ RESULT_S = 0.04  # longest delay for a task that is done, while others of this n
 def is_unsettled(task: Task, status: TaskStatus) -> bool:
     """Whether this node still has to prepare, start or stop `task`."""
     if task.desired_state.to_run:
-        return status.state < task.desired_state
+        return status.state < min(task.desired_state, TaskState.RUNNING)
     return not status.state.has_ended
 
 

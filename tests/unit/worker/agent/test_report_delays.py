@@ -27,6 +27,8 @@ S = TaskState
         (S.SHUTDOWN, S.SHUTDOWN, True, RESULT_S),
         (S.RUNNING, S.RUNNING, False, 0),
         (S.SHUTDOWN, S.SHUTDOWN, False, 0),
+        (S.COMPLETE, S.RUNNING, False, 0),
+        (S.COMPLETE, S.COMPLETE, True, 0),
         (S.RUNNING, S.COMPLETE, True, 0),
         (S.RUNNING, S.FAILED, True, 0),
     ],
