@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from common import programs
-from common.errors import Invalid, Unavailable, describe
+from common.errors import Invalid, describe
 from worker.engine.config import devices
 from worker.engine.config.etc_files import FILES
 from worker.engine.model.container import Container
@@ -68,12 +68,15 @@ def try_limits(hierarchy: Hierarchy, parent: str, resources: dict[str, Any]) -> 
 
 
 async def try_process(shim: ShimClient, configuration: dict[str, Any], unknown: list[str]) -> None:
-    """Raise Invalid if the process would not get as far as its program (`init/trial.py`)."""
+    """Raise Invalid if the process would not get as far as its program (`init/trial.py`).
+
+    Raises Unavailable while there is no shim.
+    """
     try:
         # A process that waits for a file server may not end even if it is killed.
         async with asyncio.timeout(TRIAL_S + 1):
             report = failure(await _ask(shim, msgspec.json.encode((configuration, unknown))))
-    except (OSError, ShimError, Unavailable) as error:
+    except (OSError, ShimError) as error:
         _log.warning("cannot try the start of a container: %s", describe(error))
         return
     if report is None or report.code != VERDICT:

@@ -25,6 +25,7 @@ from typing import Any
 
 from worker.runtime import cgroups, ipc, logfile, oci_plan, state_file
 from worker.runtime.init import container_init, launcher, trial
+from worker.runtime.init.exec import TRIAL_S
 from worker.runtime.plan import Plan, powerless
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import renewal, restore
@@ -95,7 +96,8 @@ class Shim:
             self._others()
         for left in containers:
             self._resume(left)
-        self._reactor.later(_STRAYS_S, self._supervisor.reap_strays)
+        for seconds in (_STRAYS_S, TRIAL_S + _STRAYS_S):  # a trial of the old code may still run
+            self._reactor.later(seconds, self._supervisor.reap_strays)
 
     def _resume(self, left: ContainerState) -> None:
         container = Container(left.id, f"{self._directory}/{left.id}", self._new_relay(left.id))
