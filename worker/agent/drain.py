@@ -17,7 +17,7 @@ from pathlib import Path
 from common.protocol.dispatcher import DRAIN_S
 
 _LOOK_S = 0.025
-_SHORT_READ = 2048  # bytes; half of the smallest page
+_SHORT_READ = 4096 - 512  # bytes; the smallest page, less room for two lines
 # States in /proc/net/tcp, from the kernel's tcp_states.h. With FIN_WAIT2, TIME_WAIT and CLOSE, the
 # server has sent everything. A UDP socket without a peer has the state CLOSE.
 _CLOSE, _LISTEN = "07", "0A"
