@@ -89,7 +89,7 @@ def _measure(cluster: Cluster, replicas: int, deadline_s: float) -> int:
         leader_ms = (cpu_time([leader]) - of_leader) / replicas * 1000
         _show(what, f"{seconds:.2f} s")
         _show("… CPU time for one task: all daemons, leader", f"{each_ms:.0f}, {leader_ms:.1f} ms")
-        whole, kernel = (part / replicas * 1000 for part in service.cost)
+        whole, kernel = (part / replicas * 1000 for part in service.cost[:2])
         _show("… the same: this computer, its kernel", f"{whole:.0f}, {kernel:.0f} ms")
         for (whose, was), machine in zip(empty.items(), (leader, worker), strict=True):
             growth = memory(machine) - was

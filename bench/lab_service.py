@@ -4,12 +4,14 @@ Times come from the cluster's own timestamps. So it is enough to ask for the tas
 takes little CPU time from the daemons.
 """
 
+import itertools
+import operator
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from lab import images
 from lab.api import wait_until
@@ -28,17 +30,32 @@ _READ_MEMORY = (
 )
 
 
+class Cost(NamedTuple):
+    """CPU time of the host, in seconds."""
+
+    total: float
+    kernel: float
+    rest: float  # `total` without this benchmark, and without the user time of some daemons
+
+
 class LabService:
     """The service, on the overlay NETWORK. Each step may take `deadline_s` seconds."""
 
-    def __init__(self, story: Scenario, replicas: int, deadline_s: float = 120) -> None:
+    def __init__(
+        self,
+        story: Scenario,
+        replicas: int,
+        deadline_s: float = 120,
+        daemons: Sequence[Machine] = (),
+    ) -> None:
+        """`daemons`: the machines whose daemons `Cost.rest` leaves out."""
         self._story = story
         self._replicas = replicas
         self._deadline_s = deadline_s
         self._machine = story.manager
         self._version = 1
-        # (total, kernel) CPU seconds of the host during the last create or update
-        self.cost = (0.0, 0.0)
+        self._daemons = daemons
+        self.cost = Cost(0, 0, 0)  # of the last create or update
 
     def create(self, at_a_time: int = 5, **more: object) -> float:
         """Create the service. Return the seconds until all its tasks run."""
@@ -71,29 +88,31 @@ class LabService:
         wait_until(gone, "the containers are gone", self._deadline_s, POLL_S)
 
     def _timed(self, change: Callable[[], object]) -> float:
-        began = time.time()
-        samples = [(began, host_cpu_time())]
+        samples = [self._sample()]
         change()
         tasks: list[dict[str, Any]] = []
         # Poll large services less often: each poll makes the leader count all tasks.
-        period_s, polled = max(POLL_S, self._replicas / 500), began
+        period_s = max(POLL_S, self._replicas / 500)
 
         def done() -> bool:
-            nonlocal polled
-            samples.append((time.time(), host_cpu_time()))
-            if time.time() < polled + period_s:
-                return False
-            polled = time.time()
+            for _ in range(_SAMPLES):
+                time.sleep(period_s / _SAMPLES)
+                samples.append(self._sample())
             tasks[:] = self._running() if self._may_be_done() else []
             return len(tasks) == self._replicas
 
-        wait_until(done, f"{self._replicas} tasks run", self._deadline_s, period_s / _SAMPLES)
+        wait_until(done, f"{self._replicas} tasks run", self._deadline_s, 0)
         ended = max(datetime.fromisoformat(task["UpdatedAt"]).timestamp() for task in tasks)
         if isinstance(self._machine, VirtualMachine):  # it has a clock of its own
             ended = time.time()
-        before, after = samples[0][1], [used for at, used in samples if at <= ended][-1]
-        self.cost = (after[0] - before[0], after[1] - before[1])
+        began, before = samples[0]
+        self.cost = Cost(*map(operator.sub, _at(ended, [*samples, self._sample()]), before))
         return ended - began
+
+    def _sample(self) -> tuple[float, Cost]:
+        total, kernel = host_cpu_time()
+        rest = total - time.process_time() - cpu_time(self._daemons, system=False)
+        return time.time(), Cost(total, kernel, rest)
 
     def _may_be_done(self) -> bool:
         """Whether it is worth listing the tasks, which costs much more."""
@@ -109,6 +128,15 @@ class LabService:
             if task["Status"]["State"] == "running"
             and task["Spec"]["ContainerSpec"]["Image"] == images.web_name(self._version)
         ]
+
+
+def _at(moment: float, samples: list[tuple[float, Cost]]) -> list[float]:
+    """Interpolate between the two samples around `moment`."""
+    (early, low), (late, high) = next(
+        two for two in itertools.pairwise(samples) if two[1][0] >= moment
+    )
+    share = (moment - early) / (late - early)
+    return [first + (second - first) * share for first, second in zip(low, high, strict=True)]
 
 
 def cpu_time(machines: Iterable[Machine], *, system: bool = True) -> float:

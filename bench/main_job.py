@@ -197,17 +197,11 @@ def _measure_nomad(cluster: NomadCluster, runs: int) -> tuple[str, Figures]:
 
 
 def _start(story: Scenario) -> Figures:
-    service, is_own = LabService(story, 30), type(story.cluster) is Cluster
-
-    def spent() -> float:
-        """Return the user CPU time of the daemons, and the CPU time of this benchmark."""
-        daemons = story.cluster.machines if is_own else ()
-        return cpu_time(daemons, system=False) + time.process_time()
-
-    before = spent()
-    figures = {START: service.create(), START_KERNEL: service.cost[1] / _CORES}
-    if is_own:
-        figures[START_FLOOR] = (service.cost[0] - (spent() - before)) / _CORES
+    daemons = story.cluster.machines if type(story.cluster) is Cluster else []
+    service = LabService(story, 30, daemons=daemons)
+    figures = {START: service.create(), START_KERNEL: service.cost.kernel / _CORES}
+    if daemons:
+        figures[START_FLOOR] = service.cost.rest / _CORES
     service.remove()
     return figures
 
@@ -215,7 +209,7 @@ def _start(story: Scenario) -> Figures:
 def _update(story: Scenario, **more: object) -> Figures:
     service = LabService(story, 20)
     service.create(5, **more)
-    figures = {UPDATE: service.update(), UPDATE_KERNEL: service.cost[1] / _CORES}
+    figures = {UPDATE: service.update(), UPDATE_KERNEL: service.cost.kernel / _CORES}
     service.remove()
     return figures
 
