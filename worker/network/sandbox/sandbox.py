@@ -534,26 +534,28 @@ class Namespace:
         forgotten connection looks like a new one.
         """
         with self.channel(NETFILTER) as channel:
-            if not conntrack.count(channel):
+            # Each sandbox of a network is asked for each batch, so most get only this question.
+            used = self._noted(channel, CALLED, [*idle, *gone])
+            earlier = {at for at in (*idle, *gone) if at in self.earlier}
+            if not (used or earlier) or not conntrack.count(channel):
                 return Stale()
-            balanced = self._noted(channel, BALANCED, [*idle, *gone])
-            called = self._noted(channel, CALLED, gone)
-            left = called | {at for at in gone if at in self.earlier}
+            balanced, called = self._noted(channel, BALANCED, [*used]), used.intersection(gone)
+            left = called | earlier.intersection(gone)
             requests = refusals(self._layouts, left, ())
             for name, noted in ((CALLED, called), (BALANCED, balanced & {*gone})):
                 for key in map(nft_maps.address_key, noted):
                     requests += nft.delete_elements(_table_for(key), name, [key])
             nft.transaction(channel, requests)
         self.refused |= left
-        return Stale(left, balanced | {at for at in (*idle, *gone) if at in self.earlier})
+        return Stale(left, balanced | earlier)
 
     def _noted(self, channel: Channel, name: str, addresses: Sequence[str]) -> set[str]:
         """Return those of `addresses` that are in the nftables set `name`."""
         keys = {nft_maps.address_key(at): at for at in addresses}
         found: set[str] = set()
         for table in (TABLE, TABLE6):
-            own = [key for key in keys if _table_for(key) is table]
-            found |= {keys[key] for key in nft.elements_among(channel, table, name, own)}
+            if own := [key for key in keys if _table_for(key) is table]:
+                found |= {keys[key] for key in nft.elements_among(channel, table, name, own)}
         return found
 
     def accept(self, back: Sequence[str]) -> None:
