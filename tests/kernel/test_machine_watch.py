@@ -76,3 +76,19 @@ def test_only_default_routes_wake_the_daemon() -> None:
 
     with ThreadPoolExecutor(1, initializer=new_machine) as thread:
         assert thread.submit(first_route).result() == 0
+
+
+@pytest.mark.parametrize(("name", "wakes"), [("shoal0", False), ("shoaX", True), ("e", True)])
+def test_only_links_of_other_programs_wake_the_daemon(name: str, wakes: bool) -> None:
+    def changed() -> set[str]:
+        ip(f"link add name {name} type bridge")
+        with interface_changes() as sock:
+            ip(f"link set dev {name} up")
+            ip("route add default via 192.0.2.9")
+            names = set()
+            while (message := next(decode(sock.recv(8192)))).kind != rtnl.NEWROUTE:
+                names.add(rtnl.parse_link(message).name)
+            return names
+
+    with ThreadPoolExecutor(1, initializer=new_machine) as thread:
+        assert (name in thread.submit(changed).result()) is wakes

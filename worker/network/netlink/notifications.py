@@ -27,11 +27,13 @@ _REMOVALS = (rtnl.DELLINK, rtnl.DELADDR, rtnl.DELROUTE, rtnl.DELNEIGH, rtnl.DELR
 # offsets in a notification: its type, and the number of the socket that requested the change
 _KIND, _SENDER = 4, 12
 _FLAGS = 24  # offset of the flags in a message about a link
+_NAME, _IFLA_IFNAME = 36, 3  # offset of its first attribute's value, and the type that this has
 _PREFIX_LENGTH = 17  # offset of the length of the destination in a message about a route
 _MESSAGES_MAX = 1000  # notifications read at once; if there are more, a change is assumed
 
 # instructions of linux/filter.h
-_LOAD_HALF, _LOAD_BYTE, _JUMP_EQUAL, _JUMP_BIT, _RETURN = 0x28, 0x30, 0x15, 0x45, 0x06
+_LOAD_WORD, _LOAD_HALF, _LOAD_BYTE = 0x20, 0x28, 0x30
+_JUMP_EQUAL, _JUMP_BIT, _RETURN = 0x15, 0x45, 0x06
 
 
 class _Step(NamedTuple):
@@ -110,10 +112,18 @@ def _open(family: int, groups: Sequence[int], steps: Sequence[_Step]) -> socket.
 def interface_changes() -> socket.socket:
     """Return a socket for notifications about links, IPv4 addresses and IPv4 default routes.
 
-    Raises OSError.
+    Changes of links named shoal* are left out: each start of a container causes some. Raises
+    OSError.
     """
     steps = [
         _Step(_LOAD_HALF, 0, 0, _KIND),
+        _Step(_JUMP_EQUAL, 0, 6, socket.htons(rtnl.NEWLINK)),
+        _Step(_LOAD_HALF, 0, 0, _NAME - 2),
+        _Step(_JUMP_EQUAL, 0, 8, socket.htons(_IFLA_IFNAME)),
+        _Step(_LOAD_WORD, 0, 0, _NAME),
+        _Step(_JUMP_EQUAL, 0, 6, int.from_bytes(b"shoa", "big")),
+        _Step(_LOAD_BYTE, 0, 0, _NAME + 4),
+        _Step(_JUMP_EQUAL, 5, 4, ord("l")),
         _Step(_JUMP_EQUAL, 1, 0, socket.htons(rtnl.NEWROUTE)),
         _Step(_JUMP_EQUAL, 0, 2, socket.htons(rtnl.DELROUTE)),
         _Step(_LOAD_BYTE, 0, 0, _PREFIX_LENGTH),
