@@ -207,8 +207,11 @@ def read(path: str) -> str:
     Raises FileNotFoundError if the cgroup does not exist, or other OSErrors.
     """
     try:
-        with open(path) as file:
-            return file.read()
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)  # `open` takes twice as long
+        try:
+            return b"".join(iter(lambda: os.read(descriptor, 1 << 14), b"")).decode()
+        finally:
+            os.close(descriptor)
     except OSError as error:
         raise _gone(path) if error.errno == errno.ENODEV else error from None
 
