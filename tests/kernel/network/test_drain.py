@@ -16,7 +16,7 @@ from worker.agent import drain
 from worker.agent.executor import EngineExecutor
 from worker.network.endpoint_table import Table
 
-pytestmark = [pytest.mark.root, pytest.mark.real_time]
+pytestmark = pytest.mark.root
 
 # Runs each line of its input, and answers with an empty line.
 PROGRAM = """
