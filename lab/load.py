@@ -44,7 +44,7 @@ class Load:
             print(flush=True)
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline and not until.exists():
-            self._stop.wait(0.02)
+            self._stop.wait(0.1)
         self._stop.set()
         for thread in threads:
             thread.join(self._timeout_s + 1)
