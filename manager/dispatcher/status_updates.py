@@ -24,9 +24,9 @@ STATUSES_MAX = 500  # maximum number of task statuses in one transaction
 # Maximum number of characters of a status message, so that agents cannot fill the Raft log.
 TEXT_MAX = 4096
 # A write waits for at most this many seconds times the square of the number of tasks that are
-# starting or stopping, because the passes of the loops grow with them: 50 ms for 50 tasks.
+# starting or stopping, because the passes of the loops grow with them: 0.2 s for 100 tasks.
 _SQUARE_S = 0.00002
-GATHER_MIN_S, GATHER_MAX_S = 0.04, 0.2
+GATHER_MIN_S, GATHER_MAX_S = 0.1, 0.2
 _UNPLANNED_ENDS = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 

@@ -12,7 +12,7 @@ from common.protocol.dispatcher import StatusReport, TaskStatusUpdate
 
 UPDATES_MAX = 1024  # maximum number of tasks in one report
 STEP_S = 0.25  # longest delay for a step of a start, which nobody waits for
-RESULT_S = 0.04  # longest delay for a task that is done, while others of this node are not
+RESULT_S = 0.1  # longest delay for a task that is done, while others of this node are not
 
 
 def is_unsettled(task: Task, status: TaskStatus) -> bool:
