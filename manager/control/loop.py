@@ -16,7 +16,7 @@ from common.model.task import Task
 from manager.control.chunked import STEP
 from manager.store.store import Event, Store, Tx, View, Watcher, WatchLagged
 
-QUIET_S = 0.002  # a loop starts its pass after this many seconds without a commit
+QUIET_S = 0.003  # a loop starts its pass after this many seconds without a commit
 PATIENCE_S = 0.1  # maximum delay of a pass in seconds, if there is no pause between commits
 # If a loop waits until a certain time, it reads the clock again after this many seconds at the
 # latest, because somebody may set the clock.
