@@ -32,7 +32,7 @@ class FakeManager:
     def __init__(self, keyring: Keyring, unlock_key: str) -> None:
         cluster = SimpleNamespace(unlock_key=unlock_key, version=SimpleNamespace(index=7))
         view = SimpleNamespace(find=lambda _: iter([cluster]))
-        self.store = SimpleNamespace(view=lambda: view, watch=Watcher)
+        self.store = SimpleNamespace(view=lambda: view, watch=lambda kinds: Watcher())
         self.dropped = asyncio.Event()
         self._keyring = keyring
 

@@ -416,6 +416,6 @@ def test_a_cgroup_removed_while_its_file_is_open_counts_as_missing(
     monkeypatch.setattr(os, "write", vanished)
     with pytest.raises(FileNotFoundError):
         base.write(str(file), Write("freezer", "freezer.state", "FROZEN"))
-    monkeypatch.setattr(base, "open", vanished, raising=False)
+    monkeypatch.setattr(os, "read", vanished)
     with pytest.raises(FileNotFoundError):
         base.read(str(file))
