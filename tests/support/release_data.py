@@ -10,7 +10,7 @@ there. DIRECTORY gets:
     worker.tar.xz    the membership of a worker
     cluster.backup   a backup of the cluster, encrypted with the key in `backup-key`
 
-Needs root and an x86-64 machine.
+Needs root, an x86-64 machine, and Debian's pebble.
 """
 
 import os
@@ -29,6 +29,7 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.images import File, archive, layer
 from lab.machine import Machine
+from lab.pebble import Pebble
 from tests.support import fake_csi
 
 _CODE = bytes.fromhex(
@@ -54,8 +55,11 @@ services:
   api:
     image: hello:1
     command: ["stay"]
+    volumes: ["rows:/rows"]
     deploy:
-      labels: {shoal.loss_grace: 1m}
+      labels: {shoal.loss_grace: 1m, shoal.route: "shop.test:8000"}
+volumes:
+  rows:
 """
 LOG_SERVER = """\
 import socket
@@ -89,6 +93,7 @@ run -d --name far --network back hello:1 stay
 run -d --name told --log-driver syslog --log-opt syslog-address=tcp://127.0.0.1:5140 hello:1 stay
 run --name once hello:1
 create --name waiting hello:1
+access add ci --role deploy --stack shop --out FOLDER/access
 """
 
 
@@ -135,7 +140,19 @@ def fill(machine: Machine, directory: Path) -> None:
         shoal(machine, command)
     sent = machine.state_dir / "containers"
     wait_until(lambda: any(sent.glob("*/forwarded.json")), "the log is sent", 30)
-    wait_until(lambda: _running(machine) == 4, "the services run", 60)
+    wait_until(lambda: _running(machine) == 5, "the services and the proxy run", 60)
+
+
+def certify(cluster: Cluster, directory: Path) -> None:
+    """Get a certificate for the stack's route from an authority in the lab."""
+    [machine] = cluster.machines
+    directory.mkdir()
+    pebble = Pebble(cluster=cluster, directory=directory, lifetime_s=90 * 86400)
+    with pebble.running():
+        pebble.point("shop.test", machine.ip)
+        authority = f"--authority {pebble.url} --authority-ca {pebble.ca_file}"
+        shoal(machine, f"certificate enable --accept-terms {authority}")
+        wait_until(lambda: "valid until" in shoal(machine, "certificate ls"), "it is issued", 120)
 
 
 def _running(machine: Machine) -> int:
@@ -167,6 +184,7 @@ def main(target: Path) -> None:
             [machine] = cluster.machines
             with helpers(machine, directory):
                 fill(machine, directory)
+                certify(cluster, directory / "pebble")
                 (target / "backup-key").write_text(shoal(machine, "swarm backup-key -q") + "\n")
                 shoal(machine, f"swarm backup --output {target / 'cluster.backup'}")
                 machine.stop_daemon()

@@ -27,8 +27,8 @@ def test_an_upgrade_loses_no_request_task_or_data(upgrade: Upgrade) -> None:
     assert upgrade.tasks() == tasks
     assert upgrade.lost_nodes() == []
 
-    database.update()  # the cluster still works as the last release, and stores no homes
+    database.update()  # the cluster still works as the last release
     upgrade.finish()
     database.update()
     homes = upgrade.shoal(upgrade.manager, "volume", "homes").splitlines()
-    assert homes[1].split()[:4] == ["data", "db", database.home, "anywhere"]
+    assert homes[1].split()[:4] == ["data", "db", database.home, "home"]

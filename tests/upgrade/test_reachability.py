@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.release import COMMITS, LAST
 from lab.upgrade import PRESENT, Upgrade
 from tests.support.reachability import Walk, World, prepare
 
@@ -18,13 +19,16 @@ def test_running_containers_get_the_rules(upgrade: Upgrade, tmp_path: Path) -> N
     # Each kind of probe finds a hole in this release. So their silence below means something.
     ways = {"TCP", "UDP", "frame", "VXLAN", "echoed VXLAN", "forged", "forged VXLAN"}
     assert {leak.how for leak in Walk(world).leaks} == ways
+    for version in list(COMMITS)[2:]:  # only consecutive releases work together
+        for node in world.nodes:
+            upgrade.change(node, version)
     for node in world.nodes:
         upgrade.change(node, PRESENT)
         # Connections from before the upgrade go on, and the last walk has left some.
         for each in world.nodes:
             each.exec("conntrack", "--flush")
         walk = Walk(world)
-    assert not walk.leaks, "\n".join(map(str, walk.leaks))
-    upgrade.change(world.nodes[1], "0.2.0")
+        assert not walk.leaks, "\n".join(map(str, walk.leaks))
+    upgrade.change(world.nodes[1], LAST)
     assert Walk(world).tried == walk.tried
     assert upgrade.tasks() == tasks

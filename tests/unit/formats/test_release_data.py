@@ -11,6 +11,8 @@ from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from common.clock import SystemClock
 from common.config import DaemonConfig
@@ -19,14 +21,19 @@ from common.crypto.csr import new_csr
 from common.crypto.tls import Credentials, Identity
 from common.disk import stored
 from common.errors import Locked
+from common.model.access import Access, AccessRole, AccessRoot
+from common.model.audit import AuditPage
+from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
 from common.model.network import Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service
+from common.model.stack import Stack
 from common.model.task import Task, TaskState
-from common.model.volume import ClusterVolume
+from common.model.volume import ClusterVolume, VolumeHome
 from common.protocol.endpoint_table import NetworkChange, OverlayNetwork
+from manager.audit.pages import records_of
 from manager.backup.restore import make_log, read_backup
 from manager.ca import certificates, join_tokens
 from manager.force_new_cluster import stored_state
@@ -70,6 +77,12 @@ def release(request: pytest.FixtureRequest) -> Path:
     return request.param
 
 
+@pytest.fixture
+def has_route(release: Path) -> bool:
+    """Whether the stack has a route and a volume. Then the cluster also runs a proxy."""
+    return release in RELEASES[2:]
+
+
 def unpack(archive: Path, directory: Path) -> None:
     with tarfile.open(archive) as tar:
         # Debian 12's Python 3.11.2 has no filters, and newer ones warn without one.
@@ -101,7 +114,7 @@ async def stored_objects(state: Path, guard: KeyGuard | None = None) -> View:
     return await stored_state(disk, SystemClock())
 
 
-async def test_the_store_of_a_manager_can_be_read(state: Path) -> None:
+async def test_the_store_of_a_manager_can_be_read(state: Path, has_route: bool) -> None:
     view = await stored_objects(state)
     kinds = {kind.name for kind in KINDS if view.find(kind.type)}
     assert kinds >= {
@@ -114,15 +127,16 @@ async def test_the_store_of_a_manager_can_be_read(state: Path) -> None:
     [volume] = view.find(ClusterVolume)
     assert (volume.name, volume.driver) == ("disk", "fake")
     assert Counter(task.status.state for task in view.find(Task)) == {
-        TaskState.RUNNING: 4,
+        TaskState.RUNNING: 5 if has_route else 4,
         TaskState.SHUTDOWN: 2,
     }
 
 
-async def test_services_and_their_earlier_specs_can_be_read(state: Path) -> None:
+async def test_services_and_their_earlier_specs_can_be_read(state: Path, has_route: bool) -> None:
     view = await stored_objects(state)
     services = {service.spec.name: service for service in view.find(Service)}
-    assert services.keys() == {"web", "disk", "night", "shop_api"}
+    proxy = {"shoal-proxy"} if has_route else set()
+    assert services.keys() == {"web", "disk", "night", "shop_api", *proxy}
     web = services["web"]
     assert extensions.read(web.spec).publish_at == ("192.168.0.0/16",)
     assert extensions.read(services["night"].spec).schedule is not None
@@ -130,6 +144,29 @@ async def test_services_and_their_earlier_specs_can_be_read(state: Path) -> None
         (revision.number, spec.task_template.container_spec.env)
         for revision, spec in revisions.history(web)
     ] == [(2, ("COLOR=red",)), (1, ())]
+
+
+@pytest.mark.parametrize("release", RELEASES[2:], ids=lambda path: path.name)
+async def test_a_stack_with_its_home_certificate_access_and_audit_log_can_be_read(
+    state: Path,
+) -> None:
+    view = await stored_objects(state)
+    [stack], [home], [node] = view.find(Stack), view.find(VolumeHome), view.find(Node)
+    assert (stack.spec.name, "shop.test:8000" in stack.source) == ("shop", True)
+    assert (home.volume, home.service, home.node_id) == ("shop_rows", "shop_api", node.id)
+
+    [account], [certificate] = view.find(AcmeAccount), view.find(Certificate)
+    assert (certificate.id, certificate.directory) == ("shop.test", account.directory)
+    key = load_pem_private_key(certificate.key.encode(), None)
+    leaf = x509.load_pem_x509_certificate(certificate.chain.encode())
+    assert leaf.public_key().public_numbers() == key.public_key().public_numbers()
+    assert load_pem_private_key(account.key.encode(), None).key_size == 256
+
+    [access], [root] = view.find(Access), view.find(AccessRoot)
+    assert (access.name, access.role, access.stacks) == ("ci", AccessRole.DEPLOY, ("shop",))
+    assert x509.load_pem_x509_certificate(root.certificate).subject
+    records = [one for page in view.find(AuditPage) for one in records_of(page)]
+    assert ("create", "service", "shop_api") in {(it.action, it.kind, it.name) for it in records}
 
 
 async def test_certificates_and_join_tokens_can_be_read(state: Path) -> None:
@@ -175,6 +212,8 @@ async def test_a_backup_can_be_restored(release: Path, state: Path, tmp_path: Pa
     for kind in (Service, Secret, Config, Network, ClusterVolume):
         specs = [{one.id: one.spec for one in view.find(kind)} for view in (before, after)]
         assert specs[0] == specs[1] != {}
+    for kind in (Stack, VolumeHome, Access, AccessRoot, AcmeAccount, Certificate):
+        assert {one.id for one in after.find(kind)} == {one.id for one in before.find(kind)}
     [old], [new] = before.find(Cluster), after.find(Cluster)
     assert (new.root_ca, new.backup_key) == (old.root_ca, old.backup_key)
 
@@ -188,11 +227,12 @@ def test_the_identity_of_a_worker_can_be_read(release: Path, tmp_path: Path) -> 
     assert credentials.key.startswith(b"-----BEGIN PRIVATE KEY-----")
 
 
-async def test_images_and_the_build_cache_can_be_read(state: Path) -> None:
+async def test_images_and_the_build_cache_can_be_read(state: Path, has_route: bool) -> None:
     images = Images(DaemonConfig(state_dir=state))
     await images.open()
     try:
-        assert {image.repo_tags for image in images.list()} == {("hello:1",), ("built:1",)}
+        proxy = {("node.invalid/haproxy:1",)} if has_route else set()
+        assert {image.repo_tags for image in images.list()} == {("hello:1",), ("built:1",), *proxy}
         assert "COLOR=blue" in images.get("built:1").config.env
         top, bottom = images.lower_dirs("built:1")
         assert (top / "www/page").read_text() == "a page"
@@ -221,7 +261,7 @@ async def engine(state: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     await engine.close()
 
 
-async def test_containers_and_their_logs_can_be_read(engine: Engine) -> None:
+async def test_containers_and_their_logs_can_be_read(engine: Engine, has_route: bool) -> None:
     states = {container.name: container.state for container in engine.list(all=True)}
     assert {name: state for name, state in states.items() if "." not in name} == {
         "keep": "running",
@@ -230,13 +270,13 @@ async def test_containers_and_their_logs_can_be_read(engine: Engine) -> None:
         "once": "exited",
         "waiting": "created",
     }
-    assert len(states) == 11
+    assert len(states) == (12 if has_route else 11)
     assert [line.data async for line in engine.streams.logs("once")] == [b"hello\n"]
 
 
-async def test_volumes_can_be_read(engine: Engine) -> None:
+async def test_volumes_can_be_read(engine: Engine, has_route: bool) -> None:
     volumes = {volume["Name"]: volume for volume in engine.volumes.list()}
-    assert len(volumes) == 2
+    assert len(volumes) == (3 if has_route else 2)
     assert volumes["data"]["Labels"] == {"tier": "db"}
     assert (engine.volumes.path("data") / "page").read_text() == "a page"
 
@@ -272,7 +312,7 @@ def test_sandboxes_and_local_networks_can_be_read(state: Path) -> None:
     assert [config.spec.name for config in configs.all()] == ["settings"]
 
 
-def test_overlay_networks_on_a_node_can_be_read(state: Path) -> None:
+def test_overlay_networks_on_a_node_can_be_read(state: Path, has_route: bool) -> None:
     journal = Journal(state / "network")
     member = journal.get("state", "member", Membership)
     assert member is not None
@@ -280,17 +320,18 @@ def test_overlay_networks_on_a_node_can_be_read(state: Path) -> None:
     table = journal.get("state", "table", NetworkChange)
     assert table is not None
     networks = {item.id: item.name for item in table.puts if isinstance(item, OverlayNetwork)}
-    assert set(networks.values()) == {"back", "shop_default"}
+    routes = {"shoal-routes"} if has_route else set()
+    assert set(networks.values()) == {"back", "shop_default", *routes}
     assert journal.load("overlays", OverlayRecord).keys() == networks.keys()
 
 
-async def test_the_task_database_of_an_agent_can_be_read(state: Path) -> None:
+async def test_the_task_database_of_an_agent_can_be_read(state: Path, has_route: bool) -> None:
     journal = TaskDatabase(state / "agent/journal.db")
     entries, facts = await journal.open()
     await journal.close()
     assert facts.keys() == {"boot"}
     assert Counter(entry.status.state for entry in entries) == {
-        TaskState.RUNNING: 4,
+        TaskState.RUNNING: 5 if has_route else 4,
         TaskState.SHUTDOWN: 2,
     }
 
