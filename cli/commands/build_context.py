@@ -73,10 +73,15 @@ def from_directory(directory: Path, dockerfile: str, stdin: IO[bytes]) -> Contex
                 yield piece
             else:
                 yield _head(piece)
-                fields = piece.name, piece.type, piece.mode, piece.size, piece.linkname
+                fields = piece.name, piece.type, _counted(piece.mode), piece.size, piece.linkname
                 total.update(ascii(fields).encode())
 
     return Context(chunks(), name, total.hexdigest)
+
+
+def _counted(mode: int) -> int:
+    """Return a mode as with the umask 022, because many systems check sources out with 002."""
+    return mode if mode & stat.S_IWOTH else mode & ~stat.S_IWGRP
 
 
 def from_stream(source: IO[bytes], dockerfile: str) -> Context:

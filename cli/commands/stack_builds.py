@@ -5,71 +5,102 @@ So unchanged sources are recognised on any manager, also one without the cache o
 """
 
 import contextlib
+import functools
 import hashlib
 import io
 import json
 import re
-import sys
 import time
-from collections import deque
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
 from cli.commands import build_context
-from cli.commands.build import show
 from cli.daemon.client import Client
 from cli.daemon.credentials import every_login
 from cli.daemon.errors import ApiError, CliError
 from cli.flags.resolve_image import Spec, keep_image, put_shared
-from common.compose.builds import Build, repository
+from cli.output.build_log import BuildLog
+from common.compose.builds import Build, repository, unbuilt
 from common.docker.image_reference import is_shared
 from common.model.extension_labels import SOURCES, STACK
 
 _BUILT = re.compile(r"Successfully built ([0-9a-f]{12})\n")
-_LAST_LINES = 20  # how many pieces of the output of a failed build --quiet shows
+
+
+class _Group(NamedTuple):
+    """The services that have the same build.
+
+    `deployed` has their deployed specs by name, and {} for a new service. `sources` is the digest
+    of the build's inputs, or "" if there is nothing to compare it with.
+    """
+
+    build: Build
+    specs: list[Spec]
+    deployed: dict[str, Spec]
+    sources: str
+
+    @property
+    def title(self) -> str:
+        return ", ".join(self.deployed)
+
+    def unchanged(self, name: str) -> list[Spec]:
+        """Return the deployed specs whose images have these sources, that of `name` first."""
+        specs = sorted(self.deployed.values(), key=lambda spec: spec.get("Name") != name)
+        return [spec for spec in specs if _label_of(spec) == _label(self.sources, _image(spec))]
 
 
 def build_all(
-    client: Client, stack: Spec, builds: Mapping[str, Build], *, again: bool, quiet: bool
+    client: Client,
+    stack: Spec,
+    builds: Mapping[str, Build],
+    *,
+    again: bool,
+    quiet: bool,
+    verbose: bool = False,
 ) -> None:
     """Give each service in `builds` a shared image. With `again`, build unchanged sources, too.
 
-    Raises CliError. The cluster's objects are not changed.
+    Equal builds run once. Each prints one line, or with `verbose` all its output. Raises CliError.
+    The cluster's objects are not changed.
     """
-    compared = _compared(client, stack, builds)
-    for spec, before, sources in compared:
-        name = spec["Name"]
-        try:
-            shared = _still_shared(client, _image(before)) if sources and not again else None
-            text = "its sources are unchanged"
-            if shared is None:
-                began = time.monotonic()
-                if not quiet:
-                    click.echo(f"{name}: building {builds[name].context}")
-                ids, sources = _build(client, builds[name], _image(before), quiet=quiet)
-                shared = share(client, ids, repository(name))
+    groups = _groups(client, stack, builds)
+    last_built = 0
+    for index, group in enumerate(groups):
+        with _changing_nothing(group):
+            sources, shared = group.sources, {} if again else _reused(client, group)
+            text = "sources are unchanged"
+            if not shared:
+                began, last_built = time.monotonic(), index
+                with BuildLog(group.title, verbose=verbose and not quiet, quiet=quiet) as log:
+                    ids, sources = _build(client, group, log)
+                    log.status("copying the image to the managers")
+                    shared = {name: share(client, ids, repository(name)) for name in group.deployed}
                 text = f"built in {time.monotonic() - began:.0f} s"
-        except CliError as error:
-            raise CliError(f"{name}: {error}; the stack was not changed") from error
-        put_shared(spec["TaskTemplate"], shared)
-        spec["Labels"] = spec.get("Labels", {}) | {SOURCES: _label(sources, shared["Image"])}
+        for spec in group.specs:
+            put_shared(spec["TaskTemplate"], shared[spec["Name"]])
+            spec["Labels"] = spec.get("Labels", {}) | {SOURCES: _label(sources, _image(spec))}
         if not quiet:
-            click.echo(f"{name}: {text}")
+            click.echo(f"{group.title}: {text}")
     # No service names the earlier images yet, so they may have expired during the later builds.
-    for spec, _, _ in compared[:-1]:
-        try:
-            share(client, [_image(spec)], None)
-        except CliError as error:
-            raise CliError(f"{spec['Name']}: {error}; the stack was not changed") from error
+    for group in groups[:last_built]:
+        with _changing_nothing(group):
+            for image in dict.fromkeys(map(_image, group.specs)):
+                share(client, [image], None)
 
 
 def plan_all(client: Client, stack: Spec, builds: Mapping[str, Build]) -> None:
     """Give the services whose sources are unchanged their deployed image. Raises CliError."""
-    for spec, before, sources in _compared(client, stack, builds):
-        if sources:
-            keep_image(spec, before)
+    for group in _groups(client, stack, builds):
+        for spec in group.specs:
+            name = spec["Name"]
+            if same := group.unchanged(name):
+                keep_image(spec, same[0])
+            elif before := group.deployed[name]:
+                # A build sets the label and the platforms again, so the plan must not drop them.
+                keep_image(spec, before)
+                spec["TaskTemplate"]["ContainerSpec"]["Image"] = unbuilt(name)
 
 
 def share(client: Client, images: list[str], name: str | None) -> Spec:
@@ -78,36 +109,54 @@ def share(client: Client, images: list[str], name: str | None) -> Spec:
     return dict(client.call("POST", "/shoal/images/share", query=query, patient=True))
 
 
-def _compared(
-    client: Client, stack: Spec, builds: Mapping[str, Build]
-) -> list[tuple[Spec, Spec, str]]:
-    """Return each service to build, its deployed spec, and its sources' digest if it is unchanged.
+@contextlib.contextmanager
+def _changing_nothing(group: _Group) -> Iterator[None]:
+    try:
+        yield
+    except CliError as error:
+        raise CliError(f"{group.title}: {error}; the stack was not changed") from error
 
-    A missing directory or Dockerfile of any service is found here, before the first build.
-    """
+
+def _groups(client: Client, stack: Spec, builds: Mapping[str, Build]) -> list[_Group]:
+    """Return the distinct builds. A missing Dockerfile is found here, before the first build."""
     there = client.get("/services", filters={"label": [f"{STACK}={stack['Name']}"]})
     deployed = {each["Spec"]["Name"]: each["Spec"] for each in there}
-    found = []
-    for spec in (each for each in stack["Services"] if each["Name"] in builds):
-        build, before, sources = builds[spec["Name"]], deployed.get(spec["Name"], {}), ""
-        try:
+    found: list[_Group] = []
+    for build in builds.values():
+        if any(group.build == build for group in found):
+            continue
+        specs = [spec for spec in stack["Services"] if builds.get(spec["Name"]) == build]
+        before = {spec["Name"]: deployed.get(spec["Name"], {}) for spec in specs}
+        group = _Group(build, specs, before, "")
+        with _changing_nothing(group):
             context = _context(build)
-            if label := (before.get("Labels") or {}).get(SOURCES):
+            if any(map(_label_of, before.values())):
                 for _ in context.chunks:
                     pass
-                if label == _label(now := _sources(build, context), _image(before)):
-                    sources = now
-        except CliError as error:
-            raise CliError(f"{spec['Name']}: {error}") from error
-        found.append((spec, before, sources))
+                group = group._replace(sources=_sources(build, context))
+        found.append(group)
+    return found
+
+
+def _reused(client: Client, group: _Group) -> dict[str, Spec]:
+    """Return a shared image with the group's sources for each service, or {} if there is none.
+
+    A service keeps its own image if it can, so that none of its tasks is replaced.
+    """
+    still_shared = functools.cache(lambda image: _still_shared(client, image))
+    found = {}
+    for name in group.deployed:
+        images = (still_shared(_image(spec)) for spec in group.unchanged(name))
+        if (shared := next(filter(None, images), None)) is None:
+            return {}
+        found[name] = shared
     return found
 
 
 def _context(build: Build) -> build_context.Context:
-    names = [build.dockerfile] if build.dockerfile else ["Dockerfile", "dockerfile"]
-    if not any((build.context / name).is_file() for name in names):
+    if not any(path.is_file() for path in build.dockerfiles):
         raise CliError(
-            f"there is no {build.context / names[0]}; correct context: or dockerfile: under build:"
+            f"there is no {build.dockerfiles[0]}; correct context: or dockerfile: under build:"
         )
     return build_context.from_directory(build.context, build.dockerfile, io.BytesIO())
 
@@ -120,6 +169,10 @@ def _sources(build: Build, context: build_context.Context) -> str:
 
 def _label(sources: str, image: str) -> str:
     return _digest(sources, image)  # with the image, which `service update --image` may change
+
+
+def _label_of(spec: Spec) -> str:
+    return str((spec.get("Labels") or {}).get(SOURCES, ""))
 
 
 def _digest(*values: object) -> str:
@@ -140,9 +193,10 @@ def _still_shared(client: Client, image: str) -> Spec | None:
         return None
 
 
-def _build(client: Client, build: Build, deployed: str, *, quiet: bool) -> tuple[list[str], str]:
+def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str]:
     """Return the id of the image for each platform, and the digest of the sources as sent."""
-    ids = []
+    build, ids = group.build, []
+    deployed = next(filter(is_shared, map(_image, group.deployed.values())), None)
     for platform in build.platforms or (None,):
         context = _context(build)
         with _session(client, build) as session:
@@ -151,7 +205,7 @@ def _build(client: Client, build: Build, deployed: str, *, quiet: bool) -> tuple
                 "buildargs": build.arguments or None,
                 "target": build.target or None,
                 "platform": platform,
-                "cachefrom": json.dumps([deployed]) if is_shared(deployed) else None,
+                "cachefrom": json.dumps([deployed]) if deployed else None,
                 "background": True,
                 "session": session,
             }
@@ -163,7 +217,7 @@ def _build(client: Client, build: Build, deployed: str, *, quiet: bool) -> tuple
                 content_type="application/x-tar",
                 headers=every_login(),
             )
-            ids.append(_follow(objects, quiet=quiet))
+            ids.append(_follow(objects, log))
     return ids, _sources(build, context)
 
 
@@ -176,27 +230,24 @@ def _session(client: Client, build: Build) -> contextlib.AbstractContextManager[
     return build_session.opened(client, build.secrets, build_session.agents(build.ssh))
 
 
-def _follow(objects: Iterator[dict[str, Any]], *, quiet: bool) -> str:
-    """Show a build's output, and return the id of its image. Raises CliError."""
+def _follow(objects: Iterator[dict[str, Any]], log: BuildLog) -> str:
+    """Give a build's output to `log`, and return the id of its image. Raises CliError."""
     built: list[str] = []
-    hidden: deque[dict[str, Any]] = deque(maxlen=_LAST_LINES)
     result = ""  # the beginning of the id
 
-    def shown() -> Iterator[dict[str, Any]]:
+    def output() -> Iterator[dict[str, Any]]:
         nonlocal result
         for item in objects:
             if "error" in item:
-                with contextlib.redirect_stdout(sys.stderr):
-                    show(iter(hidden), quiet=False, built=[])
+                log.show_failed_step()
                 raise CliError(str(item["error"]))
             if found := _BUILT.fullmatch(str(item.get("stream"))):
                 result = f"sha256:{found[1]}"
-            if quiet and "aux" not in item:
-                hidden.append(item)
-            else:
-                yield item
+            if id := (item.get("aux") or {}).get("ID"):
+                built.append(id)
+            yield item
 
-    show(shown(), quiet=False, built=built)
+    log.follow(output())
     for id in built:
         if result and id.startswith(result):
             return id

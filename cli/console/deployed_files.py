@@ -4,7 +4,7 @@ They were on the computer that deployed the stack. As long as an entry is unchan
 what was deployed for it.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +22,16 @@ _KEPT = Path("deployed")  # no compose file can name it, because their paths are
 
 
 def stack_keeping(
-    found: Project, name: str, before: Tree, variables: Mapping[str, list[str]]
+    found: Project,
+    name: str,
+    before: Tree,
+    variables: Mapping[str, list[str]],
+    built: Collection[str],
 ) -> tuple[Spec, list[str]]:
     """Return the stack `name` of `found`, and notes on what it keeps. Raises Invalid.
 
     `before` is the deployed compose file, and `variables` the environment of each deployed service.
+    `built` names the deployed services whose images were built.
     """
     tree, notes = dict(found.tree), []
     for kind in ("secrets", "configs"):
@@ -52,15 +57,22 @@ def stack_keeping(
     def read(path: Path) -> bytes:
         return b"" if path == _KEPT else found.read_file(path)
 
+    # A user who writes another image wants that one.
+    same = [
+        f"{name}_{key}"
+        for key, entry in _entries(tree, "services").items()
+        if entry.get("image") == _entries(before, "services").get(key, {}).get("image")
+    ]
     spec, builds = stack.with_builds(
-        replace(found, tree=tree, read_file=read), name, found.profiles
+        replace(found, tree=tree, read_file=read), name, found.profiles, built={*same} & {*built}
     )
     for key, entry in _entries(tree, "services").items():
         if f"{name}_{key}" in builds:
             old = _entries(before, "services").get(key, {})
-            if f"{name}_{key}" not in variables or entry["build"] != old.get("build"):
+            source = "build" if entry.get("build") is not None else "image"
+            if f"{name}_{key}" not in variables or entry[source] != old.get(source):
                 raise Invalid(
-                    f"services.{key}.build: the console has no files to build; use: "
+                    f"services.{key}.{source}: the console has no files to build; use: "
                     "shoal stack deploy"
                 )
             notes.append(f"services.{key} keeps its deployed image")

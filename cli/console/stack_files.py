@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -14,7 +14,7 @@ from cli.flags.resolve_image import keep_image, pin_all
 from common.compose import project, stack
 from common.compose.builds import unbuilt
 from common.errors import Invalid
-from common.model.extension_labels import STACK
+from common.model.extension_labels import SOURCES, STACK
 
 _NAME = "compose.yaml"
 
@@ -49,30 +49,35 @@ def _image(service: dict[str, Any]) -> str:
     return str(service["TaskTemplate"]["ContainerSpec"]["Image"])
 
 
-def _deployed(client: Client, path: str, name: str) -> tuple[str, dict[str, list[str]]]:
-    """Return the deployed compose file, and the environment of each service of the stack."""
+def _deployed(client: Client, path: str, name: str) -> tuple[str, dict[str, list[str]], set[str]]:
+    """Return the deployed compose file, each service's environment, and the built services."""
     try:
         source = client.get(path).get("Source", "")
     except ApiError as error:
         if error.status != 404:
             raise
-        return "", {}
-    specs = (
+        return "", {}, set()
+    specs = [
         each["Spec"] for each in client.get("/services", filters={"label": [f"{STACK}={name}"]})
-    )
-    return source, {
+    ]
+    variables = {
         spec["Name"]: spec["TaskTemplate"].get("ContainerSpec", {}).get("Env") or []
         for spec in specs
     }
+    return source, variables, {spec["Name"] for spec in specs if SOURCES in spec["Labels"]}
 
 
 def spec_of(
-    name: str, source: str, deployed: str = "", variables: Mapping[str, list[str]] | None = None
+    name: str,
+    source: str,
+    deployed: str = "",
+    variables: Mapping[str, list[str]] | None = None,
+    built: Collection[str] = (),
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the compose file as a stack for the managers' API, and notes for the user.
 
     `deployed` is the compose file before, and `variables` the environment of each of its services.
-    Raises CliError.
+    `built` names those whose images were built. Raises CliError.
     """
     before = {}
     if deployed:
@@ -80,7 +85,7 @@ def spec_of(
             before = _load(name, deployed).tree
     try:
         found = _load(name, source)
-        spec, kept = stack_keeping(found, name, before, variables or {})
+        spec, kept = stack_keeping(found, name, before, variables or {}, built)
         return spec | {"Source": stack.text(found, found.profiles)}, [*found.notes, *kept]
     except Invalid as error:
         raise CliError(str(error).replace("\nError: ", "\n")) from error

@@ -1,13 +1,15 @@
-"""Reads the key `build` of a service. Does no I/O."""
+"""Reads the key `build` of a service, and decides whether the service is built. Does no I/O."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
 
+from common.compose.problems import Problems
 from common.compose.section import Section
-from common.docker.image_reference import SHARED_HOST
+from common.docker.image_reference import SHARED_HOST, parse
+from common.errors import Invalid
 
 REMOTE = re.compile(r"[a-z][a-z0-9+]*://|git@|github\.com/")  # contexts that are no directory
 UNBUILT = "to-be-built"  # the tag that stands in a spec until its image is built
@@ -41,6 +43,47 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
     secrets: dict[str, bytes] = {}
     ssh: tuple[str, ...] = ()
     platforms: tuple[str, ...] = ()
+
+    @property
+    def dockerfiles(self) -> list[Path]:
+        """Return the paths at which the Dockerfile may be."""
+        names = [self.dockerfile] if self.dockerfile else ["Dockerfile", "dockerfile"]
+        return [self.context / name for name in names]
+
+
+def why_pulled(
+    service: Section,
+    variables: Mapping[str, str],
+    secrets: Mapping[str, bytes],
+    exists: Callable[[Path], bool],
+) -> str:
+    """Return why a service with `build` and `image` is not built unasked, or "" if it is.
+
+    Compose builds an image that it cannot pull. Asking the registry would make the code that runs
+    depend on whether the registry answers, so the name decides: nobody can push to one without a
+    registry or an account. Files that were written for `docker stack deploy` keep working.
+    """
+    image = service.text("image")
+    if "/" in image or "@" in image:
+        return "its image is of a registry"
+    if (policy := service.text("pull_policy")) not in ("", "never"):
+        return f"its pull_policy is {policy}"
+    values = {key: service.raw(key) for key in ("build", "platform")}
+    trial = Section(values, service.keys, Problems())
+    build = read(trial, variables, secrets)
+    try:
+        trial.problems.check()
+    except Invalid:
+        return "it has settings that are not supported"
+    return "" if any(map(exists, build.dockerfiles)) else f"there is no {build.dockerfiles[0]}"
+
+
+def full_name(image: str) -> str:
+    """Return the same text for all ways to write the name of an image."""
+    try:
+        return parse(image).key
+    except Invalid:
+        return image
 
 
 def repository(service: str) -> str:

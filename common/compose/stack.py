@@ -1,7 +1,7 @@
 """Converts compose files to the StackSpec that managers accept (`common/model/stack.py`)."""
 
 import base64
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
 from common.compose import builds, document, env_files, merging, services
@@ -35,12 +35,18 @@ def stack(project: Project, name: str, profiles: Iterable[str] = ()) -> Spec:
 
 
 def with_builds(
-    project: Project, name: str, profiles: Iterable[str] = (), *, build_all: bool = False
+    project: Project,
+    name: str,
+    profiles: Iterable[str] = (),
+    *,
+    build_all: bool = False,
+    built: Collection[str] = (),
 ) -> tuple[Spec, dict[str, builds.Build]]:
     """Return the stack `name`, and the builds that it needs by service. Raises Invalid.
 
-    Services that have both `build` and `image` are built only with `build_all`. The spec has
-    `builds.unbuilt` in place of the images to build.
+    Services that have both `build` and `image` are built with `build_all`, if their full names are
+    in `built`, or as `builds.why_pulled` decides. A service that names the image which another one
+    builds has the same build. The spec has `builds.unbuilt` in place of the images to build.
     """
     chosen = active_services(project, profiles)
     top = Section(project.tree, (), project.problems)
@@ -50,7 +56,7 @@ def with_builds(
     if not chosen:
         top.bad("services", "there is none; write at least one, or choose a profile")
     made = _Stack(project=project, top=top, name=name, chosen=chosen)
-    spec = made.spec(build_all=build_all)
+    spec = made.spec(lambda service: build_all or service in built)
     project.problems.check()
     return spec, made.builds
 
@@ -78,7 +84,9 @@ class _Stack:
         self._project = project
         self._top = top
         self._name = name
-        self._services = Section(chosen, ("services",), project.problems)
+        self._always_built = {key for key, entry in chosen.items() if _is_always_built(entry)}
+        obeyed = {key: chosen[key] | {"pull_policy": None} for key in self._always_built}
+        self._services = Section(chosen | obeyed, ("services",), project.problems)
         self._volumes = {
             key: _volume(section, self._real_name(key, section), name)
             for key, section in top.sections("volumes").items()
@@ -87,11 +95,11 @@ class _Stack:
         self._used: dict[str, None] = {}  # keys of networks that services use
         self.builds: dict[str, builds.Build] = {}
 
-    def spec(self, *, build_all: bool) -> Spec:
+    def spec(self, is_asked: Callable[[str], bool]) -> Spec:
         files = {kind: self._files(kind) for kind in ("secrets", "configs")}
         sections = {name: self._services.section(name) for name in self._services.names()}
         order = start_order(sections)
-        for_builds = self._read_builds(sections, files["secrets"], build_all)
+        for_builds = self._read_builds(sections, files["secrets"], is_asked)
         made = [
             self._service(name, section, order[name], files) for name, section in sections.items()
         ]
@@ -124,7 +132,7 @@ class _Stack:
         self,
         sections: Mapping[str, Section],
         secrets: Mapping[str, tuple[str, Spec | None]],
-        build_all: bool,
+        is_asked: Callable[[str], bool],
     ) -> set[str]:
         """Fill `builds`, and return the keys of the secrets that they use."""
         data = {
@@ -133,16 +141,46 @@ class _Stack:
             if file is not None and "Driver" not in file
         }
         keys: set[str] = set()
+        variables, pulled = self._project.environment, dict[str, str]()
+        builders: dict[str, list[str]] = {}  # the services that build an image, by its full name
         for name, section in sections.items():
             if section.raw("build") is None:
                 continue
-            if (image := section.text("image")) and not build_all:
-                section.note("build", f"is not built without --build; nodes get {image}")
+            full, image = f"{self._name}_{name}", section.text("image")
+            is_open = image and not is_asked(full) and name not in self._always_built
+            if is_open and (why := builds.why_pulled(section, variables, data, self._exists)):
+                pulled[name] = why
                 continue
-            build = builds.read(section, self._project.environment, data)
-            self.builds[f"{self._name}_{name}"] = build
+            self.builds[full] = builds.read(section, variables, data)
             keys.update(builds.secret_keys(section).values())
+            for each in [image] if image else self._default_images(name):
+                builders.setdefault(builds.full_name(each), []).append(name)
+        for name, section in sections.items():
+            if f"{self._name}_{name}" in self.builds:
+                continue
+            image = section.text("image")
+            if others := builders.get(builds.full_name(image)):
+                first, *rest = (self.builds[f"{self._name}_{other}"] for other in others)
+                if any(build != first for build in rest):
+                    who = " and ".join(others)
+                    section.bad("image", f"{who} build {image} differently; give each its own name")
+                self.builds[f"{self._name}_{name}"] = first
+            elif name in pulled:
+                why = f"as {pulled[name]}; nodes get {image}, whatever your sources are"
+                section.note("build", f"is not built without --build, {why}")
         return keys
+
+    def _default_images(self, service: str) -> set[str]:
+        """Return the names that versions of Compose give to a build without `image`."""
+        projects = {self._name, self._top.text("name") or self._name}
+        return {f"{project}{joint}{service}" for project in projects for joint in "-_"}
+
+    def _exists(self, path: Path) -> bool:
+        try:
+            self._project.read_file(path)
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError | NotADirectoryError)
+        return True
 
     def _real_name(self, key: str, section: Section) -> str:
         """Return the name of an object in the cluster."""
@@ -346,6 +384,14 @@ class _Stack:
             why = f"is larger than {most} bytes, the limit for {kind}"
             section.bad(given[0], f"{why}; put large files into an image or a volume")
         return b""
+
+
+def _is_always_built(service: object) -> bool:
+    return (
+        isinstance(service, dict)
+        and service.get("build") is not None
+        and service.get("pull_policy") == "build"
+    )
 
 
 def _is_external(section: Section) -> bool:

@@ -240,10 +240,12 @@ def test_a_build_that_fails_or_is_cancelled_changes_nothing(project: Project) ->
     assert "no 42" in output
     assert f"{project.name}_other: The command" in output
 
-    with_stage("echo at $((6 * 7)); sleep 1000")
+    def running() -> list[str]:
+        return [each["Command"] for each in project.via.api.get("/containers/json")]
+
+    with_stage("echo at 42; sleep 1000")
     with project.start("stack", "deploy", project.name) as process:
-        assert process.stdout is not None
-        assert any("at 42" in line for line in process.stdout)
+        wait_until(lambda: "at 42" in str(running()), "the slow step runs", 60)
         [container] = project.via.api.get("/containers/json")
         limits = project.via.api.get(f"/containers/{container['Id']}/json")["HostConfig"]
         process.send_signal(signal.SIGINT)

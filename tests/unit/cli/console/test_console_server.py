@@ -212,6 +212,18 @@ def test_a_changed_entry_needs_its_file(path):
         spec_of("shop", DEPLOYED.replace(path, "/app/compose.yaml"), DEPLOYED, VARIABLES)
 
 
+def test_services_with_the_name_of_a_built_image_keep_the_build():
+    deployed = "services: {web: {build: /app, image: app}, worker: {image: app}}\n"
+
+    def images(source: str) -> list[str]:
+        variables = {"shop_web": [], "shop_worker": []}
+        spec, _ = spec_of("shop", source, deployed, variables, {*variables})
+        return [each["TaskTemplate"]["ContainerSpec"]["Image"] for each in spec["Services"]]
+
+    assert [image.rpartition(":")[2] for image in images(deployed)] == ["to-be-built"] * 2
+    assert images(deployed.replace("image: app", "image: team/app")) == ["team/app"] * 2
+
+
 def test_a_built_service_keeps_its_image_unless_its_build_has_changed():
     deployed = "services: {web: {build: {context: /app, secrets: [key]}}}\n"
     deployed += "secrets: {key: {file: /app/key}}"

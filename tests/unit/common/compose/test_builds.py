@@ -46,10 +46,52 @@ def test_all_keys_are_read_and_only_secrets_of_services_are_sent(directory: Dire
     assert [secret["Name"] for secret in spec["Secrets"]] == ["s_both"]
 
 
-def test_a_service_with_an_image_is_built_only_on_request(directory: Directory) -> None:
-    directory.write({"c.yaml": "services: {a: {image: a, build: .}, b: {image: '', build: .}}"})
-    assert [*read(directory)[1]] == ["s_b"]
-    assert [*read(directory, build_all=True)[1]] == ["s_a", "s_b"]
+@pytest.mark.parametrize(
+    ("keys", "why_not"),
+    [
+        ("build: ., image: ''", ""),
+        ("build: ., image: 'app:2'", ""),
+        ("build: ., image: team/app, pull_policy: build", ""),
+        ("build: ., image: team/app", "its image is of a registry"),
+        ("build: ., image: 'localhost:5000/app'", "its image is of a registry"),
+        ("build: ., image: app, pull_policy: missing", "its pull_policy is missing"),
+        ("build: elsewhere, image: app", "elsewhere/Dockerfile"),
+    ],
+)
+def test_a_service_with_an_image_is_built_or_has_a_note(
+    directory: Directory, keys: str, why_not: str
+) -> None:
+    directory.write({"c.yaml": f"services: {{a: {{{keys}}}}}", "Dockerfile": ""})
+    found = directory.project("c.yaml")
+    assert [*stack.with_builds(found, "s")[1]] == ([] if why_not else ["s_a"])
+    assert [why_not in note for note in found.notes] == ([True] if why_not else [])
+    assert [*read(directory, build_all=True)[1]] == ["s_a"]
+
+
+def test_a_build_that_is_not_supported_leaves_the_service_its_image(directory: Directory) -> None:
+    text = "services: {a: {image: app, build: {network: host}}}"
+    directory.write({"c.yaml": text, "Dockerfile": ""})
+    assert read(directory)[1] == {}
+
+
+def test_a_service_that_names_a_built_image_has_that_build(directory: Directory) -> None:
+    text = """
+        name: shop
+        services:
+          early: {image: "docker.io/team/app:latest"}
+          web: {image: team/app, build: web}
+          old: {image: "team/app:1"}
+          tool: {build: tool}
+          cron: {image: shop-tool}
+    """
+    directory.write({"c.yaml": text})
+    found = read(directory, build_all=True)[1]
+    contexts = {name: build.context.name for name, build in found.items()}
+    assert contexts == {"s_early": "web", "s_web": "web", "s_tool": "tool", "s_cron": "tool"}
+    assert [*read(directory)[1]] == ["s_tool", "s_cron"]
+    directory.write({"c.yaml": text.replace("{build: tool}", "{build: tool, image: team/app}")})
+    with pytest.raises(Invalid, match=r"early.image: web and tool build \S+ differently"):
+        read(directory, build_all=True)
 
 
 def test_contexts_start_at_the_file_that_names_them(directory: Directory) -> None:

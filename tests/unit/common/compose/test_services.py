@@ -206,7 +206,7 @@ def test_an_invalid_service_option_is_refused_with_advice(
         ("command: run \u2013v", "command: a long dash in place of - is letter 5"),
         ("shm_size: 64m", "shm_size: is left out: to have it, mount a tmpfs"),
         ("links: [db:database]", "links: db:database is left out: give the service that name"),
-        ("build: .", "build: is not built without --build; nodes get web:1"),
+        ("build: .", "build: is not built without --build, as there is no "),
         ("network_mode: none", "network_mode: none is left out: the service is on network default"),
         ("network_mode: 'service:vpn'", "network_mode: service:vpn is left out"),
         ("network_mode: host\nnetworks: [default]", "network_mode: host is left out: the"),
