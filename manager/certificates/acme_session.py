@@ -32,6 +32,9 @@ R = TypeVar("R")
 REQUEST_S = 10
 POLLING_S = 4.0  # after this time, the leader continues the order in another process
 POLL_PAUSE_S = 0.5
+# A challenge that is pending for longer is answered again: the authority may have lost the answer,
+# and release 0.3.0 stored orders before it answered.
+VALIDATION_MAX = dt.timedelta(minutes=2)
 USUAL_PAUSE_S = 3600  # after a 429 without Retry-After
 TEXT_MAX = 400
 CHAIN_MAX = 64 << 10
@@ -92,23 +95,34 @@ class Session:
         return Registered(self._pem, b64encode(self._key.thumbprint()).decode())
 
     def place(self, host: str) -> Placed:
+        """Create an order, and answer its challenge.
+
+        Let's Encrypt shows a challenge as pending during its validation, so nobody can see later
+        whether it was answered. Because it is done here, it is done for each stored order.
+        """
         self._log_in()
         key = _new_key()
-        return Placed(self._client.new_order(_request(key, host)).uri, key)
+        order = self._client.new_order(_request(key, host))
+        for url in order.body.authorizations:
+            if challenge := self._open_challenge(url):
+                self._answer(challenge, url)
+        return Placed(order.uri, key)
 
     def pursue(self, host: str, order: Order) -> Issued | Pending:
         self._log_in()
         end = time.monotonic() + POLLING_S
+        is_overdue = dt.datetime.now(dt.UTC) - order.placed_at > VALIDATION_MAX
         while True:
             body = messages.Order.from_json(self._fetch(order.url).json())
             if body.status == messages.STATUS_VALID:
                 return _checked(self._fetch(body.certificate).text, host, order.key)
             if body.status == messages.STATUS_READY:
-                request = _request(order.key, host)
-                self._client.begin_finalization(messages.OrderResource(body=body, csr_pem=request))
+                self._finalize(body, _request(order.key, host))
             elif body.status != messages.STATUS_PROCESSING:
                 for url in body.authorizations:
-                    self._authorize(url)
+                    if (challenge := self._open_challenge(url)) and is_overdue:
+                        self._answer(challenge, url)
+                is_overdue = False
                 if body.status != messages.STATUS_PENDING:
                     why = _said(body.error) if body.error else f"it is {body.status.name}"
                     raise _Refused(f"the authority has given up the order: {why}")
@@ -131,29 +145,40 @@ class Session:
             self._net.account = found
             return found
 
-    def _authorize(self, url: str) -> None:
-        """Tell the authority to send its challenge, unless it has been told."""
+    def _answer(self, challenge: messages.ChallengeBody, authorization: str) -> None:
+        """Tell the authority to validate `challenge`, which has the URL `authorization`."""
+        try:
+            self._client.answer_challenge(challenge, challenge.chall.response(self._key))
+        except errors.ConflictError:
+            pass  # it validates already: a new order can have the authorization of an earlier one
+        except messages.Error:
+            refusal = self._last
+            if self._open_challenge(authorization) is not None:  # else it has ended meanwhile
+                self._last = refusal
+                raise
+
+    def _open_challenge(self, url: str) -> messages.ChallengeBody | None:
+        """Return the challenge of an authorization if it is pending. Raises if it has failed."""
         body = messages.Authorization.from_json(self._fetch(url).json())
         if body.status == messages.STATUS_VALID:  # from an earlier order
-            return
+            return None
         offered = [each for each in body.challenges if isinstance(each.chall, challenges.HTTP01)]
         if not offered:
             raise _Refused("the authority offers no HTTP challenge for this name")
-        challenge = offered[0]
+        challenge: messages.ChallengeBody = offered[0]
         if challenge.status == messages.STATUS_INVALID:
             raise _Refused(f"the authority could not verify the name: {_said(challenge.error)}")
         if not re.fullmatch(TOKEN_PATTERN, challenge.chall.encode("token")):
             raise _Refused("the authority's challenge has a token that the proxies do not answer")
-        if challenge.status == messages.STATUS_PENDING and body.status == messages.STATUS_PENDING:
-            try:
-                self._client.answer_challenge(challenge, challenge.chall.response(self._key))
-            except messages.Error:
-                # Some authorities show a challenge as pending while they check it, and refuse a
-                # second answer if the check has ended meanwhile.
-                refusal = self._last
-                if messages.Authorization.from_json(self._fetch(url).json()) == body:
-                    self._last = refusal
-                    raise
+        return challenge if challenge.status == body.status == messages.STATUS_PENDING else None
+
+    def _finalize(self, body: messages.Order, request: bytes) -> None:
+        try:
+            self._client.begin_finalization(messages.OrderResource(body=body, csr_pem=request))
+        except messages.Error as error:
+            # An earlier request has arrived meanwhile, and its certificate must not be lost.
+            if error.code != "orderNotReady":
+                raise
 
     def _fetch(self, url: str) -> requests.Response:
         """POST-as-GET (RFC 8555, 6.3), for which the library has no public method."""
@@ -165,6 +190,9 @@ class Session:
 
     def _failure(self, error: Exception) -> Failure:
         status = self._last.status_code if self._last is not None else 0
+        if self._last is not None and isinstance(error, errors.ConflictError):
+            with contextlib.suppress(Exception):  # the library drops the explanation of a 409
+                error = messages.Error.from_json(self._last.json())
         said = _said(error) if isinstance(error, messages.Error) else f"HTTP status {status}"
         code = error.code if isinstance(error, messages.Error) else None
         pause_s = _retry_after(self._last) if self._last is not None and status >= 400 else 0

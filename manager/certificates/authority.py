@@ -49,7 +49,9 @@ class Authority(Protocol):
         """Create or update the account. If it has no key, create one."""
         ...
 
-    async def place(self, account: AcmeAccount, host: str) -> Placed | Failure: ...
+    async def place(self, account: AcmeAccount, host: str) -> Placed | Failure:
+        """Create an order, and ask for the validation of `host`."""
+        ...
 
     async def pursue(
         self, account: AcmeAccount, host: str, order: Order

@@ -25,12 +25,12 @@ from tests.support.certificates import Authority
 
 @contextlib.contextmanager
 def serving(answer, context=None):
-    """Serve HTTP. `answer` returns status, body and headers for a path."""
+    """Serve HTTP. `answer` returns status, body and headers for a path and a body."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def respond(self):
-            self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            status, body, headers = answer(self.path)
+            sent = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            status, body, headers = answer(self.path, sent)
             data = (body if isinstance(body, str) else json.dumps(body)).encode()
             self.send_response_only(status)
             for name, value in {"Content-Length": len(data), **headers}.items():
@@ -69,7 +69,7 @@ def serving(answer, context=None):
 async def test_the_probe_takes_only_this_clusters_answer(status, body, is_ours):
     asked = []
 
-    def answer(path):
+    def answer(path, _):
         asked.append(path)
         return status, body, {"Location": "/elsewhere"}
 
@@ -93,7 +93,7 @@ def converse(tmp_path):
     context.load_cert_chain(tmp_path / "cert.pem", tmp_path / "key.pem")
     answers = {}
 
-    def answer(path):
+    def answer(path, _):
         names = {name: f"{base}/{name}" for name in ("newNonce", "newAccount", "newOrder")}
         usual = 200, names if path == "/dir" else {}, {}
         status, body, headers = answers.get(path, usual)
@@ -123,6 +123,8 @@ def problem(status, kind, detail="no", **headers):
         (problem(429, "rateLimited", Retry_After="soon"), "rate limit", False, 3600),
         ((429, "<html>", {}), "rate limit", False, 3600),
         (problem(503, "serverInternal", Retry_After="30"), "answers: no", False, 30),
+        (problem(409, "conflict", "it is replaced"), "answers: it is replaced", True, 0),
+        ((409, "<html>", {}), "answers: HTTP status 409", True, 0),
         (problem(400, "badNonce"), "answers: no", False, 0),
         (problem(400, "rejectedIdentifier", "a\n\x1b[2Jb" + "c" * 9999), "a  [2Jb", True, 0),
         ((200, "<html>", {}), "does not answer as ACME asks", False, 0),
