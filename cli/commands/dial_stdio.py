@@ -2,12 +2,14 @@
 
 import contextlib
 import os
+import select
 import socket
 import threading
 
 import click
 
 from cli.daemon.client import Client
+from cli.daemon.multiplex import HELLO, WELCOME, Multiplexer, write_all
 from cli.output.command import pass_client
 
 _CHUNK = 65536
@@ -21,18 +23,34 @@ def dial_stdio(client: Client) -> None:
     Clients with an address such as ssh://HOST run this on HOST.
     """
     with client.dial() as daemon:
-        threading.Thread(target=_send_input, args=(daemon,), daemon=True).start()
-        # When the daemon closes the connection, this command ends, even if its input is still open.
-        while data := _receive(daemon):
-            _write(data)
+        begun = _beginning(daemon)
+        if begun != HELLO:
+            threading.Thread(target=_send_input, args=(daemon, begun), daemon=True).start()
+            # When the daemon closes the connection, this command ends, even if its input is open.
+            while data := _receive(daemon):
+                write_all(1, data)
+            return
+    write_all(1, WELCOME)
+    Multiplexer(0, 1).run_node(client.dial)
 
 
-def _send_input(daemon: socket.socket) -> None:
-    """Send standard input to the daemon.
+def _beginning(daemon: socket.socket) -> bytes:
+    """Read input until it is known whether it begins with HELLO, or until the daemon acts."""
+    data = b""
+    while data != HELLO and HELLO.startswith(data) and 0 in select.select([0, daemon], [], [])[0]:
+        if not (piece := os.read(0, len(HELLO) - len(data))):
+            break
+        data += piece
+    return data
+
+
+def _send_input(daemon: socket.socket, begun: bytes) -> None:
+    """Send `begun` and the rest of standard input to the daemon.
 
     When the input ends, only this direction is closed, because the daemon may still answer.
     """
     with contextlib.suppress(OSError):
+        daemon.sendall(begun)
         while data := os.read(0, _CHUNK):
             daemon.sendall(data)
         daemon.shutdown(socket.SHUT_WR)
@@ -43,9 +61,3 @@ def _receive(daemon: socket.socket) -> bytes:
         return daemon.recv(_CHUNK)
     except ConnectionResetError:
         return b""
-
-
-def _write(data: bytes) -> None:
-    left = memoryview(data)
-    while left:
-        left = left[os.write(1, left) :]

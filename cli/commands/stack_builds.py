@@ -19,7 +19,7 @@ import click
 from cli.commands import build_context
 from cli.daemon.client import Client
 from cli.daemon.credentials import every_login
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags.resolve_image import Spec, keep_image, put_shared
 from cli.output.build_log import BuildLog
 from common.compose.builds import Build, repository, unbuilt
@@ -115,6 +115,9 @@ def _changing_nothing(group: _Group) -> Iterator[None]:
         yield
     except CliError as error:
         raise CliError(f"{group.title}: {error}; the stack was not changed") from error
+    except (ConnectionResetError, TimeoutError, HttpError) as error:
+        lost = "the connection to the daemon was lost"
+        raise CliError(f"{group.title}: {lost}; the stack was not changed") from error
 
 
 def _groups(client: Client, stack: Spec, builds: Mapping[str, Build]) -> list[_Group]:

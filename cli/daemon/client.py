@@ -61,9 +61,10 @@ class Client:
         self._unix = scheme == "unix"
         self.ssh: Destination | None = None
         if scheme == "ssh":
-            from cli.daemon.ssh import parse
+            from cli.daemon.ssh import SharedLogin, parse
 
             self.ssh = parse(host)
+            self._shared_login = SharedLogin(self.ssh)
 
     def check_shoal(self) -> None:
         """Raise CliError if the user chose the address of another program, such as Docker.
@@ -238,9 +239,7 @@ class Client:
         if self._unix:
             return UnixConnection(self._rest, timeout_s)
         if self.ssh is not None:
-            from cli.daemon.ssh import SshConnection
-
-            return SshConnection(self.ssh, timeout_s)
+            return self._shared_login.connection(timeout_s)
         host, _, port = self._rest.rpartition(":")
         if not is_number(port) or not 0 < int(port) < 65536:
             raise CliError(f"host {self.host!r} has no port from 1 to 65535: write tcp://HOST:PORT")
@@ -273,6 +272,11 @@ class Client:
             return f"permission denied on {self.host}: run as root, or {_join_group(self._rest)}"
         why = getattr(error, "strerror", "") or str(error) or "connection closed"
         why = "there is no socket" if isinstance(error, FileNotFoundError) else why
+        if self.tls is not None and isinstance(error, ConnectionRefusedError):
+            return (
+                f"nothing listens at {self.host}: the daemon is down, or your access was removed "
+                "and the cluster has no other. An admin sees that with: shoal access ls"
+            )
         return (
             f"cannot reach the daemon at {self.host} ({why}): is shoald running? "
             "Start it with: shoald"

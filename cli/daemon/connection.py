@@ -18,6 +18,9 @@ PIECE = 65536  # maximum number of bytes to read at once, and the maximum length
 _HEADERS_MAX = 100
 _SWITCHING = 101  # after this status, the connection carries another protocol
 _WITHOUT_BODY = (204, 304)
+# A wait without a time limit ends 45 s after the connection has died, as in a NAT that forgets it.
+# TCP_KEEPALIVE is the name that macOS has for TCP_KEEPIDLE.
+_KEEP_ALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 
 
 class Connection:
@@ -90,6 +93,10 @@ class TcpConnection(Connection):
     def connect(self) -> socket.socket:
         sock = socket.create_connection((self.name, self._port), self.timeout)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in _KEEP_ALIVE.items():
+            if hasattr(socket, name):
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         return sock
 
 

@@ -1,9 +1,10 @@
 """Connects to the daemon of another machine through the `ssh` command.
 
-Each connection runs `shoal system dial-stdio` on that machine. Docker's client does the same with
-`docker system dial-stdio`, and uses the same options of ssh.
+ssh runs `shoal system dial-stdio` on that machine, as it runs `docker system dial-stdio` for
+Docker's client. One such command carries all requests of a client; see `multiplex`.
 """
 
+import contextlib
 import os
 import shlex
 import socket
@@ -14,8 +15,11 @@ from typing import NamedTuple, Protocol
 
 from cli.daemon.connection import Connection
 from cli.daemon.errors import CliError
+from cli.daemon.multiplex import HELLO, WELCOME, Channel, Multiplexer, read_some
 
 _CONNECT_S = 30
+_LOGIN_S = 60.0  # until the command on the other machine answers
+_ALIVE_S = 15  # ssh ends after three such times without an answer
 _END_S = 5.0  # how long to wait for the reason why ssh has closed the connection
 _REST_S = 0.5  # how long to wait for the last error messages of ssh after it has ended
 _ERROR_SIZE = 4096  # number of bytes to keep of the last error messages of ssh
@@ -36,7 +40,8 @@ class Destination(NamedTuple):
         """Return the ssh command whose standard input and output are connected to the daemon."""
         there = ["shoal", *(["--host", f"unix://{self.path}"] if self.path else [])]
         remote = shlex.join([*there, "system", "dial-stdio"])
-        return ["ssh", "-o", f"ConnectTimeout={_CONNECT_S}", "-T", *self.login(), remote]
+        limits = ["-o", f"ConnectTimeout={_CONNECT_S}", "-o", f"ServerAliveInterval={_ALIVE_S}"]
+        return ["ssh", *limits, "-T", *self.login(), remote]
 
     def login(self) -> list[str]:
         """Return the arguments of ssh for the user, the port and the machine."""
@@ -83,13 +88,7 @@ class SshConnection(Connection):
 
     def connect(self) -> socket.socket:
         """Start ssh. Raises CliError if that fails. Later errors of ssh are in `refusal`."""
-        ours, theirs = socket.socketpair()
-        with theirs:
-            try:
-                self._process = _Process(self._destination.command(), theirs.fileno())
-            except OSError as error:
-                ours.close()
-                raise CliError(f"cannot run ssh: {error.strerror}; install it") from error
+        ours, self._process = _run(self._destination)
         ours.settimeout(self.timeout)
         return ours
 
@@ -97,6 +96,110 @@ class SshConnection(Connection):
         """Return the error of ssh, or of the command on the other machine; "" if there is none."""
         code, errors = self._process.end() if self._process is not None else (0, "")
         return explain(code, errors, self._destination.host) if code else ""
+
+
+class SharedLogin:
+    """Gives connections that share one login. After that has ended, the next one logs in again.
+
+    ssh ends when its input does, so it ends with this process, however that ends.
+    """
+
+    def __init__(self, destination: Destination) -> None:
+        self._destination = destination
+        self._lock = threading.Lock()
+        self._link: _Link | None = None
+        self._can_share = True
+
+    def connection(self, timeout: float | None) -> Connection:
+        """Log in if necessary. Raises CliError if ssh cannot be run."""
+        with self._lock:
+            if self._can_share and (self._link is None or self._link.multiplexer.has_ended):
+                self._link = _Link(self._destination)
+                self._can_share = self._link.log_in()
+            if self._link is None or not self._can_share:
+                return SshConnection(self._destination, timeout)
+            return _SharedConnection(self._link, timeout)
+
+
+class _Link:
+    """An `ssh` that carries many connections."""
+
+    def __init__(self, destination: Destination) -> None:
+        self._host = destination.host
+        self._sock, self._process = _run(destination)
+        self._is_silent = False
+        self.multiplexer = Multiplexer(self._sock.fileno(), self._sock.fileno())
+
+    def log_in(self) -> bool:
+        """Return False if the command on the other machine carries only one connection.
+
+        If ssh fails, `multiplexer` ends, and `refusal` says why.
+        """
+        answer = b""
+        try:
+            self._sock.sendall(HELLO)
+            while answer != WELCOME and WELCOME.startswith(answer):
+                answer += read_some(self._sock.fileno(), len(WELCOME) - len(answer), _LOGIN_S)
+        except (EOFError, OSError) as error:
+            self._is_silent = isinstance(error, TimeoutError)
+            self._hang_up()
+            self._receive()
+            return True
+        if answer != WELCOME:
+            self._sock.close()
+            return False
+        threading.Thread(target=self._receive, daemon=True).start()
+        return True
+
+    def refusal(self) -> str:
+        """Return why the multiplexer has ended."""
+        if self._is_silent:
+            return f"{self._host} does not answer"
+        code, errors = self._process.end()
+        return explain(code, errors, self._host) if code else "ssh has closed the connection"
+
+    def _receive(self) -> None:
+        with self._sock:
+            try:
+                self.multiplexer.run_client()
+            except TimeoutError:
+                self._is_silent = True
+            self._hang_up()
+            self.multiplexer.wait_unused()
+
+    def _hang_up(self) -> None:
+        with contextlib.suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+        if self._is_silent:
+            self._process.stop()
+
+
+class _SharedConnection(Connection):
+    def __init__(self, link: _Link, timeout: float | None) -> None:
+        super().__init__(timeout)
+        self._link = link
+        self._channel: Channel | None = None
+
+    def connect(self) -> socket.socket:
+        sock, self._channel = self._link.multiplexer.open()
+        sock.settimeout(self.timeout)
+        return sock
+
+    def refusal(self) -> str:
+        if self._link.multiplexer.has_ended:
+            return self._link.refusal()
+        return self._channel.refusal if self._channel is not None else ""
+
+
+def _run(destination: Reachable) -> tuple[socket.socket, "_Process"]:
+    """Start ssh, and return the other end of its standard input and output. Raises CliError."""
+    ours, theirs = socket.socketpair()
+    with theirs:
+        try:
+            return ours, _Process(destination.command(), theirs.fileno())
+        except OSError as error:
+            ours.close()
+            raise CliError(f"cannot run ssh: {error.strerror}; install it") from error
 
 
 class _Process:
@@ -123,6 +226,9 @@ class _Process:
             assert process.stderr is not None
             while text := os.read(process.stderr.fileno(), _ERROR_SIZE):
                 self._errors = (self._errors + text)[-_ERROR_SIZE:]
+
+    def stop(self) -> None:
+        self._process.terminate()
 
     def end(self) -> tuple[int, str]:
         """Wait until ssh ends, and return its exit code and error messages.

@@ -2,6 +2,7 @@
 
 import io
 import socket
+import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -9,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cli.daemon.client import Client
 from cli.daemon.connection import Response, TcpConnection, UnixConnection, receive
 from cli.daemon.errors import CliError, HttpError
 
@@ -115,3 +117,13 @@ def test_bodies_are_sent_with_their_size_or_in_chunks(body, encoding, sent) -> N
 def test_a_header_cannot_add_another() -> None:
     with pytest.raises(CliError, match="header Name must not"):
         UnixConnection("/none", 1).request("GET", "/", {"Name": "a\r\nOther: b"})
+
+
+def test_the_kernel_watches_a_tcp_connection_and_a_closed_port_names_the_access() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        host = f"tcp://127.0.0.1:{server.getsockname()[1]}"
+        with Client(host).dial() as sock:
+            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) < 60
+    with pytest.raises(CliError, match=r"your access was removed.*shoal access ls$"):
+        Client(host, tls=ssl.create_default_context()).get("/info")

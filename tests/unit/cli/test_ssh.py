@@ -60,7 +60,9 @@ def test_an_ssh_address_becomes_a_command_line_for_ssh(
     address: str, found: Destination, options: str
 ) -> None:
     assert parse(address) == found
-    assert " ".join(found.command()).startswith(f"ssh -o ConnectTimeout=30 -T {options}")
+    assert " ".join(found.command()).startswith(
+        f"ssh -o ConnectTimeout=30 -o ServerAliveInterval=15 -T {options}"
+    )
 
 
 @pytest.mark.parametrize(
