@@ -36,8 +36,8 @@ def dial_stdio(client: Client) -> None:
 
 def _beginning(daemon: socket.socket) -> bytes:
     """Read input until it is known whether it begins with HELLO, or until the daemon acts."""
-    data = b""
-    while data != HELLO and HELLO.startswith(data) and 0 in select.select([0, daemon], [], [])[0]:
+    data, both = b"", [0, daemon.fileno()]
+    while data != HELLO and HELLO.startswith(data) and 0 in select.select(both, [], [])[0]:
         if not (piece := os.read(0, len(HELLO) - len(data))):
             break
         data += piece

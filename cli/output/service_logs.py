@@ -12,7 +12,7 @@ import queue
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -20,12 +20,12 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.connection import Response
 from cli.daemon.errors import ApiError, CliError, HttpError
-from cli.output.format import printable
+from cli.output.format import counted, printable
 from cli.output.logs import frames, moment
 from cli.output.safe_terminal import draw
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Task
+    from cli.daemon.answers import Service, Task
 
 # The text that managers add before a line if the request has `details`.
 _ORIGIN = re.compile(
@@ -40,6 +40,8 @@ _WAITING_MAX = 1000
 # log of one task after the other.
 _SORTED = 10_000
 _SHORT = 500  # maximum length of a log line in an error message
+_FILTER_MAX = 100  # number of services in one request, whose address has a limited length
+_ENDED = ("complete", "shutdown", "failed", "rejected", "orphaned", "remove")
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -64,7 +66,7 @@ class LogQuery(NamedTuple):
 
 
 class Names:
-    """Returns readable names of tasks. It looks up each task only once."""
+    """Returns readable names of tasks. It looks up only the tasks that it has not been told."""
 
     def __init__(
         self,
@@ -77,13 +79,20 @@ class Names:
     ) -> None:
         """`client` is used to ask the daemon for tasks and nodes.
 
-        If `stack` is given, names are shown without this stack's name.
+        If `stack` is given, names are shown without this stack's name, and those of ended tasks
+        with their state, as nothing else tells them from their successors.
         """
         self._client = client
         self._digits = 0 if no_task_ids else None if no_trunc else 12
         self._resolves = not no_resolve
         self._stack = stack
         self._known: dict[str, str] = {}
+        self._tasks: dict[str, Task] = {}
+        self._hostnames: dict[str, str] = {}
+
+    def learn(self, tasks: Iterable[Task]) -> None:
+        """Remember `tasks`, which saves a request for each."""
+        self._tasks |= {task["ID"]: task for task in tasks}
 
     def __call__(self, task_id: str) -> str:
         """Return the readable name of the task with this id."""
@@ -91,19 +100,36 @@ class Names:
             self._known[task_id] = self._ask(task_id)
         return self._known[task_id]
 
+    def _hostname(self, node_id: str) -> str:
+        if node_id not in self._hostnames:
+            self._hostnames[node_id] = node_id[:12]  # if the node has been removed
+            for node in self._client.get("/nodes"):
+                self._hostnames[node["ID"]] = node.get("Description", {}).get("Hostname", "")
+        return self._hostnames[node_id]
+
     def _ask(self, task_id: str) -> str:
         try:
-            task = self._client.get(f"/tasks/{task_id}")
-            node = self._client.get(f"/nodes/{task['NodeID']}") if self._resolves else {}
+            task = self._tasks.get(task_id)
+            if task is None or not task.get("NodeID"):
+                task = self._client.get(f"/tasks/{task_id}")
+            host = self._hostname(task["NodeID"]) if self._resolves else task["NodeID"]
         except ApiError:
             return task_id[:12]
-        place, host = task.get("Name", task_id).rsplit(".", 1)[0], task["NodeID"]
+        place = task.get("Name", task_id).rsplit(".", 1)[0]
         if self._resolves:
-            host = node.get("Description", {}).get("Hostname", "")
             place = place.removeprefix(f"{self._stack}_")
         else:
             place = f"{task['ServiceID']}.{place.rsplit('.', 1)[-1]}"
-        return ".".join(filter(None, (place, task_id[: self._digits]))) + f"@{host}"
+        state = f" ({task['Status']['State']})" if self._stack and _has_ended(task) else ""
+        return ".".join(filter(None, (place, task_id[: self._digits]))) + f"@{host}{state}"
+
+
+class _Log(NamedTuple):
+    """The log of a service or a task."""
+
+    kind: str  # "services" or "tasks"
+    id: str
+    tty: bool
 
 
 class _Prefixes:
@@ -124,35 +150,44 @@ class _Prefixes:
         return click.style(text, fg=colour) if self._coloured else text
 
 
-def show_logs(
-    client: Client, refs: tuple[str, ...], query: LogQuery, name: Callable[[str], str] | None
-) -> None:
+def show_logs(client: Client, refs: tuple[str, ...], query: LogQuery, name: Names | None) -> None:
     """Print the logs of services or tasks.
 
     With `query.follow`, lines are printed as they arrive. Otherwise, `_by_time` sorts them.
     `name` gets the id of a task, and returns the text to print before each line of this task. If
     `name` is None, there is no such text. After an error in one log, the other logs are still
-    printed, and CliError is raised at the end.
+    printed, and CliError is raised at the end. A `query.tail` asks for the present, so it leaves
+    out the tasks that are `superseded`, unless the query names a time.
     """
     # Look up all services and tasks first, so that a wrong name is an error before any output.
-    found = [_find(client, ref) for ref in refs]
+    found = _find_all(client, refs)
     asked = query._replace(
         timestamps=query.timestamps or not query.follow,
         since=moment(query.since, "--since") or "",
         until=moment(query.until, "--until") or "",
     )
+    is_recent = query.tail.isdecimal() and not (query.since or query.until)
+    ids = [log.id for log in found if log.kind == "services"]
+    tasks = _listed(client, "/tasks", "service", ids) if name or is_recent else []
+    if name:
+        name.learn(tasks)
+    hidden = superseded(tasks) if is_recent else set()
+    if hidden and int(query.tail):
+        click.echo(f"Note: --tail leaves out {counted(len(hidden), 'earlier task')}", err=True)
     errors: list[str] = []
     numbers = itertools.count()
 
-    def read(ref: str, path: str, tty: bool) -> Iterator[Line]:
+    def read(ref: str, log: _Log) -> Iterator[Line]:
         try:
-            for time, stream, task_id, text in _lines(client, path, tty, asked):
-                yield Line(time, next(numbers), stream, task_id, text)
+            path = f"/{log.kind}/{log.id}/logs"
+            for time, stream, task_id, text in _lines(client, path, log.tty, asked):
+                if task_id not in hidden or log.kind == "tasks":
+                    yield Line(time, next(numbers), stream, task_id, text)
         except (CliError, OSError, HttpError) as error:
             why = str(error) or type(error).__name__
             errors.append(f"the log of {ref} is not complete: {why}")
 
-    logs = [read(ref, path, tty) for ref, (path, tty) in zip(refs, found, strict=True)]
+    logs = [read(ref, log) for ref, log in zip(refs, found, strict=True)]
     prefixes = _Prefixes()
     for line in _as_they_arrive(logs) if query.follow else _by_time(heapq.merge(*logs)):
         time = line.time if query.timestamps else ""
@@ -163,12 +198,34 @@ def show_logs(
         raise CliError("\nError: ".join(errors))
 
 
+def superseded(tasks: Iterable[Task]) -> set[str]:
+    """Return the ids of the ended tasks whose replica has had a newer container.
+
+    The last but one is not among them if it has failed, because its log says why.
+    """
+    replicas: dict[tuple[str, int | str], list[Task]] = {}
+    for task in sorted(tasks, key=lambda task: task["CreatedAt"], reverse=True):
+        if task["Status"].get("ContainerStatus", {}).get("ContainerID"):
+            key = task.get("ServiceID", ""), task.get("Slot") or task.get("NodeID", "")
+            replicas.setdefault(key, []).append(task)
+    return {
+        task["ID"]
+        for replica in replicas.values()
+        for age, task in enumerate(replica)
+        if _has_ended(task) and age > (1 if task["Status"]["State"] == "failed" else 0)
+    }
+
+
+def _has_ended(task: Task) -> bool:
+    return task["Status"]["State"] in _ENDED
+
+
 def last_lines(client: Client, task: Task, count: int) -> list[str]:
     """Return the last `count` lines of a task's log, shortened and safe for a terminal.
 
     If the log cannot be read, such as when the node is down, a last line says so.
     """
-    tty = bool((task["Spec"].get("ContainerSpec") or {}).get("TTY"))
+    tty = _has_terminal(task["Spec"])
     query = LogQuery(follow=False, tail=str(count), timestamps=False, since="", until="")
     found = []
     try:
@@ -180,11 +237,22 @@ def last_lines(client: Client, task: Task, count: int) -> list[str]:
     return [printable(_COLOUR.sub("", line)) for line in cut]
 
 
-def _find(client: Client, ref: str) -> tuple[str, bool]:
-    """Return the path of the log of service or task `ref`, and whether its tasks have terminals."""
+def _listed(client: Client, path: str, key: str, values: list[str]) -> list[Any]:
+    """Return the objects at `path` whose filter `key` matches one of `values`."""
+    parts = (values[at : at + _FILTER_MAX] for at in range(0, len(values), _FILTER_MAX))
+    return [item for part in parts for item in client.get(path, filters={key: part})]
+
+
+def _find_all(client: Client, refs: tuple[str, ...]) -> list[_Log]:
+    """Return the log of each service or task. Services' names take one request together."""
+    listed = _listed(client, "/services", "name", list(refs)) if len(refs) > 1 else []
+    named = {service["Spec"]["Name"]: service for service in listed}
+    return [_of_service(named[ref]) if ref in named else _find(client, ref) for ref in refs]
+
+
+def _find(client: Client, ref: str) -> _Log:
     try:
-        service = client.get(f"/services/{ref}")
-        path, spec = f"/services/{service['ID']}/logs", service["Spec"]["TaskTemplate"]
+        return _of_service(client.get(f"/services/{ref}"))
     except ApiError as error:
         if error.status != 404:
             raise
@@ -192,8 +260,15 @@ def _find(client: Client, ref: str) -> tuple[str, bool]:
             task = client.get(f"/tasks/{ref}")
         except ApiError:
             raise ApiError(404, f"no such service or task: {ref}") from error
-        path, spec = f"/tasks/{task['ID']}/logs", task["Spec"]
-    return path, bool((spec.get("ContainerSpec") or {}).get("TTY"))
+        return _Log("tasks", task["ID"], _has_terminal(task["Spec"]))
+
+
+def _of_service(service: Service) -> _Log:
+    return _Log("services", service["ID"], _has_terminal(service["Spec"]["TaskTemplate"]))
+
+
+def _has_terminal(spec: dict[str, Any]) -> bool:
+    return bool((spec.get("ContainerSpec") or {}).get("TTY"))
 
 
 def _lines(

@@ -18,9 +18,11 @@ TASK = "v9rnajsvcw34lronc0gmnk4m0"
 ORIGIN = (
     f"com.docker.swarm.node.id=n1,com.docker.swarm.service.id=s1,com.docker.swarm.task.id={TASK} "
 )
+NODES = [{"ID": "n1", "Description": {"Hostname": "one"}}]
 TOLD = {
+    "/tasks": [],  # so the task is newer than the list
     f"/tasks/{TASK}": {"Name": f"web.1.{TASK}", "ServiceID": "s1", "NodeID": "n1"},
-    "/nodes/n1": {"Description": {"Hostname": "one"}},
+    "/nodes": NODES,
 }
 
 
@@ -62,10 +64,10 @@ def frame(text: str, stream: int = 1) -> bytes:
     return bytes((stream, 0, 0, 0)) + len(text.encode()).to_bytes(4, "big") + text.encode()
 
 
-def line(service: str, second: int, text: str, stream: int = 1) -> bytes:
+def line(service: str, second: int, text: str, stream: int = 1, age: int = 0) -> bytes:
     origin = f"com.docker.swarm.node.id=n1,com.docker.swarm.service.id={service}"
     time = f"2024-05-01T10:00:{second:02}.000000000Z"
-    return frame(f"{time} {origin},com.docker.swarm.task.id=t_{service} {text}\n", stream)
+    return frame(f"{time} {origin},com.docker.swarm.task.id={service}{age} {text}\n", stream)
 
 
 def without_times(log: bytes) -> bytes:
@@ -74,8 +76,26 @@ def without_times(log: bytes) -> bytes:
     )
 
 
+def task(service: str, age: int = 0, state: str = "running") -> dict[str, Any]:
+    container = {} if state == "pending" else {"ContainerID": "c"}
+    return {
+        "ID": f"{service}{age}",
+        "Name": f"{service}.1.{service}{age}",
+        "ServiceID": service,
+        "NodeID": "n1",
+        "Slot": 1,
+        "CreatedAt": f"2024-05-01T09:00:{59 - age}.000000000Z",
+        "Status": {"State": state, "ContainerStatus": container},
+    }
+
+
 @pytest.fixture
-def shop(monkeypatch: pytest.MonkeyPatch) -> dict[str, bytes]:
+def tasks() -> list[dict[str, Any]]:
+    return [task("shop_web"), task("shop_worker")]
+
+
+@pytest.fixture
+def shop(monkeypatch: pytest.MonkeyPatch, tasks: list[dict[str, Any]]) -> dict[str, bytes]:
     """Return the logs of a stack with two services."""
     logs = {
         "shop_web": line("shop_web", 1, "web starts") + line("shop_web", 3, "web is up"),
@@ -84,13 +104,10 @@ def shop(monkeypatch: pytest.MonkeyPatch) -> dict[str, bytes]:
 
     def get(self: Client, path: str, **_: object) -> Any:
         kind, _, name = path[1:].partition("/")
-        if kind == "nodes":
-            return {"Description": {"Hostname": "one"}}
-        if kind == "tasks":
-            service = name.removeprefix("t_")
-            return {"Name": f"{service}.1.{name}", "ServiceID": service, "NodeID": "n1"}
+        if path in ("/nodes", "/tasks"):
+            return NODES if path == "/nodes" else tasks
         if path == "/services":
-            return [{"Spec": {"Name": each}} for each in logs]
+            return [{"ID": each, "Spec": {"Name": each, "TaskTemplate": {}}} for each in logs]
         if name in logs:
             return {"ID": name, "Spec": {"TaskTemplate": {}}}
         if kind == "shoal":
@@ -115,6 +132,37 @@ def test_stack_log_is_in_order_of_time(shop: dict[str, bytes]) -> None:
         "worker.1@one | bye",
     ]
     assert run.stderr == "worker.1@one | no queue\n"
+
+
+@pytest.mark.parametrize(
+    ("states", "shown"),
+    [
+        ("running shutdown failed shutdown", [""]),
+        ("running failed failed", [" (failed)", ""]),
+        ("pending shutdown shutdown", [" (shutdown)"]),
+        ("starting running shutdown", ["", ""]),
+        ("complete complete", [" (complete)"]),
+    ],
+)
+def test_a_tail_leaves_out_earlier_tasks_and_asks_for_none_of_them(
+    shop: dict[str, bytes], tasks: list[dict[str, Any]], monkeypatch, states: str, shown: list[str]
+) -> None:
+    tasks[:] = [task("shop_web", age, state) for age, state in enumerate(states.split())]
+    ages = [age for age, state in enumerate(states.split()) if state != "pending"]
+    shop["shop_web"] = b"".join(line("shop_web", 9 - age, "x", age=age) for age in ages)
+    shop["shop_worker"] = b""
+    asked, get = list[str](), Client.get
+    monkeypatch.setattr(
+        Client, "get", lambda self, path, **_: asked.append(path) or get(self, path)
+    )
+
+    def names(*options: str) -> list[str]:
+        run = CliRunner().invoke(shoal, ["-H", "unix:///none", "stack", "logs", *options, "shop"])
+        return [text.partition("|")[0].rstrip() for text in run.stdout.splitlines()]
+
+    assert names("-n", "2") == [f"web.1@one{state}" for state in shown]
+    assert asked[-3:] == ["/services", "/tasks", "/nodes"]
+    assert len(names()) == len(names("-n", "2", "--since", "1h")) == len(ages)
 
 
 def test_service_log_is_in_order_of_time_across_tasks(shop: dict[str, bytes]) -> None:
