@@ -7,6 +7,7 @@ from typing import Any
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from common.model import extension_labels
+from common.problem_order import causes_first
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,7 +26,9 @@ class Subject:
             found += filter(self._is_of_node, client.get("/shoal/problems"))
         # A problem of the network comes with each service.
         unique = {(one["ID"], one["Name"], one["Text"]): one for one in found}
-        return sorted(unique.values(), key=lambda one: one["Severity"] != "error")
+        return causes_first(
+            [*unique.values()], lambda one: (one["Severity"], one["Name"], one.get("WaitsFor", ()))
+        )
 
     def _is_of_node(self, problem: dict[str, Any]) -> bool:
         named = re.compile(rf"(?<![\w.-]){re.escape(self.hostname)}(?![\w-])")

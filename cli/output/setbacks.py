@@ -95,6 +95,8 @@ class Setbacks:
             if self._keeps_failing(task, now):
                 count = self._failures[place(task)][0]
                 return TasksFailed(f"a task failed {count} times: {_ending(task)}", task)
+        if is_job and (last := _given_up(tasks)) is not None:
+            return TasksFailed(f"the run has failed: {_ending(last)}", last)
         # A single service may wait for another one that this command does not follow.
         is_hopeless = reason and activity is self.activity and (is_blocked or around is not None)
         if self._moved_at is None or not is_hopeless:
@@ -203,3 +205,16 @@ def _ending(task: Task) -> str:
         task["Status"].get("Err") or "its command ended with exit code 0, but has to keep running"
     )
     return fmt.printable(reason)
+
+
+def _given_up(tasks: list[Task]) -> Task | None:
+    """Return the last failed task of a job's run, if nothing is left to run or to try again.
+
+    The spec does not tell that: scheduled jobs have a default of few attempts, and a time limit
+    ends a run whatever its restart policy is.
+    """
+    if any(_is_wanted(task) and task["Status"]["State"] != "complete" for task in tasks):
+        return None
+    latest = {place(task): task for task in sorted(tasks, key=lambda t: str(t.get("CreatedAt")))}
+    failed = (t for t in latest.values() if t["Status"]["State"] in ("failed", "rejected"))
+    return next((task for task in failed if task["DesiredState"] == "shutdown"), None)

@@ -46,7 +46,14 @@ from manager.routes import proxy_service
 from manager.specs import api_socket, defaults, extensions, pull_credentials, revisions
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.lookup import check_version, find_network, resolve
-from manager.specs.node_release import ACCESS, BACKUPS, SHARED_PORTS, TIMES, check_managers
+from manager.specs.node_release import (
+    ACCESS,
+    BACKUPS,
+    SHARED_PORTS,
+    TIME_LIMITS,
+    TIMES,
+    check_managers,
+)
 from manager.specs.swarm_reading import as_swarm_reads
 from manager.store.store import Store, Tx, View
 
@@ -427,6 +434,8 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         check_managers(view, BACKUPS, "backups of volumes")
     if extension_labels.OPEN_TO in spec.labels:
         check_managers(view, ACCESS, "access rights")
+    if extension_labels.TIME_LIMIT in spec.labels:
+        check_managers(view, TIME_LIMITS, "time limits of jobs")
     if extensions.has_newer_times(spec.labels):
         check_managers(view, TIMES, "time zones, and durations such as 2d,")
     api_socket.check_releases(view, spec, view.get(Service, service_id))

@@ -23,6 +23,7 @@ from manager.api.services import ServiceStatus, status_of
 from manager.diagnosis.problems import (
     Problem,
     between_nodes,
+    in_order,
     manager_problems,
     node_problems,
     service_problems,
@@ -160,7 +161,7 @@ class Overview:
         removed = sorted((changed[Service] | changed[Node]) - present - {""})
         problems = [*manager_problems(managers, nodes), *between_nodes(view, nodes), *others]
         problems += [problem for own in self._problems.values() for problem in own]
-        shown = tuple(sorted(problems, key=lambda problem: (problem.severity, problem.name)))
+        shown = tuple(in_order(sorted(problems, key=attrgetter("name"))))
         is_same, self._shown = shown == self._shown, shown
         is_new, self._is_new = self._is_new, False
         return Changes(

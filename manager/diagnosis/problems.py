@@ -9,14 +9,23 @@ from common.model.base import Model
 from common.model.node import HAS_COPY, Node, NodeState, Role
 from common.model.service import Service
 from common.model.task import Task
+from common.problem_order import causes_first
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
-from manager.diagnosis import label_advice, path_problems, update_advice, volume_problems
+from manager.diagnosis import (
+    job_advice,
+    label_advice,
+    outage,
+    path_problems,
+    update_advice,
+    volume_problems,
+)
 from manager.diagnosis.advice import Advice, command, counted, listed
 from manager.diagnosis.placement_advice import nowhere
 from manager.diagnosis.survey import Survey
-from manager.diagnosis.task_advice import advice_for, after_end, last_ended, waits
+from manager.diagnosis.task_advice import advice_for, waits
 from manager.history.timeline import TimelineEntry
+from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited
 from manager.orchestrator.restart import may_restart
 from manager.specs import homes
@@ -24,8 +33,8 @@ from manager.specs.local_volumes import has_local_data
 from manager.store.view import View
 
 REASONS_MAX = 5  # maximum number of reasons shown for one problem
+CLOCKS_APART = dt.timedelta(seconds=5)  # tasks have the times of nodes, events those of the leader
 _KEEP = "do not remove it before its files are rescued or restored; see: shoal volume homes"
-_SEVERITIES = ("error", "warning")
 
 
 class Problem(Model, frozen=True, kw_only=True):
@@ -41,6 +50,7 @@ class Problem(Model, frozen=True, kw_only=True):
     # What the cluster has already done about the problem
     tried: str = msgspec.field(default_factory=str)
     remedy: str = msgspec.field(default_factory=str)
+    waits_for: tuple[str, ...] = ()  # names of the services for which this service waits
 
 
 def all_problems(
@@ -60,7 +70,12 @@ def all_problems(
         tasks = view.find(Task, service_id=service.id)
         status = status_of(service, tasks, down)
         found += service_problems(survey, service, tasks, status, happened)
-    return sorted(found, key=lambda problem: _SEVERITIES.index(problem.severity))
+    return in_order(found)
+
+
+def in_order(problems: Sequence[Problem]) -> list[Problem]:
+    """Return errors before warnings, and each cause before the services that wait for it."""
+    return causes_first(problems, lambda one: (one.severity, one.name, one.waits_for))
 
 
 def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> Iterator[Problem]:
@@ -183,10 +198,23 @@ def service_problems(
     """Yield a problem if an update or rollback is paused or stuck, or if too few tasks are running.
 
     Tasks that wait for their files, or run without them, are a problem of their own. Jobs need no
-    running tasks, but theirs must not be stuck, and their last run must not have failed.
+    running tasks; `job_advice.py` has their problems.
     """
     if service.pending_delete:
         return
+    for problem in _of_service(survey, service, tasks, status, history):
+        unmet = dependencies.unmet(survey.view, service)
+        names = tuple(other.spec.name for _, other in unmet if other is not None)
+        yield msgspec.structs.replace(problem, waits_for=names)
+
+
+def _of_service(
+    survey: Survey,
+    service: Service,
+    tasks: Sequence[Task],
+    status: ServiceStatus,
+    history: Sequence[TimelineEntry],
+) -> Iterator[Problem]:
     view, state = survey.view, service.update_status
     if state is not None and state.state in ("paused", "rollback_paused"):
         text = f"its {'update' if state.state == 'paused' else 'rollback'} is paused"
@@ -208,12 +236,8 @@ def service_problems(
             yield _of_volumes(service, finding)
     running, wanted = status.running_tasks, status.desired_tasks
     if service.spec.mode.is_job:
-        count = sum(map(waits, tasks)) - explained
-        if count and not (advice := advice_for(survey, service, tasks)).passes:
-            yield _advised(service, f"has {counted(count, 'waiting task')}", advice)
-        elif not running and (ended := last_ended(view, service, tasks)) is not None:
-            advice = after_end(view, service, tasks, ended)
-            yield _advised(service, "its last run has failed", advice, ended.status.timestamp)
+        for found in job_advice.findings(survey, service, tasks, explained):
+            yield _advised(service, *found)
     elif running + explained < wanted:
         yield _too_few(survey, service, tasks, status, history)
     elif not wanted and service.spec.mode.global_ is not None:
@@ -269,11 +293,12 @@ def _too_few(
 ) -> Problem:
     """Return a problem that explains why fewer tasks run than the service should have."""
     failures = [one for one in history if one.id == service.id and one.node_id]
-    times = [one.first_at for one in failures] or [t.created_at for t in tasks if waits(t)]
+    since = outage.start(survey.view, service, tasks, failures)
     text = f"{status.running_tasks} of {counted(status.desired_tasks, 'task')} running"
-    found = _advised(service, text, advice_for(survey, service, tasks), min(times, default=None))
-    if not (count := sum(one.count for one in failures)):
-        return found
+    found = _advised(service, text, advice_for(survey, service, tasks), since)
+    count = sum(one.count for one in failures)
+    if not count or (since is not None and all(one.at < since - CLOCKS_APART for one in failures)):
+        return found  # earlier failures have nothing to do with this problem
     tried = f"{counted(count, 'failure')} in the last hour{_after_failures(service, tasks)}"
     return msgspec.structs.replace(found, tried=tried)
 

@@ -14,7 +14,8 @@ from common.model.base import Version
 from common.model.service import JobStatus, Service
 from common.model.task import Task
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
-from manager.orchestrator.reconcile_state import has_completed, is_active, key_of
+from manager.orchestrator import time_limit
+from manager.orchestrator.reconcile_state import has_exited, is_active, key_of
 from manager.specs import extensions
 from manager.specs.extensions import Schedule
 from manager.store.store import Event, Tx, View
@@ -102,21 +103,24 @@ class CronJobs:
 
 
 def is_running(view: View, service: Service) -> bool:
-    """Whether a run of the job `service` has not ended yet.
+    """Whether a run of the job `service` holds up the next one.
 
-    It can be the current or an earlier run.
+    It can be the current or an earlier run. Retries of failed tasks do not count: the next run
+    stops them, and takes their place.
     """
     status = service.job_status
     if status is None or status.last_execution is None:
         return False
     tasks = view.find(Task, service_id=service.id)
-    if any(is_active(task) and not _is_over(task) for task in tasks):
-        return True
+    tried = {(task.job_iteration, key_of(task)) for task in tasks if has_exited(task)}
+    for task in tasks:
+        is_retry = task.start_after is not None or (task.job_iteration, key_of(task)) in tried
+        if is_active(task) and not task.status.state.has_ended and not is_retry:
+            return True
+    own = [task for task in tasks if task.job_iteration == status.job_iteration]
+    if any(map(time_limit.has_hit, own)):
+        return False
     # A run has not ended either if some of its tasks do not exist yet.
-    slots = {key_of(task) for task in tasks if task.job_iteration == status.job_iteration}
+    slots = set(map(key_of, own))
     job = service.spec.mode.replicated_job
     return len(slots) < ((job.total_completions or 0) if job is not None else 1)
-
-
-def _is_over(task: Task) -> bool:
-    return has_completed(task) or task.status.state.has_ended

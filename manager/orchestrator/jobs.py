@@ -9,7 +9,7 @@ A replicated job has one slot for each completion that it needs. A slot is done 
 completed. A global job has one task on each active node that meets its constraints.
 
 The restart policy decides whether a failed task is tried again. A completed task is never repeated,
-not even with the restart condition "any".
+not even with the restart condition "any". A run that has hit its time limit gets no more tasks.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,7 +18,7 @@ from common.model.base import Version
 from common.model.node import Node
 from common.model.service import JobStatus, ReplicatedJob, Service
 from common.model.task import TaskState
-from manager.orchestrator import restart
+from manager.orchestrator import restart, time_limit
 from manager.orchestrator.global_services import close_ineligible, may_fill, takes_new
 from manager.orchestrator.reconcile_state import (
     Key,
@@ -83,10 +83,18 @@ def plan_run(
     if schedule is not None and status.last_execution is None:
         return  # the first run of this scheduled job is not due yet
     close_earlier_runs(context, task_plan, schedule)
-    if schedule is None or status.replacing == status.job_iteration.index:
-        plan_current(task_plan)
-        return
-    own = TaskPlan(task for task in task_plan.tasks() if task.job_iteration == status.job_iteration)
+    current = [task for task in task_plan.tasks() if task.job_iteration == status.job_iteration]
+    if not any(map(time_limit.has_hit, current)):
+        if schedule is None or status.replacing == status.job_iteration.index:
+            plan_current(task_plan)
+        else:
+            _plan_beside(task_plan, TaskPlan(current), plan_current)
+    time_limit.enforce(context, task_plan)
+
+
+def _plan_beside(
+    task_plan: TaskPlan, own: TaskPlan, plan_current: Callable[[TaskPlan], None]
+) -> None:
     plan_current(own)
     for task in own.changed.values():
         task_plan.put(task)
@@ -125,7 +133,7 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
     slots = _of_this_run(context, task_plan)
     done = {slot.key for slot in slots if _is_done(slot)}
     busy = {slot.key for slot in slots if slot.active} - done
-    dead = {slot.key for slot in slots if restart.has_given_up(context, slot)}
+    dead = {slot.key for slot in slots if _has_given_up(context, slot)}
     used = done | busy | dead
     missing = min(at_once - len(busy), total - len(used))
     if missing > NEW_PER_PASS:
@@ -144,22 +152,37 @@ def plan_everywhere(context: ServiceContext, task_plan: TaskPlan, nodes: Iterabl
     """Plan a task for each of `nodes` that still needs one for the current run of the job.
 
     A change of a scheduled job must not start tasks. So if the job was changed after the start of
-    its last run, and this run has ended, nodes without a task wait for the next run.
+    its last run, and this run has ended, nodes without a task wait for the next run. They
+    also do that after the time limit.
     """
     service, current = context.service, _of_this_run(context, task_plan)
-    given_up = {slot.key for slot in current if restart.has_given_up(context, slot)}
-    # After the change, `has_given_up` can be false for failed tasks: earlier attempts do not count.
+    given_up = {slot.key for slot in current if _has_given_up(context, slot)}
     has_ended = all(
         _is_done(slot) or (not slot.active and has_exited(slot.latest)) for slot in current
     )
     is_changed = any(t.spec_version != service.spec_version for slot in current for t in slot.tasks)
     if has_ended and is_changed and extensions.parse_stored(service.spec).schedule is not None:
         return
+    end = time_limit.end_of_run(context)
+    if has_ended and current and end is not None and end <= context.now:
+        return
     tried = given_up | {slot.key for slot in current if slot.active}
     slots = task_plan.slots()
     for node in nodes:
         if node.id not in tried and takes_new(context.service.spec, node):
             fill_slot(context, task_plan, node.id, slots.get(node.id))
+
+
+def _has_given_up(context: ServiceContext, slot: Slot) -> bool:
+    """Whether `slot` gets no further task in this run.
+
+    A change of the spec resets the number of attempts, but it must not start a scheduled job.
+    """
+    if restart.has_given_up(context, slot):
+        return True
+    service, last = context.service, slot.latest
+    is_changed = not slot.active and has_exited(last) and last.spec_version != service.spec_version
+    return is_changed and extensions.parse_stored(service.spec).schedule is not None
 
 
 def _of_this_run(context: ServiceContext, task_plan: TaskPlan) -> list[Slot]:

@@ -208,7 +208,7 @@ class Reaper:
             return []
         removed = [task for task in gone.values() if task.desired_state is TaskState.REMOVE]
         limit = _limit(tx)
-        attempts = defaults.restart_rules(service.spec.task_template).max_attempts
+        attempts = defaults.restart_rules_of(service.spec).max_attempts
         deletable = {task.id: task for task in removed}
         for slot in _slots(task for task in tasks if task.id not in deletable):
             old = expired(slot, limit, attempts)
@@ -263,7 +263,7 @@ def _may_return(view: View, service_id: str, network_id: str) -> bool:
 
 def _kept(service: Service) -> tuple[object, ...]:
     """Return the fields of `service` that decide how many of its old tasks are kept."""
-    return service.pending_delete, defaults.restart_rules(service.spec.task_template).max_attempts
+    return service.pending_delete, defaults.restart_rules_of(service.spec).max_attempts
 
 
 def _limit(tx: Tx) -> int:

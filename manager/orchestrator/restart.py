@@ -9,6 +9,7 @@ import itertools
 from collections.abc import Callable
 
 from common.model.task import Task, TaskState
+from manager.orchestrator import time_limit
 from manager.orchestrator.reconcile_state import (
     Key,
     ServiceContext,
@@ -77,8 +78,8 @@ def may_restart(context: ServiceContext, slot: Slot, ended: Task, at: dt.datetim
     The policy can limit the number of `restarts`. If the policy has a window, only restarts within
     this time before `at` count.
     """
-    rules = defaults.restart_rules(context.service.spec.task_template)
-    if rules.condition == "none":
+    rules = defaults.restart_rules_of(context.service.spec)
+    if rules.condition == "none" or time_limit.has_hit(ended):
         return False
     if rules.condition == "on-failure" and ended.status.state is TaskState.COMPLETE:
         return False

@@ -2,7 +2,8 @@
 
 A stored spec has only the fields that the client sent, and those for which Docker always shows a
 value. The values here are for code that uses a spec, and for `inspect`. They are Swarm's defaults,
-with one exception: UpdateConfig without Parallelism means one task at a time, not all at once.
+with two exceptions: UpdateConfig without Parallelism means one task at a time, not all at once, and
+a scheduled job is not restarted without end.
 """
 
 import dataclasses
@@ -11,6 +12,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
+from common.model import extension_labels
 from common.model.service import EndpointSpec, Service, ServiceSpec, UpdateConfig
 from common.model.task import (
     SECOND,
@@ -24,6 +26,7 @@ from common.model.task import (
 STOP_GRACE_NS = 10 * SECOND
 RESTART_DELAY_NS = 5 * SECOND
 MONITOR_NS = 5 * SECOND
+SCHEDULED_RESTARTS = 2  # how often a failed task of a scheduled job is tried again in one run
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -72,6 +75,19 @@ def restart_rules(spec: TaskSpec) -> RestartRules:
     )
 
 
+def restart_rules_of(spec: ServiceSpec) -> RestartRules:
+    """Return the restart policy that applies to a service, with the defaults of its kind.
+
+    Stored specs have the condition "any" and 0 attempts where the user gave none. So a scheduled
+    job is retried without a limit only with the condition "on-failure".
+    """
+    rules = restart_rules(spec.task_template)
+    is_unlimited = rules.condition == "any" and not rules.max_attempts
+    if is_unlimited and spec.mode.is_job and extension_labels.SCHEDULE in spec.labels:
+        return dataclasses.replace(rules, max_attempts=SCHEDULED_RESTARTS)
+    return rules
+
+
 @lru_cache(maxsize=16)  # an update asks several times for each slot
 def update_rules(config: UpdateConfig | None) -> UpdateRules:
     """Return the settings of an update or rollback, with default values filled in.
@@ -118,9 +134,12 @@ def with_defaults(service: Service) -> Service:
     """Return `service` with its default values filled in, as `inspect` shows it."""
     spec = service.spec
     endpoint = spec.endpoint_spec or EndpointSpec()
+    task = task_with_defaults(spec.task_template)
+    attempts = restart_rules_of(spec).max_attempts
+    policy = replace(task.restart_policy or RestartPolicy(), max_attempts=attempts)
     full = replace(
         spec,
-        task_template=task_with_defaults(spec.task_template),
+        task_template=replace(task, restart_policy=policy),
         update_config=_config_with_defaults(spec.update_config),
         rollback_config=_config_with_defaults(spec.rollback_config),
         endpoint_spec=replace(endpoint, mode=endpoint.mode or "vip"),

@@ -115,6 +115,7 @@ class ServiceExtensions:
     - `devices` and `privileged`: become part of the task
     - `rebalance`: whether running tasks may be moved; None means the default
     - `loss_grace`: how long a node may be down before its tasks are replaced
+    - `time_limit`: how long a run of a job may take; 0 means no limit
     - `publish_at`: the node addresses at which published ports answer; if empty, all addresses
     - `publish_over`: whether published ports also answer if another program has them
     - `before_backup`: a command to run in the service's containers before a backup
@@ -139,6 +140,7 @@ class ServiceExtensions:
     autoscale: Autoscale | None = None
     depends_on: tuple[Dependency, ...] = ()
     loss_grace: dt.timedelta = dt.timedelta()
+    time_limit: dt.timedelta = dt.timedelta()
     publish_at: tuple[str, ...] = ()
     publish_over: bool = False
     backup: Backup | None = None
@@ -197,11 +199,12 @@ def check(spec: ServiceSpec) -> None:
     """Check the labels of `spec`, and whether they fit its kind of service. Raises Invalid."""
     found = read(spec)
     _check_autoscale(spec)
-    if found.schedule is not None and not spec.mode.is_job:
-        raise Invalid(
-            f"label {extension_labels.SCHEDULE} is for jobs, and this service is {spec.mode.name}: "
-            "use mode replicated-job or global-job"
-        )
+    for name in (extension_labels.SCHEDULE, extension_labels.TIME_LIMIT):
+        if name in spec.labels and not spec.mode.is_job:
+            raise Invalid(
+                f"label {name} is for jobs, and this service is {spec.mode.name}: "
+                "use mode replicated-job or global-job"
+            )
     api_socket.check(spec)
     _check_backup(spec, found)
     _check_affinity(spec, found)
@@ -498,6 +501,7 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.SCHEDULE: ("cron", schedule),
     extension_labels.SCHEDULE_OVERLAP: ("overlap", overlap),
     extension_labels.SCHEDULE_HISTORY: ("history", history),
+    extension_labels.TIME_LIMIT: ("time_limit", duration),
     extension_labels.REBALANCE: ("rebalance", switch),
     extension_labels.NEAR: ("near", affinities),
     extension_labels.NEAR_PREFERRED: ("near_preferred", affinities),

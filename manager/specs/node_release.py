@@ -16,6 +16,7 @@ ACCESS = "0.3.0"  # first release that knows roles, and the label shoal.open_to
 API_SOCKETS = "0.3.0"  # first release that knows the labels shoal.api…
 SHARED_PORTS = "0.3.0"  # first release that knows the label shoal.publish.over
 SHARED_IMAGES = "0.3.0"  # first release that gets images named shoal.invalid/… from other nodes
+TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit
 
 
 def check_release(node: Node, needed: str) -> None:

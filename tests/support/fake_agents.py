@@ -92,7 +92,9 @@ class FakeAgents:
             if task is None or self._next(tx, task)[0] is not state:
                 return
             node_id = self._place(tx, task) if state is TaskState.ASSIGNED else task.node_id
-            status = TaskStatus(state=state, timestamp=LoopClock().now())
+            # As `status_intake.py` does, keep the reason for which a manager has stopped the task.
+            err = task.status.err if state is TaskState.SHUTDOWN else ""
+            status = TaskStatus(state=state, err=err, timestamp=LoopClock().now())
             tx.put(replace(task, node_id=node_id, status=status))
 
         await self.store.update(write)

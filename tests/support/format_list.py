@@ -57,6 +57,7 @@ LABELS = {
     "shoal.schedule": "0 3 * * *",
     "shoal.schedule.overlap": "allow",
     "shoal.schedule.history": "5",
+    "shoal.time_limit": "30m",
     "shoal.rebalance": "off",
     "shoal.near": "db",
     "shoal.near.preferred": "cache",

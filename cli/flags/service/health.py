@@ -51,7 +51,8 @@ RESTARTS = Group(
         setting("--restart-delay", path=(*_RESTART, "Delay"), type=DURATION,
                 help="Wait this long before replacing an ended task (default: 5s)."),
         setting("--restart-max-attempts", path=(*_RESTART, "MaxAttempts"), type=int,
-                help="Give up after this number of restarts (default: 0, no limit)."),
+                help="Give up after this number of restarts (default: no limit; 2 for a "
+                     "scheduled job)."),
         setting("--restart-window", path=(*_RESTART, "Window"), type=DURATION,
                 help="Count only restarts within this time for --restart-max-attempts "
                      "(default: 0s, all)."),

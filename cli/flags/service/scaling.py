@@ -36,5 +36,8 @@ SCALING = Group(
                    "or stop the last one (replace). Default: forbid."),
         label("--schedule-history", extension_labels.SCHEDULE_HISTORY, metavar="RUNS",
               help="Number of earlier runs to keep in the list of tasks (default: 3)."),
+        label("--time-limit", extension_labels.TIME_LIMIT, metavar="DURATION",
+              help="For a job: stop a run that has not ended after this time, such as 30m. It "
+                   "counts as failed (default: no limit)."),
     ),
 )  # fmt: skip

@@ -18,6 +18,7 @@ from common.model.node import Node, NodeState
 from common.model.task import Task, TaskState, TaskStatus
 from manager.allocator.allocator import Allocator
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
+from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.scheduler.scheduler import Scheduler
@@ -45,7 +46,7 @@ class Cluster:
         self.outcome: Callable[[Task], TaskStatus | None] = lambda task: None
         self.stops = True
         loops = Orchestrator(ids), ConstraintEnforcer(), HomeReconciler(), Allocator(), Scheduler()
-        self._loops = Loops(self.store, *loops)
+        self._loops = Loops(self.store, CronJobs(), *loops)
         nodes = (build.node(f"m{number}", index=number) for number in (1, 2, 3))
         await self.put(build.cluster(waits_for_homes=True), *nodes)
 
@@ -89,8 +90,14 @@ class Cluster:
         assert result.exit_code == 0, (result.output, result.exception)
         return [json.loads(line) for line in result.stdout.splitlines()]
 
-    async def _rest(self) -> None:
-        end = self.now + REST
+    async def wait(self, seconds: float) -> None:
+        """Let exactly so much time pass."""
+        end = self.now + dt.timedelta(seconds=seconds)
+        await self._rest(end - self.now)
+        self.now = end
+
+    async def _rest(self, time: dt.timedelta = REST) -> None:
+        end = self.now + time
         while True:
             await self._loops.settle()
             if await self.store.update(self._report):
@@ -107,9 +114,13 @@ class Cluster:
                 continue
             status = TaskStatus(state=max(task.status.state, task.desired_state))
             if not task.desired_state.to_run:
-                status = TaskStatus(state=TaskState.SHUTDOWN) if self.stops else task.status
+                status = (
+                    replace(task.status, state=TaskState.SHUTDOWN) if self.stops else task.status
+                )
             elif task.desired_state > TaskState.READY and task.status.state < TaskState.RUNNING:
                 status = self.outcome(task) or status
+            elif task.status.state is TaskState.RUNNING:
+                status = task.status  # the task of a job hangs
             if status.state is not task.status.state:
                 tx.put(replace(task, status=replace(status, timestamp=self.now)))
         return bool(tx.events)

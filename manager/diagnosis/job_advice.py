@@ -1,0 +1,153 @@
+"""Explains the runs of a job that fail, are skipped, pile up, or have no node."""
+
+import datetime as dt
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from common.model.service import JobStatus, Service
+from common.model.task import Task, TaskState
+from manager.diagnosis.advice import Advice, command, counted, update
+from manager.diagnosis.placement_advice import nowhere
+from manager.diagnosis.survey import Survey
+from manager.diagnosis.task_advice import advice_for, after_end, waits
+from manager.orchestrator import time_limit
+from manager.orchestrator.cron_jobs import is_running
+from manager.orchestrator.reconcile_state import TaskPlan, has_completed, has_exited, is_active
+from manager.specs import extensions
+from manager.specs.extensions import Schedule
+from manager.store.view import View
+
+PILE = 5  # so many unfinished runs at once suggest that they hang
+
+
+class Finding(NamedTuple):
+    """What is wrong with a job, and since when."""
+
+    text: str
+    advice: Advice
+    since: dt.datetime | None = None
+    severity: str = "error"
+
+
+def findings(
+    survey: Survey, service: Service, tasks: Sequence[Task], explained: int
+) -> Iterator[Finding]:
+    """Yield the problems of the job `service`. `explained` of its tasks wait for their volumes."""
+    status, view = service.job_status or JobStatus(), survey.view
+    if status.last_execution is None:
+        return
+    runs: dict[int, list[Task]] = {status.job_iteration.index: []}  # the newest first
+    for task in sorted(tasks, key=_run, reverse=True):
+        if task.desired_state is not TaskState.REMOVE:
+            runs.setdefault(_run(task), []).append(task)
+    schedule = extensions.parse_stored(service.spec).schedule
+    held = [task for task in tasks if _is_held(task)]
+    if len(held) > explained and not (advice := advice_for(survey, service, tasks)).passes:
+        since = min(task.created_at for task in held)
+        yield Finding(f"has {counted(len(held) - explained, 'waiting task')}", advice, since)
+    elif service.spec.mode.global_job is not None and not runs[status.job_iteration.index]:
+        if not (advice := nowhere(survey, service)).passes:
+            yield Finding("runs on no node", advice, status.last_execution)
+    elif failure := _failure(view, service, runs, schedule):
+        yield failure
+    if schedule is None:
+        return
+    if status.skipped_at is not None and status.skipped_at > status.last_execution:
+        yield _skipped(view, service, schedule, status.last_execution, status.skipped_at)
+    elif len(unfinished := [run for run in runs.values() if _is_unfinished(run)]) >= PILE:
+        began = min(task.created_at for task in unfinished[-1])
+        advice = Advice((f"the run of {_time(began)} has not ended",), _against_hanging(service))
+        yield Finding(f"has {len(unfinished)} runs at once", advice, severity="warning")
+
+
+def _failure(
+    view: View, service: Service, runs: dict[int, list[Task]], schedule: Schedule | None
+) -> Finding | None:
+    """Return how the newest run that has a result has failed.
+
+    A run that is under way has no result, so a failure stays in sight until a run has succeeded.
+    """
+    for age, tasks in enumerate(runs.values()):
+        if age and schedule is None:
+            break
+        if hit := [task for task in tasks if time_limit.has_hit(task)]:
+            return _too_slow(service, hit[0])
+        slots = TaskPlan(tasks).slots().values()
+        open_slots = [slot.tasks for slot in slots if not any(map(has_completed, slot.tasks))]
+        if failed := [task for slot in open_slots for task in slot if has_exited(task)]:
+            last = max(failed, key=lambda task: task.status.timestamp)
+            advice = after_end(view, service, tasks, last)
+            if age or not _is_unfinished(tasks):
+                return Finding("its last run has failed", advice, last.status.timestamp)
+            first = min(task.status.timestamp for task in failed)
+            return Finding("its run has failed, and is tried again", advice, first)
+        if tasks and not open_slots:
+            break
+        if age and not _is_unfinished(tasks) and schedule and schedule.overlap == "replace":
+            wait = f"let each run end: {update(service, '--schedule-overlap', 'forbid')}"
+            reason = "the next run was due, and the rule for overlaps is replace"
+            advice = Advice((reason,), (_logs(service), wait))
+            return Finding("its last run was stopped before its end", advice)
+    return None
+
+
+def _too_slow(service: Service, task: Task) -> Finding:
+    limit = extensions.parse_stored(service.spec).time_limit
+    ways = [_logs(service)]
+    if limit:
+        longer = f"{2 * limit.total_seconds():.0f}s"
+        ways.append(f"give it more time: {_change(service, '--time-limit', longer, '--force')}")
+    ways.append(f"if the cause is gone, start it again: {update(service, '--force')}")
+    since = task.status.timestamp if task.status.state.has_ended else task.updated_at
+    advice = Advice((task.status.err,), tuple(ways))
+    return Finding("its last run has hit its time limit", advice, since)
+
+
+def _skipped(
+    view: View, service: Service, schedule: Schedule, began: dt.datetime, skipped: dt.datetime
+) -> Finding:
+    first = min(schedule.cron.after(began) or skipped, skipped)
+    if is_running(view, service):
+        reasons = (f"the run of {_time(began)} has not ended", f"last skipped: {_time(skipped)}")
+        advice = Advice(reasons, _against_hanging(service))
+        # A single skipped run may be a slow day.
+        return Finding("skips its runs", advice, first, "error" if skipped > first else "warning")
+    now = f"wait for the next run, or start one now: {update(service, '--force')}"
+    advice = Advice((f"the run of {_time(began)} had not ended by then",), (now,))
+    return Finding(f"has skipped its run of {_time(skipped)}", advice, severity="warning")
+
+
+def _against_hanging(service: Service) -> tuple[str, ...]:
+    limit = f"stop runs that take too long: {_change(service, '--time-limit', 'DURATION')}"
+    schedule = extensions.parse_stored(service.spec).schedule
+    if schedule is not None and schedule.overlap == "allow":  # a forced run would stop no other
+        return _logs(service), limit
+    return _logs(service), f"stop it, and start a new run: {update(service, '--force')}", limit
+
+
+def _change(service: Service, *flags: str) -> str:
+    """Return how to change a job. The cluster would undo a change of one of its backup jobs."""
+    if of := extensions.parse_stored(service.spec).backup_of:
+        return f"set {' '.join(flags[:2])} on the job that --backup-by of {of} names"
+    return update(service, *flags)
+
+
+def _logs(service: Service) -> str:
+    return f"see how far it got: {command('service', 'logs', '--tail', 50, service.spec.name)}"
+
+
+def _run(task: Task) -> int:
+    return task.job_iteration.index if task.job_iteration is not None else -1
+
+
+def _is_unfinished(run: Sequence[Task]) -> bool:
+    return any(is_active(task) and not task.status.state.has_ended for task in run)
+
+
+def _is_held(task: Task) -> bool:
+    """Whether `task` waits for more than its start, or the end of a restart delay."""
+    return waits(task) and bool(task.status.err) and not task.status.state.has_node
+
+
+def _time(when: dt.datetime) -> str:
+    return f"{when.astimezone(dt.UTC):%Y-%m-%d %H:%M} UTC"

@@ -1,0 +1,70 @@
+"""Ends the runs of a job that take longer than its label `shoal.time_limit` allows.
+
+A task is first told to stop, and gets the reason as its error. It becomes FAILED only when it has
+stopped, because a task that has ended no longer holds back the next run, nor its volumes.
+"""
+
+import datetime as dt
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from common.model import extension_labels
+from common.model.base import Version
+from common.model.task import Task, TaskState
+from manager.orchestrator.reconcile_state import (
+    ServiceContext,
+    TaskPlan,
+    has_completed,
+    is_active,
+    is_unassigned,
+)
+from manager.specs import extensions
+
+_REASON = "the run has reached its time limit of "
+
+
+def has_hit(task: Task) -> bool:
+    """Whether `task` was stopped by the time limit of its run."""
+    return not is_active(task) and task.status.err.startswith(_REASON)
+
+
+def end_of_run(context: ServiceContext, earlier: Iterable[Task] = ()) -> dt.datetime | None:
+    """Return when the current run has to end, or the run of the tasks `earlier`. None: no limit."""
+    limit = extensions.parse_stored(context.service.spec).time_limit
+    status = context.service.job_status
+    if not limit or status is None or status.last_execution is None:
+        return None
+    return min((task.created_at for task in earlier), default=status.last_execution) + limit
+
+
+def enforce(context: ServiceContext, task_plan: TaskPlan) -> None:
+    """Plan the end of the runs whose time is over, and request a pass for the others."""
+    runs: dict[Version | None, list[Task]] = {}
+    for task in task_plan.tasks():
+        runs.setdefault(task.job_iteration, []).append(task)
+    status = context.service.job_status
+    for run, tasks in runs.items():
+        unfinished = [task for task in tasks if is_active(task) and not has_completed(task)]
+        is_current = status is not None and run == status.job_iteration
+        end = end_of_run(context, () if is_current else tasks) if unfinished else None
+        if reasons := [task.status.err for task in tasks if has_hit(task)]:
+            # The limit may have been raised since, but a part of the run is lost.
+            _stop(task_plan, unfinished, reasons[0].partition(";")[0])
+        elif end is not None and end <= context.now:
+            limit = context.service.spec.labels[extension_labels.TIME_LIMIT].strip()
+            _stop(task_plan, unfinished, _REASON + limit)
+        elif end is not None:
+            task_plan.wake(end)
+    for task in filter(has_hit, task_plan.tasks()):
+        if task.status.state is TaskState.SHUTDOWN or is_unassigned(task):
+            failed = replace(task.status, state=TaskState.FAILED, timestamp=context.now)
+            task_plan.put(replace(task, status=failed))
+
+
+def _stop(task_plan: TaskPlan, tasks: Iterable[Task], reason: str) -> None:
+    for task in tasks:
+        status = task.status
+        if not status.state.has_ended:
+            status = replace(status, err=f"{reason}; {status.err}" if status.err else reason)
+        task_plan.put(replace(task, desired_state=TaskState.SHUTDOWN, status=status, waits_for=""))
