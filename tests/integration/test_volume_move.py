@@ -246,3 +246,41 @@ def states(manager, service):
     """Return the states of the tasks of `service` that should run, or have run."""
     tasks = manager.api.get("/tasks", filters={"service": [service]})
     return [t["Status"]["State"] for t in tasks if t["DesiredState"] in ("running", "complete")]
+
+
+def test_no_prune_takes_the_volume_of_a_service_that_waits(cluster):
+    cluster.up(3, managers=1)
+    manager, worker, _ = cluster.machines
+    cluster.load(images.busybox(cluster.directory / "busybox.tar"))
+    for machine in (manager, worker):
+        machine.api.post("/volumes/create", {"Name": f"rows-{machine.name}"})
+        (volume(machine, f"rows-{machine.name}") / "row").touch()
+        shoal(
+            manager, "service", "create", "--no-resolve-image", "--name", f"waits-{machine.name}",
+            "--mount", f"source=rows-{machine.name},target=/rows", "--stop-signal", "KILL",
+            "--constraint", f"node.hostname=={machine.name}", "busybox", "sleep", "1000",
+        )  # fmt: skip
+        shoal(manager, "node", "update", "--availability", "drain", machine.name)
+
+        def is_unused(machine=machine):
+            machine.api.post("/containers/prune")
+            return not machine.api.get("/containers/json", all=1, filters={"name": ["waits"]})
+
+        wait_until(is_unused, "the task's container is gone", 60)
+        machine.api.post("/volumes/create", {"Name": "junk"})
+        dangling = shoal(machine, "volume", "ls", "-q", "-f", "dangling=true").split()
+        assert ("junk" in dangling, f"rows-{machine.name}" in dangling) == (True, False)
+        said = shoal(machine, "volume", "prune", "-af")
+        assert f"Volume rows-{machine.name} stays, because service waits-{machine.name}" in said
+        assert not volume(machine, "junk").exists()
+        machine.api.post("/v1.41/volumes/prune")
+        assert (volume(machine, f"rows-{machine.name}") / "row").exists()
+
+    manager.stop_daemon()
+    for words in (("prune", "-af"), ("ls", "-f", "dangling=true")):
+        assert "cannot ask the cluster" in shoal(worker, "volume", *words, is_refused=True)
+    manager.start_daemon()
+    assert (volume(worker, "rows-m2") / "row").exists()
+    shoal(manager, "service", "rm", "waits-m2")
+    assert "rows-m2" in shoal(worker, "volume", "prune", "-af").split()
+    assert not volume(worker, "rows-m2").exists()

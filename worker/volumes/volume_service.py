@@ -6,7 +6,7 @@ import logging
 import os
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Container, Iterable
 from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -162,13 +162,18 @@ class Volumes:
         local = [self._shown(v) for v in self._volumes.values() if v.driver == LOCAL]
         return passing(local, filters or {}, self._in_use)
 
-    async def list_all(self, filters: Filters) -> tuple[Rows, tuple[str, ...]]:
+    async def list_all(
+        self, filters: Filters, needed: Container[str] = ()
+    ) -> tuple[Rows, tuple[str, ...]]:
         """Return all volumes that match `filters`, including volumes of drivers, and warnings.
 
         There is a warning for each corrupt volume, and for each driver that cannot list volumes.
+        Those in `needed` are not dangling, even without a container.
         """
         others, troubles = await self._plugged.volumes(self._volumes)
-        found = passing([*self.list(), *others], filters, self._in_use)
+        found = passing(
+            [*self.list(), *others], filters, lambda name: name in needed or self._in_use(name)
+        )
         return found, (*warnings(found), *troubles)
 
     async def inspect(self, name: str) -> Shown:

@@ -20,6 +20,7 @@ from node.api.server import api_versions, params
 from node.api.server.backend import Backend
 from node.api.server.params import Filters
 from node.api.server.route import Route, json_response
+from node.api.system.kept_volumes import kept_volumes
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.builder.build_service import Cached
 from worker.images.image_service import Image
@@ -107,29 +108,35 @@ class PruneRoutes:
         """Remove unused anonymous volumes, and with `all` also those with names.
 
         For clients older than API 1.42, `all` is always set. A volume with a damaged record stays,
-        because its labels are unknown.
+        because its labels are unknown. So does one that a service needs: `VolumesKept`, which
+        Docker lacks, has the service's name for each of them.
         """
         volumes, is_old = self._daemon.engine.volumes, api_versions.of(request) < (1, 42)
         wanted = _filters(request, "label", "label!", *(() if is_old else ("all",)))
         every = is_old or _flag(wanted, "all", default=False)
+        unused = [
+            volume["Name"]
+            for volume in volumes.list()
+            if not volumes.users(volume["Name"]) and not warnings([volume])
+            if every or ANONYMOUS in (volume["Labels"] or {})
+            if _labelled(volume["Labels"] or {}, wanted)
+        ]
+        kept = await kept_volumes(self._daemon) if unused else {}
         gone, freed = [], 0
-        for volume in volumes.list():
-            name, labels = volume["Name"], volume["Labels"] or {}
-            if volumes.users(name) or not (every or ANONYMOUS in labels):
-                continue
-            if warnings([volume]):
-                continue
-            if _labelled(labels, wanted):
-                # Skip a volume that was removed or used meanwhile.
-                with contextlib.suppress(NotFound, Conflict):
-                    size = await volumes.size(name)
-                    if name in self._daemon.task_needs().volumes:
-                        continue
-                    await volumes.remove(name)
-                    gone.append(name)
-                    freed += max(size, 0)
+        for name in (name for name in unused if name not in kept):
+            # Skip a volume that was removed or used meanwhile.
+            with contextlib.suppress(NotFound, Conflict):
+                size = await volumes.size(name)
+                if name in self._daemon.task_needs().volumes:
+                    continue
+                await volumes.remove(name)
+                gone.append(name)
+                freed += max(size, 0)
         self._tell("volume", freed)
-        return json_response({"VolumesDeleted": gone, "SpaceReclaimed": freed})
+        answer: dict[str, object] = {"VolumesDeleted": gone, "SpaceReclaimed": freed}
+        if stay := {name: kept[name] for name in unused if name in kept}:
+            answer["VolumesKept"] = stay
+        return json_response(answer)
 
     async def networks(self, request: web.Request) -> web.StreamResponse:
         """Remove the unused networks of this node, and on a manager also those of the cluster.

@@ -26,6 +26,7 @@ from common.model.task import (
 from node.api.server.route import API_VERSION_ASKED
 from node.api.system.prune import PruneRoutes
 from node.listeners.leader_proxy import FORWARDED_HEADER
+from node.membership.local_state import LocalNodeState
 from worker.builder.build_service import Cached
 from worker.engine.events import EventBus
 from worker.task_needs import TaskNeeds, needs_of
@@ -99,7 +100,7 @@ async def test_volume_prune_removes_only_anonymous_volumes_by_default(
     volumes = SimpleNamespace(list=lambda: rows, users=lambda _: [], size=size, remove=remove)
     engine = SimpleNamespace(volumes=volumes, events=EventBus(SystemClock()))
     routes = PruneRoutes(
-        cast(Any, SimpleNamespace(engine=engine, manager=None, task_needs=TaskNeeds))
+        cast(Any, SimpleNamespace(engine=engine, swarm=LocalNodeState(), task_needs=TaskNeeds))
     )
     query = quote(json.dumps(filters))
     request = make_mocked_request("POST", f"/v{version}/volumes/prune?filters={query}")
@@ -276,6 +277,7 @@ async def test_pruning_keeps_what_a_task_needs_that_does_not_run_yet(kind, gone)
         ),
         clock=SystemClock(),
         manager=None,
+        swarm=LocalNodeState(),
         task_needs=lambda: needs_of([task], NodeDescription()),
     )
     request = make_mocked_request("POST", f"/{kind}/prune")

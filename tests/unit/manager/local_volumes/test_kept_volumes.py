@@ -1,0 +1,50 @@
+"""Tests which volumes of a node a prune has to keep."""
+
+import pytest
+
+from common.model.node import Availability
+from manager.specs.kept_volumes import kept_on
+from tests.unit.manager.local_volumes.disks import NODES, Disks, other
+
+
+def kept(disks: Disks) -> set[tuple[str, str]]:
+    """Return node and name of the volumes that exist, and that a prune leaves."""
+    view = disks.world.store.view()
+    return {(n, name) for n in NODES for name in disks.on[n] if name in kept_on(view, n)}
+
+
+@pytest.mark.parametrize("policy", ["home", "anywhere"])
+@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("source", ["data", "d-{{.Task.Slot}}", "d-{{.Node.ID}}"])
+async def test_all_files_of_a_service_stay_until_it_is_removed(disks, policy, replicas, source):
+    db = await disks.create("db", source, replicas=replicas, labels={"shoal.volumes": policy})
+    await disks.node(disks.where(db)[0], availability=Availability.DRAIN)
+    files = {(node, name) for node in NODES for name in disks.on[node]}
+    await disks.put_files(NODES[0], "of-nobody")
+    assert kept(disks) == files != set()
+    await disks.remove(db)
+    assert kept(disks) == set()
+
+
+async def test_the_homes_of_slots_that_were_scaled_away_stay(disks):
+    db = await disks.create("db", "d-{{.Task.Slot}}", replicas=3)
+    await disks.update(db, replicas=0)
+    assert {name for _, name in kept(disks)} == {"d-1", "d-2", "d-3"}
+
+
+async def test_a_service_that_is_created_again_keeps_its_home_but_no_other_copy(disks):
+    db = await disks.create("DB")
+    [home] = disks.where(db)
+    await disks.put_files(other(home))
+    await disks.node(home, availability=Availability.DRAIN)
+    await disks.remove(db)
+    await disks.create("DB")
+    assert kept(disks) == {(home, "data")}
+    assert kept_on(disks.world.store.view(), home) == {"data": "DB"}
+
+
+async def test_the_copies_among_which_the_user_has_to_choose_stay(disks):
+    for node in NODES[:2]:
+        await disks.put_files(node)
+    assert disks.where(await disks.create()) == []
+    assert kept(disks) == {(node, "data") for node in NODES[:2]}
