@@ -20,6 +20,8 @@ from manager.certificates.probe import probe
 from manager.cluster_release import ClusterRelease
 from manager.component_types import Term
 from manager.control.loop import Loop
+from manager.deployments.deployer import Deployer
+from manager.deployments.route_checks import RouteChecks
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.node_listener import takes_connections
 from manager.dispatcher.secret_drivers import asking
@@ -95,9 +97,12 @@ class ManagerParts:
             first_leader=self._raft.is_first_leader,
         )
         scheduler = Scheduler()
+        own = (one.node_id for one in managers_of(self._raft.status) if one.leader)
+        route_checks = RouteChecks(self._store, next(own, ""))
         loops: list[Loop] = [
             *leader_loops.service_loops(self._ids, scheduler),
             ClusterRelease(),
+            Deployer(self.api.deployments, route_checks),
             CronJobs(),
             BackupJobs(self._ids),
             ConstraintEnforcer(),
@@ -120,6 +125,7 @@ class ManagerParts:
         others = [
             Provisioner(self._store, CSIController(self._storage)),
             moves,
+            route_checks,
             Inventories(self._store, dispatcher.local_volumes),
             AbandonedCopies(self._store, dispatcher.local_volumes),
             BeforeCommands(self._store, dispatcher.execs),

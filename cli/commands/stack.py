@@ -5,21 +5,31 @@ import functools
 import json
 import os
 import sys
+import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
 
 import click
 
 from cli.commands.service import show_services
+from cli.commands.stack_deployments import (
+    NOT_STORED,
+    Waiting,
+    follow,
+    git_message,
+    history,
+    rollback,
+    waiting_options,
+)
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.flags import types
 from cli.flags.resolve_image import pin_all, resolve_option
-from cli.flags.types import DURATION
 from cli.output import format as fmt
 from cli.output.certificates import after_deployment
 from cli.output.command import for_each, list_options, pass_client
+from cli.output.deployment import history_of, last_number, show_parts, start
 from cli.output.homes import show_homes
 from cli.output.logs import log_options
 from cli.output.plan import show_plan
@@ -37,13 +47,12 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
-TIMEOUT_NS = 600 * fmt.SECOND_NS
-_SIGNS = {"create": "+", "update": "~", "remove": "-"}
+_NOTES_MAX = 200  # as many as a deployment stores
 
 
 @click.group()
 def stack() -> None:
-    """Deploy, show and remove stacks from compose files."""
+    """Deploy, show, roll back and remove stacks from compose files."""
 
 
 def _file_options(command: F) -> F:
@@ -101,14 +110,15 @@ _build_option = click.option(
     "--rebuild", is_flag=True, help="Build even if no source has changed, as for a new base image."
 )
 @click.option(
-    "-d", "--detach", is_flag=True, help="Return at once, without waiting until the services run."
+    "-m",
+    "--message",
+    metavar="TEXT",
+    help="Describe the deployment in the history (default: the git commit and its subject).",
 )
 @click.option(
-    "--timeout",
-    type=DURATION,
-    default=TIMEOUT_NS,
-    metavar="DURATION",
-    help="Stop waiting after this time, with exit code 1 (default: 10m; 0: no limit).",
+    "--rollback-on-failure",
+    is_flag=True,
+    help="If the deployment fails, go back to the last good one. The exit code is still 1.",
 )
 @click.option(
     "--with-registry-auth",
@@ -121,70 +131,119 @@ _build_option = click.option(
     default=True,
     help="Whether to remove services that are no longer in the compose files (default: yes).",
 )
-@click.option("-q", "--quiet", is_flag=True, help="Print nothing but errors.")
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
+@waiting_options
 @click.argument("name", metavar="[STACK]", required=False)
 @pass_client
 def deploy(
     client: Client,
+    /,
     files: tuple[str, ...],
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
     build_all: bool,
     rebuild: bool,
-    detach: bool,
-    timeout: int,
+    message: str | None,
+    rollback_on_failure: bool,
     with_registry_auth: bool,
     resolve_image: str,
     prune: bool,
-    quiet: bool,
-    as_json: bool,
     name: str | None,
+    **how: Any,
 ) -> None:
     """Create or update a stack from compose files.
 
-    Builds the services that have build: and no image:, and checks the whole stack, before it
-    changes anything. Without --detach, it then waits until the services run, and the exit code is 0
-    only if they do.
+    Builds the images, and checks the whole stack, before it changes anything. One-time services,
+    such as migrations, run before the services that wait for them get their new code. Without
+    --detach, the exit code is 0 only if the whole deployment runs.
     """
-    spec, builds = _spec(files, env_files, profiles, name, build_all=build_all)
+    waiting = Waiting(**how)
+    spec, builds, notes, directory = _read(files, env_files, profiles, name, build_all=build_all)
+    # Before the builds, so that this deployment cannot overtake one that is made meanwhile.
+    earlier = _stored_deployments(client, spec["Name"])
+    if earlier is None and (rollback_on_failure or message is not None):
+        raise CliError(f"--message and --rollback-on-failure: {NOT_STORED}")
+    digests = _show_new_notes(notes, None if waiting.verbose else earlier)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
-    quiet = quiet or as_json
     if builds:
         from cli.commands import stack_builds
 
-        stack_builds.build_all(client, spec, builds, again=rebuild, quiet=quiet)
+        stack_builds.build_all(
+            client, spec, builds, again=rebuild, quiet=waiting.is_quiet, verbose=waiting.verbose
+        )
     pin_all(client, pulled, spec["Name"], resolve_image)
     if with_registry_auth:
         spec["Credentials"] = _logins(pulled)
+    if earlier is None:
+        _deploy_at_once(client, spec, waiting, prune=prune)
+        return
+    request = {
+        "Stack": spec,
+        "Prune": prune,
+        "Message": git_message(directory) if message is None else message,
+        "After": last_number(earlier),
+        "RollbackOnFailure": rollback_on_failure,
+        "Notes": digests,
+    }
+    started = start(client, f"/shoal/stacks/{spec['Name']}/deployments", request)
+    follow(client, spec["Name"], started, waiting)
+
+
+def _stored_deployments(client: Client, stack: str) -> dict[str, Any] | None:
+    """Return the history of a stack, or None if not all managers can store deployments."""
+    found = history_of(client, stack)
+    return found if found is not None and found["Enabled"] else None
+
+
+def _show_new_notes(notes: list[str], earlier: dict[str, Any] | None) -> list[str]:
+    """Print the notes that the last deployment did not have. Return the digests of all."""
+    digests = {note: f"{zlib.crc32(note.encode(errors='replace')):08x}" for note in notes}
+    last = next(iter(earlier["Deployments"]), None) if earlier is not None else None
+    new = [note for note in notes if last is None or digests[note] not in last["Notes"]]
+    _show_notes(new)
+    if last is not None and (same := len(notes) - len(new)):
+        text = f"{fmt.counted(same, 'note')} as in deployment {last['Number']}"
+        click.echo(f"Note: {text}; --verbose shows them", err=True)
+    return list(digests.values())[:_NOTES_MAX]
+
+
+def _show_notes(notes: list[str]) -> None:
+    for note in notes:
+        click.echo(f"Note: {note}", err=True)
+
+
+def _deploy_at_once(client: Client, spec: dict[str, Any], how: Waiting, *, prune: bool) -> None:
+    """Deploy to a cluster that still works as release 0.3.0, whose leader decides no outcome."""
     leave = {} if prune else {"prune": False}
     deployed = client.post(f"/shoal/stacks/{spec['Name']}", spec, **leave)
     fmt.show_warnings(deployed)
-    parts = deployed["Parts"]
+    parts, quiet = deployed["Parts"], how.is_quiet
     if not quiet:
-        _show_parts(parts, "Nothing differs")
+        show_parts(parts, "Nothing differs")
     services = {part["ID"]: part["Name"] for part in parts if _stays(part)}
     answer = {"Name": spec["Name"], "Parts": parts, "Services": {}, "Error": ""}
     error: CliError | None = None
-    if not detach:
+    if not how.detach:
         try:
-            found = wait_deployed(
-                client, services, timeout_s=timeout / fmt.SECOND_NS or None, quiet=quiet
-            )
+            timeout_s = how.timeout / fmt.SECOND_NS
+            found = wait_deployed(client, services, timeout_s=timeout_s or None, quiet=quiet)
             answer["Services"] = {name: one.text for name, one in found.items()}
             check(found)
             if not quiet and any(map(_has_mounts, spec["Services"])):
-                show_homes(client, services)
+                show_homes(client, services.values(), news=services.values())
             if any(map(_has_routes, spec["Services"])):
-                routes = wait_answering(client, spec["Name"], timeout / fmt.SECOND_NS or WAIT_S)
+                routes = wait_answering(client, spec["Name"], timeout_s or WAIT_S)
                 if not quiet:
                     show_routes(routes, after_deployment(client, services.values()))
         except CliError as caught:
             error = caught
-    if as_json:
+    if how.as_json:
         click.echo(json.dumps(answer | {"Error": str(error or "")}))
     if error is not None:
         raise error
+
+
+stack.add_command(history)
+stack.add_command(rollback)
 
 
 @stack.command()
@@ -209,18 +268,23 @@ def plan(
     Lists what would be created, changed and removed, and on which nodes the tasks would run.
     Builds nothing: an image that would be built has the tag to-be-built.
     """
-    spec, builds = _spec(files, env_files, profiles, name, build_all=build_all)
+    spec, builds, notes, _ = _read(files, env_files, profiles, name, build_all=build_all)
+    _show_notes(notes)
     if builds:
         from cli.commands import stack_builds
 
         stack_builds.plan_all(client, spec, builds)
     pulled = [each for each in spec["Services"] if each["Name"] not in builds]
     pin_all(client, pulled, spec["Name"], resolve_image)
-    found = client.post(f"/shoal/stacks/{spec['Name']}", spec, dryRun=True)
+    path = f"/shoal/stacks/{spec['Name']}"
+    if _stored_deployments(client, spec["Name"]) is None:
+        found = client.post(path, spec, dryRun=True)
+    else:
+        found = client.post(f"{path}/deployments", {"Stack": spec}, dryRun=True)
     if as_json:
         click.echo(json.dumps(found))
         return
-    _show_parts(found["Parts"], "Nothing differs")
+    show_parts(found["Parts"], "Nothing differs")
     show_plan(found["Plan"], "table")
 
 
@@ -240,7 +304,9 @@ def show_config(
     With STACK and without --file, print the files of the stack's last deployment.
     """
     if name is None or files:
-        click.echo(_spec(files, env_files, profiles, name, "stack")[0]["Source"], nl=False)
+        read = _read(files, env_files, profiles, name, "stack")
+        _show_notes(read.notes)
+        click.echo(read.spec["Source"], nl=False)
         return
     found = client.get(f"/shoal/stacks/{name}")
     if not found.get("Source"):
@@ -312,7 +378,7 @@ def logs(
 def remove(client: Client, names: tuple[str, ...]) -> None:
     """Remove stacks and all their objects, except volumes."""
     for_each(
-        names, lambda name: _show_parts(client.delete(f"/shoal/stacks/{name}")["Parts"]), say=None
+        names, lambda name: show_parts(client.delete(f"/shoal/stacks/{name}")["Parts"]), say=None
     )
 
 
@@ -329,8 +395,15 @@ def _of_files(read: Callable[P, T]) -> Callable[P, T]:
     return wrapped
 
 
+class _Read(NamedTuple):
+    spec: dict[str, Any]
+    builds: dict[str, "Build"]
+    notes: list[str]
+    directory: Path  # that of the first compose file
+
+
 @_of_files
-def _spec(
+def _read(
     files: tuple[str, ...],
     env_files: tuple[Path, ...],
     profiles: tuple[str, ...],
@@ -338,8 +411,8 @@ def _spec(
     otherwise: str = "",
     *,
     build_all: bool = False,
-) -> tuple[dict[str, Any], dict[str, "Build"]]:
-    """Return the compose files as a stack for the managers' API, and its builds. Print notes.
+) -> _Read:
+    """Return the compose files as a stack for the managers' API, with its builds and notes.
 
     `otherwise` is the stack's name if neither the user nor a file gives one. Raises CliError for
     errors in the files, and UsageError if the stack has no name.
@@ -358,9 +431,8 @@ def _spec(
         raise click.UsageError("name the STACK, or write name: into the compose file")
     wanted = [*profiles, *found.profiles]
     spec, builds = stack.with_builds(found, chosen, wanted, build_all=build_all)
-    for note in found.notes:
-        click.echo(f"Note: {note}", err=True)
-    return spec | {"Source": stack.text(found, wanted)}, builds
+    directory = Path(files[0]).parent if files else found.directory
+    return _Read(spec | {"Source": stack.text(found, wanted)}, builds, found.notes, directory)
 
 
 def _read_file(path: Path) -> bytes:
@@ -403,20 +475,6 @@ def _has_mounts(service: dict[str, Any]) -> bool:
 
 def _stays(part: dict[str, Any]) -> bool:
     return bool(part["Kind"] == "service" and part["Action"] != "remove")
-
-
-def _show_parts(parts: list[dict[str, Any]], otherwise: str = "") -> None:
-    """Print a line for each object that is created, changed or removed.
-
-    If there is no such object, print `otherwise`.
-    """
-    shown = [part for part in parts if part["Action"] != "keep"]
-    for part in shown:
-        changed = f" ({'; '.join(part['Changed'])})" if part.get("Changed") else ""
-        sign = _SIGNS[part["Action"]]
-        click.echo(f"{sign} {part['Action']} {part['Kind']} {part['Name']}{changed}")
-    if not shown and otherwise:
-        click.echo(otherwise)
 
 
 def _services(client: Client, name: str, wanted: tuple[str, ...] = ()) -> list["Service"]:

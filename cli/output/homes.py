@@ -10,11 +10,11 @@ from cli.daemon.errors import ApiError
 from cli.output import format as fmt
 
 
-def show_homes(client: Client, service_ids: Collection[str]) -> None:
-    """Print the home of each volume of these services, and warn of files that were left behind."""
+def show_homes(client: Client, services: Collection[str], *, news: Collection[str]) -> None:
+    """Warn of files that `services` have left behind, and print the homes of those in `news`."""
     with contextlib.suppress(ApiError):  # a leader with a release before 0.3.0 has no homes
         for home in client.get("/shoal/volume-homes"):
-            if home["ServiceID"] not in service_ids:
+            if home["Service"] not in (services if home["Left"] else news):
                 continue
             service, volume, node = home["Service"], home["Volume"], home["Node"]
             if home["Left"]:

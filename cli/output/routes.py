@@ -41,6 +41,14 @@ def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
         time.sleep(POLL_S)
 
 
+def answers(client: Client, stack: str) -> list[Shown]:
+    """Return the stack's routes with their present answers."""
+    found: list[Shown] = client.get("/shoal/routes", stack=stack, **{"try": True})
+    if found:
+        _warn_of_failed_proxies(client)
+    return _with_answers(found, {one["Name"]: one["Answer"] for one in found})
+
+
 def _with_answers(routes: list[Shown], answers: Mapping[str, str]) -> list[Shown]:
     """Give each route its last answer. If a port has answered for one route, it does for all."""
     routes = [one | {"Answer": answers.get(one["Name"], "")} for one in routes]
@@ -54,6 +62,9 @@ def _with_answers(routes: list[Shown], answers: Mapping[str, str]) -> list[Shown
 
 
 def _warn_of_failed_proxies(client: Client) -> None:
+    # The proxy belongs to no stack, so a role that is limited to stacks cannot ask for it.
+    if not client.get("/services", filters={"name": [PROXY]}):
+        return
     for problem in client.get("/shoal/problems", service=PROXY):
         if problem["Name"] == PROXY and problem["Tried"]:  # without failures, they are starting
             reasons = "; ".join(problem["Reasons"])

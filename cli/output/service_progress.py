@@ -17,7 +17,9 @@ from cli.output import format as fmt
 from cli.output.live_line import LiveLine
 from cli.output.manager_wait import ManagerWait
 from cli.output.service_logs import last_lines
-from cli.output.setbacks import Activity, Setbacks, TasksFailed, is_updating, place, update_waits
+from cli.output.setbacks import Setbacks, TasksFailed, is_updating, place, update_waits
+from cli.output.times import moment_of
+from common.patience import Activity
 
 if TYPE_CHECKING:
     from cli.daemon.answers import Node, Service, Task, UpdateStatus
@@ -26,7 +28,7 @@ POLL_S = 0.2  # seconds between two requests, as in the docker CLI
 # Tasks without a health check count as stable if none starts or ends for this many seconds
 STABLE_S = 5.0
 _DEAD = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
-LOG_LINES = 10  # number of log lines in the error about a failed task
+LOG_LINES = 40  # number of log lines in the error about a failed task
 _HINT_AFTER_S = 2.0  # new tasks are often blocked for a moment
 HINT = "Ctrl-C stops waiting and leaves the {} in place."
 
@@ -117,7 +119,8 @@ class Watch:
             return Progress(text, over=True, failure=failure)
         if is_global and not wanted:
             return Progress(text)  # no tasks yet, or no node is allowed to run a task
-        if running >= wanted and not is_updating(service):
+        # After scaling down, the cluster may not have stopped the surplus tasks yet.
+        if running == wanted and not is_updating(service):
             if not self._are_stable(service, tasks):
                 text = f"{running} of {wanted} tasks running; waiting {STABLE_S:g} s"
                 ended = f", as one ended: {trouble}" if trouble else ""
@@ -258,7 +261,7 @@ def explained(client: Client, service_id: str, failure: CliError) -> CliError:
         task = failure.task
     else:
         with contextlib.suppress(ApiError):
-            task = _troubled(client.get("/tasks", filters={"service": [service_id]}))
+            task = _of_last_update(client, service_id)
         if task is not None and (why := _trouble([task])) not in lines[0]:
             lines[0] += f": {why}"
     has_run = task is not None and task["Status"].get("ContainerStatus")
@@ -268,6 +271,18 @@ def explained(client: Client, service_id: str, failure: CliError) -> CliError:
     if isinstance(failure, TasksFailed):
         lines.append("The service stays in place. For what to do, run: shoal why")
     return type(failure)("\n".join(lines))
+
+
+def _of_last_update(client: Client, service_id: str) -> Task | None:
+    """Return the newest task with an error, unless it is from before the service's last change."""
+    tasks = client.get("/tasks", filters={"service": [service_id]})
+    if (task := _troubled(tasks)) is None:
+        return None
+    status = client.get(f"/services/{service_id}").get("UpdateStatus") or {}
+    # A rollback has its own start, which comes after the failure.
+    began = moment_of(status.get("StartedAt", "")) if status.get("State") == "paused" else None
+    created = moment_of(str(task.get("CreatedAt", "")))
+    return None if began and created and created < began else task
 
 
 def _converged(running: int, wanted: int, status: UpdateStatus) -> Progress:

@@ -5,8 +5,6 @@ The cluster never gives up on them, unless the restart policy says so. But a dep
 
 from __future__ import annotations
 
-import enum
-import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -14,24 +12,21 @@ from cli.daemon.errors import CliError
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.tasks import slot
+from common.patience import (
+    ATTEMPTS,
+    BLOCKED_S,
+    CRASHING_MAX_S,
+    CRASHING_S,
+    REJECTED_S,
+    Activity,
+    of_waiting,
+)
 
 if TYPE_CHECKING:
     from cli.daemon.answers import Service, Task
 
 
-ATTEMPTS = 3  # a slot must fail at least this often
-REJECTED_S = 5.0  # seconds for which nodes must have rejected the tasks of a slot
-# Seconds for which the tasks of a slot must have crashed while no other task was starting. An app
-# may crash until its database accepts connections, which is some time after the database's start.
-CRASHING_S = 20.0
-# The same while other tasks are starting. There is a limit, as they may wait for the crashing one.
-CRASHING_MAX_S = 60.0
-# Seconds for which tasks must have been without a node or an address. The stop grace period is
-# added, because old tasks may still hold what the new ones need.
-BLOCKED_S = 20.0
 _GRACE_NS = 10 * fmt.SECOND_NS  # the default stop grace period
-_DEPENDENCY = re.compile(r"waits for (the update of )?service ")
-_HOME = re.compile(r"waits for (a choice: |its volumes |\S+, which .* has its volume)")
 _NO_NODE = "no node is available that matches the service's constraints"
 
 
@@ -41,16 +36,6 @@ class TasksFailed(CliError):
     def __init__(self, message: str, task: Task | None = None) -> None:
         super().__init__(message)
         self.task = task
-
-
-class Activity(enum.IntEnum):
-    """What the tasks of a service are doing. The higher, the more can still change by itself."""
-
-    IDLE = 0  # done, or waiting for another service
-    BLOCKED = 1  # waiting for a node, a port or an address
-    TRYING = 2  # restarting after a failure, or waiting for something that takes its time
-    STARTING = 3  # a first attempt is not healthy yet, or a job runs
-    PULLING = 4
 
 
 class Setbacks:
@@ -185,15 +170,8 @@ def _service_state(service: Service, *, is_empty: bool) -> tuple[Activity, str]:
 
 
 def _waiting(task: Mapping[str, Any], reason: str) -> tuple[Activity, str]:
-    if _DEPENDENCY.match(reason):
-        return (Activity.BLOCKED if "does not exist" in reason else Activity.IDLE), reason
-    if _HOME.match(reason):
-        return Activity.BLOCKED, reason
     mounts = ((task.get("Spec") or {}).get("ContainerSpec") or {}).get("Mounts") or ()
-    # A volume may be being moved, or being created by a storage plugin.
-    if reason.startswith("wait") or any(mount.get("Type") == "cluster" for mount in mounts):
-        return Activity.TRYING, ""
-    return Activity.BLOCKED, reason
+    return of_waiting(reason, has_cluster_volume=any(m.get("Type") == "cluster" for m in mounts))
 
 
 def _is_wanted(task: Task) -> bool:

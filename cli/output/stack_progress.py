@@ -23,7 +23,7 @@ from cli.output.service_progress import (
     image_checks,
     interruptible,
 )
-from cli.output.setbacks import Activity
+from common.patience import Activity
 
 if TYPE_CHECKING:
     from cli.daemon.answers import Node, Service, Task
@@ -55,7 +55,7 @@ def wait_deployed(
     """
     has_check = image_checks(client)
     watches = {id: Watch(clock=clock, has_check=has_check) for id in services}
-    shown = _Display(quiet=quiet)
+    shown = Display(quiet=quiet)
     found: dict[str, Progress] = {}
     deadline = None if timeout_s is None else clock() + timeout_s
     managers = ManagerWait(clock)
@@ -147,7 +147,7 @@ def _states(client: Client, ids: list[str]) -> dict[str, tuple[Service, list[Tas
     return {item["ID"]: (item, by_service.get(item["ID"], []), nodes) for item in services}
 
 
-class _Display:
+class Display:
     """Prints one line for each service.
 
     On a terminal, the lines are rewritten, and some are left out if there are too many. In a pipe,

@@ -45,7 +45,7 @@ class File(Object, frozen=True, kw_only=True):
     """One version of a secret or config.
 
     `data_version` is the number of the version, counted from 1. For an old version, `needed_by` has
-    the ids of the services that can still need it. Lists do not show old versions.
+    the ids of the services and deployments that can still need it. Lists do not show old versions.
     """
 
     data_version: int = 1

@@ -11,6 +11,7 @@ from common.errors import Forbidden, Hidden
 from common.model import routes
 from common.model.access import AccessRole, Caller, UnprovenImages
 from common.model.base import Object
+from common.model.deployment import Deployment
 from common.model.extension_labels import BACKUP_BEFORE, BACKUP_OF, STACK
 from common.model.network import Network
 from common.model.secret import Config, Secret
@@ -24,6 +25,8 @@ from manager.access.references import References
 from manager.routes import proxy_service
 from manager.store.change import Event
 from manager.store.view import View
+
+_OF_STACKS = (Service, Task, Network, Secret, Config, Stack, Deployment, VolumeHome)
 
 
 def judge(before: View, after: View, events: Iterable[Event], caller: Caller) -> None:
@@ -83,7 +86,7 @@ def _check_owner(view: View, object: Object, caller: Caller, *, is_new: bool) ->
     what, stack = type(object).__name__.lower(), stack_of(view, object)
     if not caller.role.includes(AccessRole.DEPLOY):
         raise caller.lacks(AccessRole.DEPLOY)
-    if not isinstance(object, Service | Task | Network | Secret | Config | Stack | VolumeHome):
+    if not isinstance(object, _OF_STACKS):
         raise refusal(caller, f"change the {what}")
     if caller.has_stack(stack):
         return

@@ -3,6 +3,7 @@
 from common.errors import Forbidden
 from common.model.access import Caller
 from common.model.base import Object
+from common.model.deployment import Deployment
 from common.model.extension_labels import OPEN_TO, STACK
 from common.model.network import Network
 from common.model.secret import Config, Secret
@@ -26,6 +27,8 @@ def stack_of(view: View, object: Object) -> str:
     """Return the name of the object's stack, or "" if it belongs to none."""
     if isinstance(object, Stack):
         return object.spec.name
+    if isinstance(object, Deployment):
+        return object.stack
     if isinstance(object, Task | VolumeHome):
         service = view.get(Service, object.service_id)
         return "" if service is None else stack_of(view, service)

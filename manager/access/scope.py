@@ -12,6 +12,7 @@ from common.model.access import AccessRole, Caller
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
+from common.model.deployment import Deployment
 from common.model.network import Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
@@ -26,7 +27,7 @@ O = TypeVar("O", bound=Object)  # noqa: E741 - the stored kind, as usual for a t
 
 # Kinds of the whole cluster. No route below admin lists the last three, or shows their keys.
 _SHARED = (Node, Cluster, AcmeAccount, Certificate)
-_OF_STACKS = (Service, Task, Network, Secret, Config, Stack, ClusterVolume, VolumeHome)
+_OF_STACKS = (Service, Task, Network, Secret, Config, Stack, Deployment, ClusterVolume, VolumeHome)
 _USABLE = (Network, Secret, Config, ClusterVolume)
 
 
@@ -83,6 +84,8 @@ def _outline(object: O) -> O:
             return replace(object, spec=replace(object.spec, driver=None))
         case Stack():
             return replace(object, source="")
+        case Deployment():
+            return replace(object, packed=b"", steps=())
     return object
 
 

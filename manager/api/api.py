@@ -6,6 +6,7 @@ from common.clock import Clock
 from common.ids import Ids
 from manager.api.accesses import Accesses
 from manager.api.cluster import Clusters, NewRoot
+from manager.api.deployments import Deployments
 from manager.api.manager_status import Managers
 from manager.api.networks import Networks
 from manager.api.nodes import Nodes
@@ -47,6 +48,7 @@ class Api:
         self.stacks = Stacks(
             store=store, ids=ids, clock=clock, secrets=self.secrets, configs=self.configs
         )
+        self.deployments = Deployments(store=store, ids=ids, clock=clock, stacks=self.stacks)
         self.volumes = Volumes(store, ids)
         self.homes = VolumeHomes(store)
         self.rebalancing = Rebalancing(store)

@@ -2,7 +2,7 @@
 
 import datetime as dt
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Generic, TypeVar
 
 import msgspec
@@ -14,6 +14,7 @@ from common.errors import Invalid, NotFound
 from common.ids import Ids
 from common.model import task_template
 from common.model.base import Model
+from common.model.deployment import Deployment
 from common.model.secret import (
     CONFIG_BYTES_MAX,
     SECRET_BYTES_MAX,
@@ -158,11 +159,11 @@ class SecretsAndConfigs(Generic[K, S]):
 
         return await self._store.update(write)
 
-    def put(self, tx: Tx, old: K | None, spec: S) -> Renewed:
+    def put(self, tx: Tx, old: K | None, spec: S, spared: Collection[str] = ()) -> Renewed:
         """Store `spec` as the next version of `old`, or as a new object if `old` is None.
 
         If only the labels have changed, `old` gets the new labels, and there is no new version. The
-        caller must have checked `spec`.
+        caller must have checked `spec`. The services with the ids in `spared` are not changed.
         """
         if old is not None and _content(old.spec) == _content(spec):
             tx.put(replace(old, spec=replace(old.spec, labels=spec.labels)))
@@ -171,10 +172,14 @@ class SecretsAndConfigs(Generic[K, S]):
         known = [item.data_version for item in versions]
         number = max(known, default=0) + 1
         new = replace(self._made(self._ids.new(), spec), data_version=number)
+        # Back to the data of a stack's deployment: services that still have it need no restart.
+        for item in versions:
+            if tx.has(Deployment, file=item.id) and _content(item.spec) == _content(spec):
+                new, number = replace(item, spec=spec, needed_by=()), item.data_version
         if old is None:
             tx.put(new)
             return Renewed(id=new.id, data_version=number)
-        users = secret_versions.succeed(tx, old, new, self._clock.now())
+        users = secret_versions.succeed(tx, old, new, self._clock.now(), spared)
         return Renewed(id=new.id, data_version=number, services=tuple(user.id for user in users))
 
     def versions(self, ref: str) -> Sequence[FileVersion]:

@@ -59,7 +59,7 @@ from manager.store.store import Store, Tx, View
 
 PREDEFINED = ("bridge", "host", "none", "null")
 HOST = "host"
-_FAILED = "rollback of a failed update"  # cause of a revision, given by the orchestrator
+_FAILED = revisions.FAILED_UPDATE
 
 
 class ServiceStatus(Model, frozen=True, kw_only=True):
@@ -419,7 +419,7 @@ def _run_again(old: Service, service: Service, now: dt.datetime) -> Service:
     schedule = extensions.parse_stored(service.spec).schedule
     if schedule is None or forced:
         status = run_again(status, now, schedule)
-    return replace(service, job_status=status)
+    return replace(service, job_status=status, run_skipped=False)
 
 
 def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
@@ -576,7 +576,9 @@ def status_of(service: Service, tasks: Iterable[Task], down: AbstractSet[str]) -
     )
     # Count nodes instead of tasks, because a node may have an old and a new task.
     desired = len({task.node_id for task in wanted})
-    if mode.replicated_job is not None:
+    if service.run_skipped:
+        desired = 0
+    elif mode.replicated_job is not None:
         desired = mode.replicated_job.max_concurrent or 0
     elif mode.global_job is not None:
         desired -= completed  # clients add the completed tasks to this number

@@ -1,13 +1,15 @@
 """Deploys and removes stacks: services, networks, secrets and configs that belong together.
 
-A deployment is one transaction: all objects are checked, and then all or none of them are written.
-After that, changed services are updated, as their update settings say.
+A change here is one transaction: all objects are checked, and then all or none of them are written.
+After that, changed services are updated, as their update settings say. `deployments.py` builds on
+this, and adds an order, an outcome and a history.
 """
 
 import contextlib
+import datetime as dt
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -19,6 +21,8 @@ from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
 from common.model import extension_labels
 from common.model.base import Annotations, Model, to_builtins
+from common.model.deployment import Deployment
+from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
@@ -30,14 +34,16 @@ from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.orchestrator import conflicts, secret_versions
 from manager.routes import checks as route_checks
 from manager.routes.proxy_service import with_start_first
-from manager.specs import cluster_volumes
+from manager.specs import cluster_volumes, pull_credentials
 from manager.specs.lookup import not_found
-from manager.specs.stacks import KINDS, P, Part, living, names
+from manager.specs.stacks import KINDS, P, Part, living, names, of_stack
 from manager.specs.swarm_reading import as_swarm_reads
 from manager.store.store import Store, Tx, View
 
 PartSpec = ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec
 Outcome = tuple[StackPart, ...]
+Parts = list[StackPart]
+T = TypeVar("T")
 
 _STEPS_A_PART = 50  # what it costs to check and write one object, in the steps of `calculate`
 
@@ -106,55 +112,66 @@ class Stacks:
         object), or Conflict (such as a port that is in use outside the stack). After each of these
         errors, nothing has changed.
         """
-        given = sum(map(len, (spec.services, spec.networks, spec.secrets, spec.configs)))
-        write = await calculate(given * _STEPS_A_PART, lambda: self.deployment(spec, prune=prune))
-        return await self._write(write, spec.name, given)
+        spec = await self.calculated(spec, self.prepared)
+        return await self.commit(lambda tx: self.write(tx, spec, prune=prune), spec)
 
-    async def _write(self, write: Callable[[Tx], Outcome], stack: str, given: int) -> Outcome:
+    async def calculated(self, spec: StackSpec, work: Callable[[StackSpec], T]) -> T:
+        """Return `work(spec)`, apart from the event loop if the stack is large."""
+        return await calculate(_size(spec) * _STEPS_A_PART, lambda: work(spec))
+
+    async def commit(self, write: Callable[[Tx], T], spec: StackSpec) -> T:
         """Run a transaction that changes a stack, apart from the event loop if that is large."""
-        view = self._store.view()
-        label = extension_labels.STACK
-        stored = sum(p.spec.labels.get(label) == stack for kind in KINDS for p in view.all(kind))
-        if max(given, stored) * _STEPS_A_PART > STEPS_ON_LOOP:
+        view, label = self._store.view(), extension_labels.STACK
+        stored = sum(
+            part.spec.labels.get(label) == spec.name for kind in KINDS for part in view.all(kind)
+        )
+        if max(_size(spec), stored) * _STEPS_A_PART > STEPS_ON_LOOP:
             return await self._store.update_apart(write)
         return await self._store.update(write)
 
-    def deployment(self, spec: StackSpec, *, prune: bool = True) -> Callable[[Tx], Outcome]:
-        """Return the transaction that deploys a stack.
-
-        This method and the transaction raise the errors of `deploy`.
-        """
+    def prepared(self, spec: StackSpec) -> StackSpec:
+        """Return `spec` with its labels and defaults. Raises Invalid, NotSupported, Forbidden."""
         spec = _labelled(spec)
         read = map(as_swarm_reads, spec.services)
         spec = replace(spec, services=tuple(map(with_start_first, read)))
         self._check(spec)
+        return spec
 
-        def write(tx: Tx) -> Outcome:
-            def remove_others(kind: type[P], wanted: Iterable[PartSpec]) -> Iterable[StackPart]:
-                return _remove_others(tx, spec.name, kind, wanted) if prune else ()
+    def write(self, tx: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
+        """Write a whole stack that `prepared` has returned. Raises the errors of `deploy`."""
 
-            # New versions of secrets and configs also change services, so remember the services as
-            # they were before.
-            before = {old.spec.name.lower(): old for old in _of_stack(tx, spec.name, Service)}
-            parts = [self._put_network(tx, spec.name, each) for each in spec.networks]
-            parts += [
-                _put_file(tx, spec.name, self._secrets, Secret, each, spec.kept_secrets)
-                for each in spec.secrets
-            ]
-            parts += [
-                _put_file(tx, spec.name, self._configs, Config, each, spec.kept_configs)
-                for each in spec.configs
-            ]
-            # Remove services before new ones are stored, because these may use the same ports.
-            parts += remove_others(Service, spec.services)
-            parts += self._put_services(tx, spec, before)
-            parts += remove_others(Network, spec.networks)
-            parts += remove_others(Secret, spec.secrets)
-            parts += remove_others(Config, spec.configs)
-            self._put_stack(tx, spec)
-            return tuple(parts)
+        def remove_others(kind: type[P], wanted: Iterable[PartSpec]) -> Iterable[StackPart]:
+            return _remove_others(tx, spec.name, kind, wanted) if prune else ()
 
-        return write
+        # New versions of secrets and configs also change services, so remember the services as
+        # they were before.
+        before = {old.spec.name.lower(): old for old in of_stack(tx, spec.name, Service)}
+        parts = self.write_shared(tx, spec)
+        # Remove services before new ones are stored, because these may use the same ports.
+        parts += remove_others(Service, spec.services)
+        parts += self._put_services(tx, spec, before)
+        parts += remove_others(Network, spec.networks)
+        parts += remove_others(Secret, spec.secrets)
+        parts += remove_others(Config, spec.configs)
+        return tuple(parts)
+
+    def write_shared(self, tx: Tx, spec: StackSpec, spared: Collection[str] = ()) -> Parts:
+        """Write all of a stack but its services.
+
+        The services with the ids in `spared` keep their versions of secrets and configs.
+        """
+        name = spec.name
+        parts = [self._put_network(tx, name, each) for each in spec.networks]
+        parts += [
+            _put_file(tx, name, self._secrets, each, spec.kept_secrets, spared)
+            for each in spec.secrets
+        ]
+        parts += [
+            _put_file(tx, name, self._configs, each, spec.kept_configs, spared)
+            for each in spec.configs
+        ]
+        self._put_stack(tx, spec)
+        return parts
 
     async def remove(self, name: str) -> Outcome:
         """Remove all objects of the stack in one transaction.
@@ -164,6 +181,9 @@ class Stacks:
         """
 
         def write(tx: Tx) -> Outcome:
+            # First, or its secrets and configs would be kept for rollbacks.
+            for deployment in tx.find(Deployment, stack=name):
+                tx.delete(Deployment, deployment.id)
             parts = [part for kind in KINDS for part in _remove_others(tx, name, kind, ())]
             if not parts:
                 raise not_found("stack", name, filter(None, names(tx)))
@@ -171,7 +191,7 @@ class Stacks:
                 tx.delete(Stack, stack.id)
             return tuple(parts)
 
-        return await self._write(write, name, 0)
+        return await self.commit(write, StackSpec(name=name))
 
     def _check(self, spec: StackSpec) -> None:
         validate.name("stack", spec.name)
@@ -210,16 +230,9 @@ class Stacks:
         now = self._clock.now()
         pairs: list[tuple[Service, Service | None]] = []
         for each in spec.services:
-            with _with_service_name(each.name):
-                _own(tx, spec.name, Service, each.name)
-                old, auth = before.get(each.name.lower()), spec.credentials.get(each.name)
-                if old is None:
-                    pairs.append((services.put_new(tx, self._ids.new(), each, now, auth), None))
-                    continue
-                forced = old.spec.task_template.force_update
-                template = replace(each.task_template, force_update=forced)
-                wanted = replace(each, task_template=template)
-                pairs.append((services.put_changed(tx, old, wanted, now, auth), old))
+            _own(tx, spec.name, Service, each.name)
+            old, auth = before.get(each.name.lower()), spec.credentials.get(each.name)
+            pairs.append((put_service(tx, self._ids, each, old, now, auth), old))
         conflicts.check_among_others(tx, *(service for service, _ in pairs))
         return [_part(service, "" if old else "create", old) for service, old in pairs]
 
@@ -232,10 +245,34 @@ class Stacks:
             tx.put(stack)
 
 
-def _of_stack(view: View, name: str, kind: type[P]) -> list[P]:
-    return [
-        each for each in living(view, kind) if each.spec.labels.get(extension_labels.STACK) == name
-    ]
+def _size(spec: StackSpec) -> int:
+    return sum(map(len, (spec.services, spec.networks, spec.secrets, spec.configs)))
+
+
+def put_service(
+    tx: Tx,
+    ids: Ids,
+    spec: ServiceSpec,
+    old: Service | None,
+    now: dt.datetime,
+    auth: RegistryAuth | None,
+    *,
+    force: bool = False,
+) -> Service:
+    """Create a service of a stack, or change `old`. With `force`, its tasks are replaced.
+
+    A service that becomes a job, or ceases to be one, is created anew.
+    """
+    with _with_service_name(spec.name):
+        if old is not None and old.spec.mode.is_job != spec.mode.is_job:
+            services.put_removed(tx, old)
+            auth = auth or pull_credentials.found(old, spec.task_template)
+            old = None
+        if old is None:
+            return services.put_new(tx, ids.new(), spec, now, auth)
+        forced = old.spec.task_template.force_update + force
+        wanted = replace(spec, task_template=replace(spec.task_template, force_update=forced))
+        return services.put_changed(tx, old, wanted, now, auth)
 
 
 def _own(view: View, stack: str, kind: type[P], name: str) -> P | None:
@@ -263,8 +300,14 @@ def _check_files(files: SecretsAndConfigs[K, S], specs: Sequence[S], kept: Seque
 
 
 def _put_file(
-    tx: Tx, stack: str, files: SecretsAndConfigs[K, S], kind: type[K], spec: S, kept: Sequence[str]
+    tx: Tx,
+    stack: str,
+    files: SecretsAndConfigs[K, S],
+    spec: S,
+    kept: Sequence[str],
+    spared: Collection[str],
 ) -> StackPart:
+    kind = files.kind
     old = _own(tx, stack, kind, spec.name)
     if spec.name in kept:
         if old is None:
@@ -274,7 +317,7 @@ def _put_file(
             )
         spec = replace(spec, data=old.spec.data)
         files.check(spec)
-    id = files.put(tx, old, spec).id
+    id = files.put(tx, old, spec, spared).id
     new = tx.get(kind, id)
     assert new is not None  # this transaction has just written it
     return _part(new, "" if old else "create", old)
@@ -285,20 +328,24 @@ def _remove_others(
 ) -> Iterator[StackPart]:
     """Remove the stack's objects of `kind` that are not in `wanted`."""
     kept = {spec.name.lower() for spec in wanted}
-    for part in _of_stack(tx, stack, kind):
-        if part.spec.name.lower() in kept:
-            continue
-        match part:
-            case Service():
-                services.put_removed(tx, part)
-            case Network():
-                _check_unused(tx, part)
-                networks.check_no_containers(tx, part)
-                tx.put(replace(part, pending_delete=True))
-            case Secret() | Config():
-                _check_unused(tx, part)
-                secret_versions.retire(tx, part)
-        yield _part(part, "remove")
+    for part in of_stack(tx, stack, kind):
+        if part.spec.name.lower() not in kept:
+            remove_part(tx, part)
+            yield _part(part, "remove")
+
+
+def remove_part(tx: Tx, part: Part) -> None:
+    """Remove an object of a stack. Raises Conflict if it is in use."""
+    match part:
+        case Service():
+            services.put_removed(tx, part)
+        case Network():
+            _check_unused(tx, part)
+            networks.check_no_containers(tx, part)
+            tx.put(replace(part, pending_delete=True))
+        case Secret() | Config():
+            _check_unused(tx, part)
+            secret_versions.retire(tx, part)
 
 
 def _check_unused(view: View, part: Network | Secret | Config) -> None:

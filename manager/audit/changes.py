@@ -8,6 +8,7 @@ from common.model.attachment import ContainerAttachment
 from common.model.audit import AuditPage, AuditRecord, clipped
 from common.model.base import Object
 from common.model.cluster import Cluster
+from common.model.deployment import Deployment
 from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.secret import Config, Secret
@@ -21,8 +22,8 @@ from manager.store.change import Event
 from manager.store.tables import BY_TYPE
 from manager.store.view import Tx, View
 
-# Clients change these only as a consequence, and many at once.
-_NOT_RECORDED = (Task, ContainerAttachment, AuditPage)
+# Clients change these only as a consequence of what is recorded.
+_NOT_RECORDED = (Task, ContainerAttachment, AuditPage, Deployment)
 
 
 def record_changes(tx: Tx, caller: Caller) -> None:

@@ -9,14 +9,21 @@ ended or are paused. The conditions are:
 
   started    a task of the dependency is starting or running, or has completed
   healthy    a task runs, and is healthy if it has a health check
-  completed  the job is done; for other services: all tasks have ended successfully
+  completed  the job is done; for other services: all tasks of the current spec have ended
+             successfully
 
 A replicated service with 0 replicas meets each condition, as with `docker compose up`.
+
+`completed` is a condition for a spec, and not for each task: a spec that has met it once keeps
+starting tasks, whatever becomes of a later migration. While an update waits for it, new tasks get
+the spec from before the update.
 """
 
 import dataclasses
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+
+from msgspec.structs import replace
 
 from common.errors import Invalid
 from common.model.base import Version
@@ -26,7 +33,7 @@ from common.model.task import Task, TaskState
 from manager.control.chunked import by_age
 from manager.orchestrator import update
 from manager.orchestrator.reconcile_state import has_completed, is_active, key_of, node_is_down
-from manager.specs import defaults, extensions
+from manager.specs import defaults, extensions, revisions
 from manager.specs.extensions import Dependency
 from manager.specs.task_dirty import is_dirty
 from manager.store.store import View
@@ -41,6 +48,7 @@ class Waits:
 
     tasks: str = ""
     update: str = ""
+    holds_spec: bool = False  # True: new tasks get the spec from before the update
 
 
 NOTHING = Waits()
@@ -62,7 +70,7 @@ def waits(view: View, service: Service) -> Waits:
     # If only one slot moves, the scheduler holds back its task.
     if move is not None and move.holds_tasks and not move.is_of_one_slot:
         return Waits(move.waiting_reason, move.waiting_reason)
-    tasks, updates = [], []
+    tasks, updates, holds_spec = [], [], False
     wishes = extensions.parse_stored(service.spec)
     if wishes.backup_of and wishes.before_backup and not is_prepared(service):
         run = service.prepared_run
@@ -73,19 +81,65 @@ def waits(view: View, service: Service) -> Waits:
         if found is None:
             tasks.append(f"service {dep.name}, which does not exist")
         elif not _is_met(view, found, dep):
-            tasks.append(f"service {dep.name} ({dep.condition})")
+            reason = f"service {dep.name} ({dep.condition})"
+            if dep.condition != "completed":
+                tasks.append(reason)
+            elif _has_passed(view, service, found):
+                continue
+            elif _has_way_back(view, service):
+                updates.append(reason)
+                holds_spec = True
+            else:
+                tasks.append(reason)
         elif not _is_up_to_date(view, found):
             updates.append(f"the update of service {dep.name}")
     if not tasks and not updates:
         return NOTHING
-    return Waits(_text(tasks), _text([*tasks, *updates]))
+    return Waits(_text(tasks), _text([*tasks, *updates]), holds_spec)
+
+
+def _has_passed(view: View, service: Service, dependency: Service) -> bool:
+    """Whether the current spec of `service` need not wait for the completion of `dependency`."""
+    if update.is_rolling_back(service):
+        return True
+    tasks = view.find(Task, service_id=service.id)
+    if not tasks:  # as after scaling to 0: a later run of the dependency is not for this spec
+        revision, status = revisions.present(dependency), dependency.job_status
+        changed_at = (status.last_execution if status is not None else None) or revision.at
+        is_later = revisions.present(service).at < changed_at
+        return is_later and (revision.number > 1 or bool(status and status.job_iteration.index))
+    # A forced restart, and a move to another node, keep the spec.
+    forced = service.spec.task_template.force_update
+    return any(
+        not is_dirty(service, _as_forced(task, forced), view.get(Node, task.node_id))
+        for task in tasks
+        if not task.waits_for
+    )
+
+
+def _as_forced(task: Task, count: int) -> Task:
+    if task.spec.force_update == count and not task.leaving:
+        return task
+    return replace(task, spec=replace(task.spec, force_update=count), leaving=False)
+
+
+def _has_way_back(view: View, service: Service) -> bool:
+    """Whether tasks have started with an earlier spec of `service`, and others could do so."""
+    if service.spec.mode.is_job or update.earlier(service, view) is None:
+        return False
+    return any(not task.waits_for for task in view.find(Task, service_id=service.id))
 
 
 def unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Service | None]]:
     """Yield the dependencies that hold up tasks or an update of `service`, with their services."""
     for dep in extensions.parse_stored(service.spec).depends_on:
         found = _find(view, service.spec, dep.name)
-        if found is None or not _is_met(view, found, dep) or not _is_up_to_date(view, found):
+        if found is None:
+            yield dep, None
+        elif not _is_met(view, found, dep):
+            if dep.condition != "completed" or not _has_passed(view, service, found):
+                yield dep, found
+        elif not _is_up_to_date(view, found):
             yield dep, found
 
 
@@ -182,8 +236,11 @@ def _is_met(view: View, service: Service, dep: Dependency) -> bool:
             return any(_has_started(view, task) for task in tasks)
         case "healthy":
             return any(_runs(view, task) for task in tasks)
-        case _:
+        case _ if service.spec.mode.is_job:
             return has_done_its_job(service, tasks)
+        case _:
+            own = (t for t in tasks if not is_dirty(service, t, view.get(Node, t.node_id)))
+            return has_done_its_job(service, own)
 
 
 def _has_started(view: View, task: Task) -> bool:
@@ -204,6 +261,8 @@ def _runs(view: View, task: Task) -> bool:
 
 def has_done_its_job(service: Service, tasks: Iterable[Task]) -> bool:
     """Whether all work of `service` is done: the last task of each slot ended successfully."""
+    if service.run_skipped:
+        return True
     run = service.job_status.job_iteration if service.job_status is not None else None
     latest: dict[int | str, Task] = {}
     for task in sorted(tasks, key=by_age):

@@ -7,6 +7,7 @@ configs. A pass runs at most a minute after a change.
 import datetime as dt
 from collections.abc import Iterable
 
+from common.model.deployment import Deployment
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import Service
@@ -26,7 +27,7 @@ PERIOD = dt.timedelta(minutes=1)
 class GarbageCollector:
     """Loop of the leader that deletes old versions of secrets and configs, and empty stacks."""
 
-    kinds: Kinds = frozenset({Service, Network, Secret, Config, Stack})
+    kinds: Kinds = frozenset({Service, Network, Secret, Config, Stack, Deployment})
 
     def __init__(self) -> None:
         self._stirred = False
@@ -59,10 +60,10 @@ class GarbageCollector:
             self._look_at = self._look_at or now + PAUSE
             return
         self._stirred = False
-        kept = _delete_files(tx)
         if self._parts_left:
             self._parts_left = False
             _delete_stacks(tx)
+        kept = _delete_files(tx)
         self._look_at = now + PERIOD if kept else None
 
 
@@ -85,3 +86,5 @@ def _delete_stacks(tx: Tx) -> None:
     for stack in found:
         if stack.spec.name not in left:
             tx.delete(Stack, stack.id)
+            for deployment in tx.find(Deployment, stack=stack.spec.name):
+                tx.delete(Deployment, deployment.id)

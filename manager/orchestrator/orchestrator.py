@@ -41,6 +41,7 @@ from manager.orchestrator.reconcile_state import (
 )
 from manager.orchestrator.replicated import ReplicatedMode
 from manager.orchestrator.slot_tracker import LARGE, SlotTracker, has_same_properties, missing
+from manager.specs.task_dirty import is_dirty
 from manager.store.store import Event, Tx, View
 
 # Maximum number of services per pass. More services would need a large Raft entry, and block the
@@ -225,7 +226,7 @@ class Orchestrator:
             waits_for=(waits := dependencies.waits(view, service)).tasks,
             update_waits_for=waits.update,
         )
-        return _with_earlier_spec(context, view)
+        return _with_earlier_spec(context, view, is_held=waits.holds_spec)
 
     def _check_all_slots(self, tx: Tx, context: ServiceContext) -> dt.datetime | None:
         """Check all tasks of a service, and write the changes that fit into one Raft entry.
@@ -378,6 +379,12 @@ def plan(
             task_plan.desire(task, TaskState.REMOVE)
         return context.service
     mode = MODES[context.service.spec.mode.name]
+    if context.service.run_skipped:
+        # Ended tasks stay for their logs, and a migration is not stopped in the middle.
+        for task in task_plan.tasks():
+            if is_active(task) and task.status.state < TaskState.STARTING:
+                task_plan.desire(task, TaskState.SHUTDOWN)
+        return context.service
     if context.service.spec.mode.is_job:  # jobs have no updates: their next run uses the new spec
         mode.plan_tasks(context, task_plan, view)
         _release(context, task_plan)
@@ -388,6 +395,7 @@ def plan(
     )
     if judged != context.service:
         context = _with_earlier_spec(replace_service(context, write(judged)), view)
+    _close_outdated_waiters(context, task_plan)
     mode.plan_tasks(context, task_plan, view)
     service = update.advance(context, task_plan, lambda key: mode.may_fill(context, key))
     _release(context, task_plan)
@@ -396,9 +404,18 @@ def plan(
     return service
 
 
-def _with_earlier_spec(context: ServiceContext, view: View) -> ServiceContext:
-    """Return `context`, with `before` set if the service's update is paused."""
-    before = update.before_pause(context.service, view)
+def _close_outdated_waiters(context: ServiceContext, task_plan: TaskPlan) -> None:
+    """Give up tasks that have waited since an earlier spec, or they would start with that one."""
+    for task in task_plan.tasks() if context.before is None else ():
+        if task.waits_for and is_active(task) and is_dirty(context.service, task, None):
+            task_plan.desire(task, TaskState.SHUTDOWN)
+
+
+def _with_earlier_spec(
+    context: ServiceContext, view: View, *, is_held: bool = False
+) -> ServiceContext:
+    """Return `context`, with `before` set if the service's update is paused or held."""
+    before = (update.earlier if is_held else update.before_pause)(context.service, view)
     if before is None:
         return context
     return dataclasses.replace(context, before=replace_service(context, before))
@@ -438,6 +455,7 @@ def _wanted(service: Service) -> tuple[object, ...]:
         service.pending_delete,
         service.volume_move,
         service.prepared_run,
+        service.run_skipped,
     )
 
 

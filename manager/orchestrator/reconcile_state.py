@@ -35,8 +35,8 @@ class ServiceContext:
     - `update_waits_for`: why the update has to wait; "" if it need not wait
     - `ran`: id of an ended task -> time from its last report of the state RUNNING to its end; 0 if
       there was no such report. It has only the tasks whose end this leader has seen
-    - `before`: while an update is paused, the same data with the service from before the update;
-      None if that spec cannot be used any more
+    - `before`: while an update is paused or waits for a migration, the same data with the service
+      from before the update; None if that spec cannot be used any more
     """
 
     service: Service

@@ -7,13 +7,14 @@ the agents.
 """
 
 import datetime as dt
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from collections.abc import Set as AbstractSet
 from typing import TypeVar
 
 from msgspec.structs import replace
 
 from common.errors import Invalid
+from common.model.deployment import Deployment
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.task import ConfigReference, SecretReference, Task, TaskSpec
@@ -85,13 +86,15 @@ def _referring(
     return replace(spec, task_template=replace(spec.task_template, container_spec=container))
 
 
-def succeed(tx: Tx, old: K, new: K, now: dt.datetime) -> list[Service]:
+def succeed(
+    tx: Tx, old: K, new: K, now: dt.datetime, spared: Collection[str] = ()
+) -> list[Service]:
     """Store `new` as the next version of `old`, and change the services that use `old`.
 
     Return these services as they were before the change. Jobs are not started again. Their next
-    tasks get the new data.
+    tasks get the new data. The services with the ids in `spared` keep `old`.
     """
-    users = users_of(tx, old)
+    users = [service for service in users_of(tx, old) if service.id not in spared]
     retire(tx, old)
     tx.put(new)
     cause = f"{type(new).__name__.lower()} {new.spec.name}, version {new.data_version}"
@@ -110,11 +113,12 @@ def succeed(tx: Tx, old: K, new: K, now: dt.datetime) -> list[Service]:
 def retire(tx: Tx, file: Secret | Config) -> None:
     """Delete the secret or config `file`.
 
-    If services may still need the data, `file` stays as an old version. Its name becomes free in
-    both cases.
+    If services or the rollback of a stack may still need the data, `file` stays as an old version.
+    Its name becomes free in both cases.
     """
     users = {service.id: None for service in _living(tx, file)}
     users |= {task.service_id: None for task in tx.all(Task) if _may_start(task, file.id)}
+    users |= {deployment.id: None for deployment in tx.find(Deployment, file=file.id)}
     if users:
         tx.put(replace(file, needed_by=tuple(users)))
     else:
@@ -122,7 +126,9 @@ def retire(tx: Tx, file: Secret | Config) -> None:
 
 
 def is_needed(view: View, file: Secret | Config) -> bool:
-    """Whether a service still needs `file`, an old version of a secret or config."""
+    """Whether a service or deployment still needs `file`, an old version of a secret or config."""
+    if view.has(Deployment, file=file.id):
+        return True
     for id in file.needed_by:
         service = view.get(Service, id)
         if service is not None and not service.pending_delete and _refers(service, file.id):

@@ -48,7 +48,7 @@ from manager.orchestrator.reconcile_state import (
 from manager.specs import defaults
 from manager.specs.defaults import UpdateRules
 from manager.specs.homes import WAITS
-from manager.specs.revisions import restored_spec, with_revision
+from manager.specs.revisions import FAILED_UPDATE, restored_spec, with_revision
 from manager.specs.task_dirty import is_dirty
 from manager.specs.unfit_nodes import lack_something
 from manager.store.view import View
@@ -74,6 +74,10 @@ def is_paused(service: Service) -> bool:
     return _state(service) in _PAUSED_STATES
 
 
+def is_rolling_back(service: Service) -> bool:
+    return _state(service) == "rollback_started"
+
+
 def _is_unfinished(service: Service) -> bool:
     """Whether an update or a rollback of `service` is in progress or paused.
 
@@ -87,10 +91,14 @@ def _is_unfinished(service: Service) -> bool:
 def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
     """Return the spec to which `service` goes back if its change to `spec` fails.
 
-    This is usually the current spec. But if an update of the service is paused, or continues with
-    `spec`, return the spec from before this update, with the number of replicas in `spec`.
+    This is usually the current spec. But if an update of the service is paused, waits for another
+    service to complete, or continues with `spec`, return the spec from before this update, with the
+    number of replicas in `spec`.
     """
-    failed = _state(service) == "paused"
+    status = service.update_status or UpdateStatus()
+    failed = status.state == "paused" or (
+        status.state == "updating" and "(completed)" in status.message
+    )
     if service.previous_spec is None or not (failed or goes_on(service, spec)):
         return service.spec
     return replace(service.previous_spec, mode=spec.mode)
@@ -115,8 +123,12 @@ def before_pause(service: Service, view: View) -> Service | None:
 
     Return None if no update is paused, or if the old spec cannot be used any more.
     """
-    spec = service.previous_spec
-    if _state(service) != "paused" or spec is None:
+    return earlier(service, view) if _state(service) == "paused" else None
+
+
+def earlier(service: Service, view: View) -> Service | None:
+    """Return `service` with its previous spec and current replicas, if that spec can be used."""
+    if (spec := service.previous_spec) is None:
         return None
     wanted = (wish.target for wish in spec.task_template.networks or spec.networks)
     if any(view.get(Network, id) is None for id in wanted if id not in ON_EVERY_NODE):
@@ -371,11 +383,27 @@ def _failure(context: ServiceContext, slot: Slot) -> Task | None:
         if task.created_at < since or _dirty(context, task):
             continue
         ran = context.ran.get(task.id, task.status.timestamp - _overdue_at(task))
-        if has_exited(task) and ran <= monitor:
+        if has_exited(task) and ran <= monitor and not _is_done(context.service, task):
             return task
         if _is_overdue(context, slot, task):
             return task
     return None
+
+
+def _is_done(service: Service, task: Task) -> bool:
+    """Whether `task` is a command that is meant to end, such as a migration, and has succeeded.
+
+    Not if a failure would keep or bring back another task: then the service is meant to run.
+    """
+    rules, spec = _rules(service), service.spec
+    return (
+        task.status.state is TaskState.COMPLETE
+        and defaults.restart_rules(task.spec).condition != "any"
+        and spec.mode.replicated is not None
+        and defaults.replicas(spec) == 1
+        and not rules.start_first
+        and rules.failure_action != "rollback"
+    )
 
 
 def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
@@ -419,7 +447,7 @@ def _roll_back(context: ServiceContext, before: ServiceSpec, reason: str) -> Ser
     """Return the service with its previous spec. A failed rollback is not rolled back again."""
     spec = restored_spec(context.service, before)
     return replace(
-        with_revision(context.service, spec, "rollback of a failed update", context.now),
+        with_revision(context.service, spec, FAILED_UPDATE, context.now),
         previous_spec=None,
         previous_spec_version=None,
         update_status=UpdateStatus(

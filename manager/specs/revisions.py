@@ -23,6 +23,7 @@ from manager.audit.pages import is_kept
 from manager.specs import extensions
 from manager.store.view import View
 
+FAILED_UPDATE = "rollback of a failed update"  # cause of a revision, given by the orchestrator
 KEPT = 10
 KEPT_BYTES = 32 * 1024
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from common.docker.image_reference import Reference, is_shared, parse
+from common.model.deployment import Deployment
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from manager.specs import revisions
@@ -16,10 +17,11 @@ class NeededImages:
         self._known: dict[str, tuple[Service, frozenset[str]]] = {}
 
     def of(self, view: View, *, with_tasks: bool) -> dict[str, Reference]:
-        """Return the images that services, their revisions and tasks name, by digest."""
+        """Return the images that services, revisions, deployments and tasks name, by digest."""
         self._known = {service.id: self._read(service) for service in view.all(Service)}
         names = _shared(task.spec for task in view.all(Task)) if with_tasks else frozenset()
         names = names.union(*(found for _, found in self._known.values()))
+        names = names.union(*(filter(is_shared, one.images) for one in view.all(Deployment)))
         return {name.digest: name for name in map(parse, sorted(names)) if name.digest}
 
     def _read(self, service: Service) -> tuple[Service, frozenset[str]]:

@@ -36,3 +36,10 @@ def is_leaving(part: Part) -> bool:
 
 def living(view: View, kind: type[P]) -> list[P]:
     return [each for each in view.find(kind) if not is_leaving(each)]
+
+
+def of_stack(view: View, name: str, kind: type[P]) -> list[P]:
+    """Return the objects of this kind in the stack `name`, oldest first."""
+    return [
+        each for each in living(view, kind) if each.spec.labels.get(extension_labels.STACK) == name
+    ]

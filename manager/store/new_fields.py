@@ -17,6 +17,7 @@ from common.model.audit import AuditPage
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
+from common.model.deployment import Deployment
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
 from common.model.service import Service
@@ -59,7 +60,9 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     AuditPage: (NewField("id", "0.3.0", "audit records"),),
     AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
+    Deployment: (NewField("id", "0.4.0", "deployments of stacks"),),
     Service: (
+        NewField("run_skipped", "0.4.0", "rollbacks of stacks"),
         NewField("volume_move", "0.2.0", "moves of volumes"),
         NewField("volume_move.more", "0.3.0", "moves of several volumes"),
         NewField("volume_move.is_of_one_slot", "0.3.0", "moves of one replica's volumes"),

@@ -20,6 +20,7 @@ _VIEW = """
     GET /containers/{id}/top, GET /containers/{id}/stats,
     GET /shoal/problems, GET /shoal/history, GET /shoal/watch, GET /shoal/usage,
     GET /shoal/usage-history, GET /shoal/route-traffic, GET /shoal/certificates,
+    GET /shoal/stacks/{name}/deployments, GET /shoal/stacks/{name}/deployments/{number},
     GET /shoal/acme, GET /shoal/volume-homes, GET /shoal/audit
 """
 _DEPLOY = """
@@ -29,6 +30,7 @@ _DEPLOY = """
     DELETE /secrets/{id}, POST /configs/create, POST /configs/{id}/update,
     POST /configs/{id}/versions, DELETE /configs/{id},
     POST /shoal/stacks/{name}, DELETE /shoal/stacks/{name},
+    POST /shoal/stacks/{name}/deployments, POST /shoal/stacks/{name}/rollback,
     POST /services/{id}/exec, POST /shoal/exec/{id}/start, GET /shoal/exec/{id}/stream,
     POST /shoal/exec/{id}/resize, GET /shoal/exec/{id}/json,
     POST /containers/{id}/exec, POST /exec/{id}/start, POST /exec/{id}/resize, GET /exec/{id}/json,

@@ -38,6 +38,7 @@ _CHECKS: dict[str, Check] = {
     "/containers/{id}": _container,
     "/exec/{id}": _exec,
 }
+_CREATING = ("/shoal/stacks/{name}", "/shoal/stacks/{name}/deployments")
 _OF_THE_NODE = ("/containers/", "/exec/")
 
 
@@ -49,7 +50,7 @@ def subject_check(
     Reads of the store need none, but transactions see all stacks, and so does the engine.
     """
     check = next((one for start, one in _CHECKS.items() if path.startswith(start)), None)
-    creates = (method, path) == ("POST", "/shoal/stacks/{name}")
+    creates = method == "POST" and path in _CREATING
     reads_store = method == "GET" and not path.startswith(_OF_THE_NODE)
     if check is None or creates or (is_allowed and reads_store):
         return None

@@ -39,6 +39,8 @@ WITH_DRY_RUN = {
     ("POST", "/nodes/{id}/update"),
     ("POST", "/nodes/{id}/rebalance"),
     ("POST", "/shoal/stacks/{name}"),
+    ("POST", "/shoal/stacks/{name}/deployments"),
+    ("POST", "/shoal/stacks/{name}/rollback"),
     ("POST", "/swarm/init"),
     ("POST", "/shoal/swarm/restore"),
 }
@@ -53,6 +55,7 @@ _WORDS: dict[Key, tuple[str, str]] = {
     ("POST", "/build"): ("image", "build"),
     ("POST", "/grpc"): ("image", "build"),
     ("POST", "/shoal/stacks/{name}"): ("stack", "deploy"),
+    ("POST", "/shoal/stacks/{name}/deployments"): ("stack", "deploy"),
 }
 _BY_METHOD = {"GET": "read", "HEAD": "read", "DELETE": "remove", "PUT": "update", "POST": "create"}
 

@@ -10,6 +10,7 @@ from aiohttp import web
 from common.apart import calculate
 from common.clock import Clock
 from common.model.caller import acting_as, restricted_caller
+from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
@@ -47,6 +48,7 @@ class DiagnosisRoutes:
         # Imported on first use, because only managers need them.
         from manager.api.manager_status import managers_of
         from manager.diagnosis.certificate_problems import certificate_problems
+        from manager.diagnosis.deployment_problems import deployment_problems
         from manager.diagnosis.path_problems import concerns
         from manager.diagnosis.problems import all_problems
         from manager.diagnosis.route_problems import tried_routes
@@ -61,16 +63,20 @@ class DiagnosisRoutes:
             lambda: all_problems(view, managers, history, wanted),
         )
         found += certificate_problems(view, self._daemon.clock.now())
+        found += deployment_problems(view, self._daemon.clock.now())
         with acting_as(None):  # the proxy belongs to no stack
             whole = manager.store.view()
         routed = [wanted] if wanted else view.find(Service, routed=True)
         found += await tried_routes(whole, routed, self._daemon.swarm.node_id)
         found.sort(key=lambda problem: problem.severity)
         if wanted is not None:
+            stack = ("stack", wanted.spec.labels.get(STACK))
             found = [
                 problem
                 for problem in found
-                if problem.id == wanted.id or concerns(problem.kind, problem.name, wanted)
+                if problem.id == wanted.id
+                or (problem.kind, problem.name) == stack
+                or concerns(problem.kind, problem.name, wanted)
             ]
         return json_response(found)
 
@@ -115,6 +121,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
     # Imported on first use, because only managers need them.
     from manager.api.manager_status import managers_of
     from manager.diagnosis.certificate_problems import certificate_problems
+    from manager.diagnosis.deployment_problems import deployment_problems
     from manager.diagnosis.overview import KINDS, Overview
     from manager.store.watch import WatchLagged
 
@@ -123,7 +130,10 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
         while manager.is_leader:
             managers, history = managers_of(manager.raft.status), _timeline(manager)
             view = manager.store.view()
-            others = certificate_problems(view, clock.now())
+            others = [
+                *certificate_problems(view, clock.now()),
+                *deployment_problems(view, clock.now()),
+            ]
             changes = await overview.update(view, managers, history, others)
             if changes.says_something:
                 yield changes

@@ -4,13 +4,15 @@ Docker's API has no stacks: Docker's clients mark the objects of a stack with a 
 """
 
 import asyncio
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from common.errors import Forbidden, Invalid
+from common.errors import Forbidden, Invalid, NotFound
 from common.model.base import to_builtins
 from common.model.caller import restricted_caller
+from common.model.deployment import DeploymentRequest, RollbackRequest
 from common.model.stack import StackPart, StackSpec
 from node.api.cluster import log_options
 from node.api.cluster.services import leading_manager
@@ -33,6 +35,11 @@ class StackRoutes:
             Route("GET", one, self.inspect, on_leader=True, stale=True),
             Route("POST", one, self.deploy, on_leader=True),
             Route("DELETE", one, self.remove, on_leader=True),
+            # Not stale: clients wait for the outcome, and refuse to overtake other deployments.
+            Route("GET", f"{one}/deployments", self.history, on_leader=True),
+            Route("GET", f"{one}/deployments/{{number}}", self.deployment, on_leader=True),
+            Route("POST", f"{one}/deployments", self.start, on_leader=True),
+            Route("POST", f"{one}/rollback", self.roll_back, on_leader=True),
         ]
 
     async def index(self, request: web.Request) -> web.StreamResponse:
@@ -49,15 +56,8 @@ class StackRoutes:
         Objects of the stack that are not in the body are removed, except with `prune=0`. With
         `dryRun`, only return the changes.
         """
-        name, spec = request.match_info["name"], await params.read(request, StackSpec)
-        if (caller := restricted_caller()) and not caller.has_stack(name):
-            raise Forbidden(f"{caller.limit}, not {name[:80]}")
-        if spec.name != name:
-            raise Invalid(
-                f"Name = {spec.name!r} in the body does not match the stack {name} in the path"
-            )
-        for service in spec.services:
-            log_options.check(service)
+        spec = await params.read(request, StackSpec)
+        _check(request, spec)
         api, prune = leading_manager(self._daemon).api, params.flag(request, "prune", default=True)
         if not params.strict_flag(request, "dryRun"):
             done = await api.stacks.deploy(spec, prune=prune)
@@ -67,15 +67,59 @@ class StackRoutes:
                 await asyncio.sleep(0)  # a stack can have thousands of services
                 warnings += api.services.warnings(id)
             return json_response({"Parts": done, "Warnings": warnings or None})
-        change = await asyncio.to_thread(api.stacks.deployment, spec, prune=prune)
+        spec = await api.stacks.calculated(spec, api.stacks.prepared)
+        return await self._plan(lambda tx: api.stacks.write(tx, spec, prune=prune))
+
+    async def _plan(self, change: Callable[["Tx"], Sequence[StackPart]]) -> web.StreamResponse:
         parts: list[StackPart] = []
-
-        def rehearse(tx: "Tx") -> None:
-            parts.extend(change(tx))
-
-        plan = await api.planner.plan(rehearse)
+        planner = leading_manager(self._daemon).api.planner
+        plan = await planner.plan(lambda tx: parts.extend(change(tx)))
         return json_response({"Parts": parts, "Plan": to_builtins(plan)})
+
+    async def history(self, request: web.Request) -> web.StreamResponse:
+        """List the deployments of a stack, newest first."""
+        name, api = request.match_info["name"], leading_manager(self._daemon).api
+        if (caller := restricted_caller()) and not caller.has_stack(name):
+            raise NotFound(f"stack {name[:80]} not found")
+        return json_response(await api.deployments.history(name))
+
+    async def deployment(self, request: web.Request) -> web.StreamResponse:
+        name, number = request.match_info["name"], request.match_info["number"]
+        if not number.isdecimal() or len(number) > 18:
+            raise Invalid(f"deployment {number[:80]!r} is not a number")
+        deployments = leading_manager(self._daemon).api.deployments
+        return json_response(await deployments.get(name, int(number)))
+
+    async def start(self, request: web.Request) -> web.StreamResponse:
+        """Start a deployment, which the leader takes to its end. With `dryRun`, only plan it."""
+        asked = await params.read(request, DeploymentRequest)
+        _check(request, asked.stack)
+        api = leading_manager(self._daemon).api
+        if not params.strict_flag(request, "dryRun"):
+            return json_response(await api.deployments.deploy(asked))
+        spec = await api.stacks.calculated(asked.stack, api.deployments.prepared)
+        return await self._plan(lambda tx: api.deployments.plan(tx, spec, prune=asked.prune))
+
+    async def roll_back(self, request: web.Request) -> web.StreamResponse:
+        """Start a deployment with the specs of an earlier one. With `dryRun`, only plan it."""
+        name, asked = request.match_info["name"], await params.read(request, RollbackRequest)
+        deployments = leading_manager(self._daemon).api.deployments
+        if not params.strict_flag(request, "dryRun"):
+            return json_response(await deployments.roll_back(name, asked))
+        return await self._plan(lambda tx: deployments.rollback_plan(tx, name, asked.to))
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         removed = await leading_manager(self._daemon).api.stacks.remove(request.match_info["name"])
         return json_response({"Parts": removed})
+
+
+def _check(request: web.Request, spec: StackSpec) -> None:
+    name = request.match_info["name"]
+    if (caller := restricted_caller()) and not caller.has_stack(name):
+        raise Forbidden(f"{caller.limit}, not {name[:80]}")
+    if spec.name != name:
+        raise Invalid(
+            f"Name = {spec.name!r} in the body does not match the stack {name} in the path"
+        )
+    for service in spec.services:
+        log_options.check(service)

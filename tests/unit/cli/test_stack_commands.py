@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.daemon.errors import ApiError, CliError
 from cli.main import shoal
 from cli.output.stack_progress import DeployTimeout, wait_deployed
 
@@ -32,13 +32,15 @@ def service(id: str, running: int, **update: str) -> tuple[dict[str, Any], list[
 
 
 class Cluster:
-    """Plays a daemon that returns the next state of its services at each request."""
+    """Plays a daemon of release 0.3.0 that returns the next state of its services at each request."""
 
     def __init__(self, *states: list[tuple[dict[str, Any], list[dict[str, Any]]]]) -> None:
         self._states = list(states)
         self.sent: list[tuple[str, str, Any, Any]] = []
 
     def call(self, method: str, path: str, **given: Any) -> Any:
+        if path.endswith("/deployments"):
+            raise ApiError(404, "page not found")
         self.sent.append((method, path, given.get("body"), given.get("query")))
         now = self._states[0]
         if path == "/services":

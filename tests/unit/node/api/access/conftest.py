@@ -101,7 +101,7 @@ async def api(tmp_path, monkeypatch):
         found = Api(daemon, client)
         await found.report_volumes()
         for name in ("shop", "rival"):
-            await found.admin("POST", f"/shoal/stacks/{name}", stack(name))
+            await found.admin("POST", f"/shoal/stacks/{name}/deployments", {"Stack": stack(name)})
             volume = {"Name": f"{name}_data", "Labels": {STACK: name}}
             await found.admin("POST", "/volumes/create", volume)
             [web] = found.store.view().find(Service, name=f"{name}_web")

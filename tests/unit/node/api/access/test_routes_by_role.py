@@ -20,13 +20,14 @@ OBJECTS = {
     "/containers/": "{}_web.1.{}task",
 }  # fmt: skip
 ENDLESS = ("/logs", "/stats", "/events", "/watch")
+CREATES = ("POST", "/shoal/stacks/rival")  # refused by its name, whether it exists or not
 RESTRICTED = [AccessRole.DISCOVER, AccessRole.VIEW, AccessRole.DEPLOY]
 
 
 def requests(stack):
     """Yield method, path and least role of all routes, and whether the path has an object."""
     for route, role in LEAST_ROLES.items():
-        method, path = route.replace("*", "POST", route[0] == "*").split()
+        method, path = route.replace("*", "POST", route[0] == "*").replace("{number}", "1").split()
         start = next((one for one in OBJECTS if path.startswith(one + "{")), None)
         if start:
             path = re.sub(r"\{\w+\}", OBJECTS[start].replace("{}", stack), path, count=1)
@@ -66,7 +67,7 @@ async def test_objects_of_other_stacks_look_like_missing_ones(api, role):
     for (method, path, _, has_object), missing in zip(
         requests("rival"), requests("ghost"), strict=True
     ):
-        if has_object and (method, path) != ("POST", "/shoal/stacks/rival"):
+        if has_object and (method, path.removesuffix("/deployments")) != CREATES:
             status, text = await api.call(role.value, method, path, {})
             assert status == 404, (method, path, text)
             other = await api.call(role.value, *missing[:2], {})

@@ -1,0 +1,89 @@
+"""Deployments: the numbered changes of a stack, each with its outcome."""
+
+import datetime as dt
+
+import msgspec
+
+from common.model.base import Model, Object
+from common.model.image import RegistryAuth
+from common.model.stack import StackSpec
+
+RUNNING, SUCCEEDED, FAILED, OVERTAKEN = "running", "succeeded", "failed", "overtaken"
+
+
+class Step(Model, frozen=True, kw_only=True):
+    """What a deployment does with one service.
+
+    The service gets its spec when the steps that it `awaits` are ready; until then it is held.
+    `service_id` and `revision` are those of the service as the deployment has last seen it, so that
+    changes by others are noticed. They are empty if a held service does not exist yet.
+    """
+
+    name: str
+    is_changed: bool = False
+    is_one_time: bool = False  # True: a job that runs in this deployment
+    awaits: tuple[str, ...] = ()
+    applied_at: dt.datetime | None = None
+    service_id: str = ""
+    revision: int = 0
+    before: int = 0  # number of the deployment that the service ran before; 0: not known
+    auth: RegistryAuth | None = None  # for pulling its image; only while the service is held
+    # The last progress, written when the deployment ends
+    status: str = ""
+    is_ready: bool = False
+
+    @property
+    def is_held(self) -> bool:
+        return self.applied_at is None
+
+
+class Deployment(Object, frozen=True, kw_only=True):
+    """One deployment of a stack. Only the leader writes its outcome, and only once.
+
+    `packed` has the whole stack, compressed (`manager/deployments/contents.py`). `files` and
+    `images` name what it needs for a rollback, so that these are kept.
+    """
+
+    stack: str
+    number: int
+    state: str
+    packed: bytes = b""
+    files: tuple[str, ...] = ()  # ids of the versions of its secrets and configs
+    images: tuple[str, ...] = ()
+    steps: tuple[Step, ...] = ()
+    by: str = ""
+    via: str = ""  # as in `Caller`
+    message: str = ""
+    request_id: str = ""
+    notes: tuple[str, ...] = ()
+    rollback_on_failure: bool = False
+    rollback_to: int = 0  # for a rollback: the deployment whose specs it has
+    rolled_back_by: int = 0  # the rollback that its failure has started
+    finished_at: dt.datetime | None = None
+    error: str = ""
+    failed_task: str = ""  # id of the task whose log may have the cause
+
+
+class Request(Model, frozen=True, kw_only=True):
+    """What a client says with a deployment or a rollback.
+
+    The request is refused unless `after` is the number of the stack's last deployment; 0 means that
+    it has none. A request with the `request_id` of a stored deployment only returns that one.
+    """
+
+    message: str = ""
+    after: int | None = None
+    request_id: str = ""
+
+
+class DeploymentRequest(Request, frozen=True, kw_only=True):
+    """`notes` are digests of what the client has printed, so that the next one can be shorter."""
+
+    stack: StackSpec = msgspec.field(default_factory=StackSpec)
+    prune: bool = True
+    rollback_on_failure: bool = False
+    notes: tuple[str, ...] = ()
+
+
+class RollbackRequest(Request, frozen=True, kw_only=True):
+    to: int = 0  # 0: the last good deployment before the current one

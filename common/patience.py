@@ -1,0 +1,42 @@
+"""How long to wait for tasks that keep failing or cannot start.
+
+The leader follows these rules for deployments, and the command for changes of single services.
+"""
+
+import enum
+import re
+
+ATTEMPTS = 3  # a slot must fail at least this often
+REJECTED_S = 5.0  # seconds for which nodes must have rejected the tasks of a slot
+# Seconds for which the tasks of a slot must have crashed while no other task was starting. An app
+# may crash until its database accepts connections, which is some time after the database's start.
+CRASHING_S = 20.0
+# The same while other tasks are starting. There is a limit, as they may wait for the crashing one.
+CRASHING_MAX_S = 60.0
+# Seconds for which tasks must have been without a node or an address. The stop grace period is
+# added, because old tasks may still hold what the new ones need.
+BLOCKED_S = 20.0
+_DEPENDENCY = re.compile(r"waits for (the update of )?service ")
+_HOME = re.compile(r"waits for (a choice: |its volumes |\S+, which .* has its volume)")
+
+
+class Activity(enum.IntEnum):
+    """What the tasks of a service are doing. The higher, the more can still change by itself."""
+
+    IDLE = 0  # done, or waiting for another service
+    BLOCKED = 1  # waiting for a node, a port or an address
+    TRYING = 2  # restarting after a failure, or waiting for something that takes its time
+    STARTING = 3  # a first attempt is not healthy yet, or a job runs
+    PULLING = 4
+
+
+def of_waiting(reason: str, *, has_cluster_volume: bool) -> tuple[Activity, str]:
+    """Return the activity of a task that waits, and `reason` if the wait may be in vain."""
+    if _DEPENDENCY.match(reason):
+        return (Activity.BLOCKED if "does not exist" in reason else Activity.IDLE), reason
+    if _HOME.match(reason):
+        return Activity.BLOCKED, reason
+    # A volume may be being moved, or being created by a storage plugin.
+    if reason.startswith("wait") or has_cluster_volume:
+        return Activity.TRYING, ""
+    return Activity.BLOCKED, reason

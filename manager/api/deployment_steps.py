@@ -1,0 +1,197 @@
+"""Plans the steps of a deployment, and gives their services the new specs."""
+
+import datetime as dt
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from common.ids import Ids
+from common.model.deployment import Deployment, Step
+from common.model.network import Network
+from common.model.secret import Config, Secret
+from common.model.service import Service, ServiceSpec
+from common.model.stack import StackPart, StackSpec
+from common.model.task import Task, TaskState
+from manager.api import stacks
+from manager.api.stacks import Outcome
+from manager.deployments import order, progress
+from manager.deployments.contents import Contents
+from manager.orchestrator import conflicts, dependencies, update
+from manager.orchestrator.cron_jobs import run_again
+from manager.specs import revisions
+from manager.specs.stacks import Part, is_leaving, of_stack
+from manager.store.view import Tx, View
+
+# In the order of their removal
+_KINDS: dict[str, type[Part]] = {
+    "service": Service,
+    "network": Network,
+    "secret": Secret,
+    "config": Config,
+}
+
+
+def planned(
+    view: View,
+    asked: StackSpec,
+    stack: StackSpec,
+    parts: Outcome,
+    latest: Deployment | None,
+    *,
+    runs: bool,
+) -> list[Step]:
+    """Return a step for each service in `asked`. All of them are held.
+
+    `stack` has their complete specs, and `parts` the differences to `view`. Without `runs`, no
+    one-time service runs, and no service waits for another one.
+    """
+    old = {one.spec.name: one for one in of_stack(view, stack.name, Service)}
+    complete = {spec.name: spec for spec in stack.services}
+    specs = [complete[spec.name] for spec in asked.services]
+    differs = [part for part in parts if part.action != "keep"]
+    changed = {part.name for part in differs if part.kind == "service"}
+    started = {name for name, service in old.items() if _has_started(view, service)}
+    one_time = {
+        spec.name
+        for spec in specs
+        if runs and order.is_one_time(spec) and (differs or spec.name not in started)
+    }
+    awaits = order.awaits(specs, old, changed=changed, runs=one_time, started=started)
+    before = {
+        step.name: latest.number if step.is_ready else step.before
+        for step in (latest.steps if latest is not None else ())
+        if latest is not None
+    }
+    return [
+        replace(
+            _seen(Step(name=spec.name), old.get(spec.name)),
+            is_changed=spec.name in changed,
+            is_one_time=spec.name in one_time,
+            awaits=awaits[spec.name] if runs else (),
+            before=before.get(spec.name, 0),
+            auth=asked.credentials.get(spec.name),
+        )
+        for spec in specs
+    ]
+
+
+def _has_started(view: View, service: Service) -> bool:
+    tasks = view.find(Task, service_id=service.id)
+    if order.is_one_time(service.spec):
+        return dependencies.has_done_its_job(service, tasks)
+    return not tasks or any(not task.waits_for for task in tasks)
+
+
+def _seen(step: Step, service: Service | None) -> Step:
+    if service is None:
+        return step
+    return replace(step, service_id=service.id, revision=revisions.present(service).number)
+
+
+def as_it_is(service: Service, now: dt.datetime) -> Step:
+    """Return a step that has left `service` as it is."""
+    return _seen(Step(name=service.spec.name, applied_at=now), service)
+
+
+def is_in_order(view: View, service: Service, now: dt.datetime) -> bool:
+    """Whether a deployment that changes nothing has nothing to do or to wait for in `service`."""
+    if order.is_one_time(service.spec):
+        return _has_started(view, service)
+    return service.spec.mode.is_job or progress.of_service(view, service, now).is_ready
+
+
+def apply(
+    tx: Tx,
+    ids: Ids,
+    deployment: Deployment,
+    wish: Contents,
+    names: Collection[str],
+    now: dt.datetime,
+) -> Deployment:
+    """Give the services `names` their specs, and return `deployment` with their new steps.
+
+    What has left the stack is removed with the last service, or when its successor needs that.
+    Raises the errors of `Stacks.deploy`.
+    """
+    specs, names = {spec.name: spec for spec in wish.stack.services}, set(names)
+    due = [step for step in deployment.steps if step.name in names]
+    is_last = all(step.name in names for step in deployment.steps if step.is_held)
+    leaving = [
+        found
+        for kind, type_ in _KINDS.items()
+        for part in wish.parts
+        if (part.kind, part.action) == (kind, "remove")
+        and (found := tx.get(type_, part.id)) is not None
+        and not is_leaving(found)
+    ]
+    for part in leaving:
+        if isinstance(part, Service) and (
+            is_last
+            or any(order.succeeds(specs[s.name], part.spec, is_created=not s.revision) for s in due)
+        ):
+            stacks.remove_part(tx, part)
+    is_rollback = bool(deployment.rollback_to)
+    written = {
+        step.name: _put(tx, ids, step, specs[step.name], now, is_rollback=is_rollback)
+        for step in due
+    }
+    conflicts.check_among_others(tx, *written.values())
+    for part in leaving if is_last else ():
+        if not isinstance(part, Service):
+            stacks.remove_part(tx, part)
+    steps = (
+        replace(_seen(step, written[step.name]), applied_at=now, auth=None)
+        if step.name in written
+        else step
+        for step in deployment.steps
+    )
+    return replace(deployment, steps=tuple(steps))
+
+
+def _put(
+    tx: Tx, ids: Ids, step: Step, spec: ServiceSpec, now: dt.datetime, *, is_rollback: bool
+) -> Service:
+    old = tx.get(Service, step.service_id)
+    # As `docker compose up` does, start again what has failed for good.
+    force = old is not None and not step.is_changed and _has_failed(tx, old, now)
+    service = stacks.put_service(tx, ids, spec, old, now, step.auth, force=force)
+    if update.is_paused(service):  # only the replicas have changed
+        service = tx.put(replace(service, update_status=None))
+    if is_rollback:
+        return skip_run(tx, service)
+    is_unchanged = old is not None and old.spec == service.spec
+    return repeat_run(tx, service, now) if step.is_one_time and is_unchanged else service
+
+
+def repeat_run(tx: Tx, service: Service, now: dt.datetime) -> Service:
+    """Start another run of `service`, if it is a one-time service."""
+    if service.job_status is None or not order.is_one_time(service.spec):
+        return service
+    status = run_again(service.job_status, now, None)
+    return tx.put(replace(service, job_status=status, run_skipped=False))
+
+
+def _has_failed(view: View, service: Service, now: dt.datetime) -> bool:
+    if service.spec.mode.is_job:
+        return False
+    ended = progress.given_up(progress.of_service(view, service, now).tasks)
+    return any(task.status.state is not TaskState.COMPLETE for task in ended)
+
+
+def skip_run(tx: Tx, service: Service) -> Service:
+    """Keep `service` from running, if it is a one-time service that still has work to do."""
+    if not order.is_one_time(service.spec) or _has_started(tx, service):
+        return service
+    return tx.put(replace(service, run_skipped=True))
+
+
+def with_stored_ids(view: View, parts: Outcome) -> Outcome:
+    """Return the `parts` of a rehearsal with the ids in `view`. A held new service has none."""
+
+    def stored(part: StackPart) -> StackPart:
+        if part.action == "remove":
+            return part
+        found = view.find(_KINDS[part.kind], name=part.name)
+        return replace(part, id=found[0].id if found else "")
+
+    return tuple(map(stored, parts))

@@ -1,0 +1,159 @@
+"""Takes a copy of a whole stack for a deployment, and reads it again. Does no I/O.
+
+The copy refers to networks, secrets and configs by name, because a rollback may have to create them
+again. It has no data of secrets and configs: their versions stay in the store instead.
+"""
+
+import functools
+import zlib
+from collections.abc import Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from common.errors import Conflict
+from common.model import routes
+from common.model.base import Model, to_builtins
+from common.model.deployment import Deployment
+from common.model.network import Network
+from common.model.secret import Config, Secret
+from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
+from common.model.stack import Stack, StackPart, StackSpec
+from common.spec_diff import described
+from manager.specs import extensions, revisions
+from manager.specs.stacks import of_stack
+from manager.store.view import View
+
+
+class Contents(Model, frozen=True, kw_only=True):
+    """The stack as a deployment wants it, and what the deployment changes for that."""
+
+    stack: StackSpec
+    parts: tuple[StackPart, ...] = ()
+
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(Contents)
+
+
+def pack(contents: Contents) -> bytes:
+    return zlib.compress(_encoder.encode(contents))
+
+
+def of(deployment: Deployment) -> Contents:
+    return _unpack(deployment.packed)
+
+
+@functools.lru_cache(maxsize=4)  # clients poll a running deployment
+def _unpack(packed: bytes) -> Contents:
+    return _decoder.decode(zlib.decompress(packed))
+
+
+def copy_of(view: View, name: str) -> StackSpec:
+    """Return the stack as it is in `view`."""
+    stored = next(iter(view.find(Stack, name=name)), None)
+    services = sorted(of_stack(view, name, Service), key=lambda service: service.spec.name)
+    return StackSpec(
+        name=name,
+        labels=stored.spec.labels if stored is not None else {},
+        source=stored.source if stored is not None else "",
+        services=tuple(_by_name(view, service.spec) for service in services),
+        networks=tuple(network.spec for network in of_stack(view, name, Network)),
+        secrets=tuple(replace(one.spec, data=b"") for one in of_stack(view, name, Secret)),
+        configs=tuple(replace(one.spec, data=b"") for one in of_stack(view, name, Config)),
+    )
+
+
+def _by_name(view: View, spec: ServiceSpec) -> ServiceSpec:
+    def name_of(kind: type[Network | Secret | Config], id: str, otherwise: str) -> str:
+        found = view.get(kind, id)
+        return otherwise if found is None else found.spec.name
+
+    template = spec.task_template
+    networks = tuple(
+        replace(wish, target=name_of(Network, wish.target, wish.target))
+        for wish in template.networks or spec.networks
+        if wish.target != routes.NETWORK_ID  # a service with a route joins it by itself
+    )
+    if (container := template.container_spec) is not None:
+        secrets = tuple(
+            replace(one, secret_id="", secret_name=name_of(Secret, one.secret_id, one.secret_name))
+            for one in container.secrets
+        )
+        configs = tuple(
+            replace(one, config_id="", config_name=name_of(Config, one.config_id, one.config_name))
+            for one in container.configs
+        )
+        container = replace(container, secrets=secrets, configs=configs)
+    template = replace(template, networks=networks, container_spec=container, force_update=0)
+    return replace(spec, task_template=template, networks=())
+
+
+def for_rollback(view: View, deployment: Deployment) -> StackSpec:
+    """Return the stack of `deployment`, with the data of its secrets and configs.
+
+    Raises Conflict if somebody has removed one of them.
+    """
+    stack = of(deployment).stack
+
+    def data(kind: type[Secret | Config], name: str) -> bytes:
+        for version in view.find(kind, versions_of=name):
+            if version.id in deployment.files:
+                return version.spec.data
+        raise Conflict(
+            f"{kind.__name__.lower()} {name} of deployment {deployment.number} was removed; "
+            "deploy that version's files again instead"
+        )
+
+    return replace(
+        stack,
+        services=tuple(map(_without_scale, stack.services)),
+        secrets=tuple(replace(one, data=data(Secret, one.name)) for one in stack.secrets),
+        configs=tuple(replace(one, data=data(Config, one.name)) for one in stack.configs),
+    )
+
+
+def _without_scale(spec: ServiceSpec) -> ServiceSpec:
+    """Leave out the replicas of an autoscaled service, which follow the present load."""
+    if extensions.parse_stored(spec).autoscale is None:
+        return spec
+    return replace(spec, mode=ServiceMode(replicated=ReplicatedService()))
+
+
+def changes_since(view: View, deployment: Deployment) -> Iterator[StackPart]:
+    """Yield what others have changed in the stack since `deployment`, such as `service update`."""
+    contents = of(deployment)
+    wanted = {spec.name: spec for spec in contents.stack.services}
+    held = {step.name: step for step in deployment.steps if step.is_held}
+    leaving = {part.id for part in contents.parts if part.action == "remove"}
+    for service in of_stack(view, deployment.stack, Service):
+        name, spec = service.spec.name, wanted.pop(service.spec.name, None)
+        step = held.get(name)
+        if service.id in leaving or (step and step.revision == revisions.present(service).number):
+            continue
+        if spec is None:
+            yield StackPart(kind="service", action="create", name=name, id=service.id)
+            continue
+        pair = (to_builtins(_without_scale(one)) for one in (spec, _by_name(view, service.spec)))
+        if texts := tuple(dict.fromkeys(described(*pair))):
+            yield StackPart(
+                kind="service", action="update", name=name, id=service.id, changed=texts
+            )
+    for name in wanted:
+        if name not in held or held[name].service_id:
+            yield StackPart(kind="service", action="remove", name=name)
+    for file in files_of(view, deployment.stack):
+        if file.id not in deployment.files and file.id not in leaving:
+            action = "update" if file.data_version > 1 else "create"
+            kind = type(file).__name__.lower()
+            yield StackPart(kind=kind, action=action, name=file.spec.name, id=file.id)
+
+
+def files_of(view: View, stack: str) -> list[Secret | Config]:
+    """Return the current versions of the stack's secrets and configs."""
+    return [*of_stack(view, stack, Secret), *of_stack(view, stack, Config)]
+
+
+def image_of(spec: ServiceSpec) -> str:
+    container = spec.task_template.container_spec
+    return container.image if container is not None else ""

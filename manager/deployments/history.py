@@ -1,0 +1,74 @@
+"""Reads the deployments of a stack, and decides which ones to keep and to go back to."""
+
+from collections.abc import Sequence
+
+from common.errors import Invalid
+from common.model.cluster import Cluster
+from common.model.deployment import SUCCEEDED, Deployment
+from common.releases import is_older
+from manager.deployments import contents
+from manager.store.view import View
+
+RELEASE = "0.4.0"  # managers before it cannot read deployments
+KEPT = 10
+KEPT_BYTES = 1 << 20  # of one stack's compressed deployments; a usual one has 2 KiB
+
+
+def is_kept(view: View) -> bool:
+    """Whether the cluster works as a release that stores deployments."""
+    return all(not is_older(cluster.release, RELEASE) for cluster in view.all(Cluster))
+
+
+def of(view: View, stack: str) -> list[Deployment]:
+    """Return the deployments of a stack, newest first."""
+    return sorted(view.find(Deployment, stack=stack), key=lambda one: -one.number)
+
+
+def expired(history: Sequence[Deployment]) -> list[Deployment]:
+    """Return the deployments to delete. No number of failures pushes out the last good one."""
+    needed = (history[0], last_good(history), next(filter(_is_good, history), None))
+    found, size = [], 0
+    for count, one in enumerate(history):
+        size += len(one.packed)
+        if (count >= KEPT or size > KEPT_BYTES) and not any(one is other for other in needed):
+            found.append(one)
+    return found
+
+
+def last_good(history: Sequence[Deployment]) -> Deployment | None:
+    """Return the deployment to which a rollback goes.
+
+    After a rollback, the next one goes further back, and not to what the first one has left.
+    """
+    if not history:
+        return None
+    by_number = {one.number: one for one in history}
+    latest = history[0]
+    if not _is_good(latest):
+        return by_number.get(latest.rollback_to) or next(filter(_is_good, history), None)
+    origin = latest.number
+    while origin in by_number and by_number[origin].rollback_to:
+        origin = by_number[origin].rollback_to
+    earlier = (one for one in history if one.number < origin and _is_good(one))
+    return next((one for one in earlier if not _has_same_specs(one, latest)), None)
+
+
+def target(history: Sequence[Deployment], stack: str, number: int) -> Deployment:
+    """Return the deployment `number` for a rollback, or the last good one for 0. Raises Invalid."""
+    found = next((one for one in history if one.number == number), None)
+    if found := found if number else last_good(history):
+        return found
+    if not history:
+        raise Invalid(f"stack {stack} has no deployments; `shoal stack deploy` stores them")
+    kept = ", ".join(str(one.number) for one in reversed(history))
+    what = f"deployment {number}" if number else "earlier deployment that succeeded"
+    raise Invalid(f"stack {stack} has no {what}; kept: {kept}; see: shoal stack history {stack}")
+
+
+def _is_good(deployment: Deployment) -> bool:
+    return deployment.state == SUCCEEDED
+
+
+def _has_same_specs(one: Deployment, other: Deployment) -> bool:
+    is_same = contents.of(one).stack.services == contents.of(other).stack.services
+    return is_same and set(one.files) == set(other.files)

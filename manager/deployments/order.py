@@ -1,0 +1,171 @@
+"""Decides in which order the services of a deployment get their specs. Does no I/O.
+
+A running service keeps its old spec until the one-time services and the changed services that it
+depends on are done. So new code never serves before its migration, and after a failed migration
+the old code still runs, restarts and scales.
+"""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from graphlib import TopologicalSorter
+
+from msgspec.structs import replace
+
+from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode, ServiceSpec
+from common.model.task import RestartPolicy
+from manager.deployments.contents import image_of
+from manager.specs import defaults, extensions
+
+Edges = dict[str, dict[str, str]]  # service -> service that it depends on -> condition
+_COMPLETED = "completed"
+
+
+def is_one_time(spec: ServiceSpec) -> bool:
+    """Whether `spec` is that of a job that has work to do, and no schedule."""
+    job = spec.mode.replicated_job
+    is_idle = job is not None and 0 in (job.total_completions, job.max_concurrent)
+    return spec.mode.is_job and not is_idle and extensions.parse_stored(spec).schedule is None
+
+
+def with_jobs(specs: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:
+    """Return `specs`, in which each service is a job if another one waits for its completion.
+
+    As with Compose, one-time services are not restarted unless their file says so.
+    """
+    awaited = _awaited(_edges(specs))
+    jobs = (_as_job(spec) if spec.name in awaited else spec for spec in specs)
+    return tuple(_without_restarts(spec) if is_one_time(spec) else spec for spec in jobs)
+
+
+def _as_job(spec: ServiceSpec) -> ServiceSpec:
+    wishes, count = extensions.parse_stored(spec), defaults.replicas(spec)
+    if spec.mode.is_job or not count or wishes.autoscale is not None or wishes.routes:
+        return spec
+    mode = ServiceMode(replicated_job=ReplicatedJob(max_concurrent=count, total_completions=count))
+    if spec.mode.global_ is not None:
+        mode = ServiceMode(global_job=GlobalJob())
+    return replace(spec, mode=mode, update_config=None, rollback_config=None)
+
+
+def _without_restarts(spec: ServiceSpec) -> ServiceSpec:
+    if spec.task_template.restart_policy not in (None, RestartPolicy()):
+        return spec
+    template = replace(spec.task_template, restart_policy=RestartPolicy(condition="none"))
+    return replace(spec, task_template=template)
+
+
+def awaits(
+    specs: Sequence[ServiceSpec],
+    old: Mapping[str, Service],
+    *,
+    changed: Collection[str],
+    runs: Collection[str],
+    started: Collection[str],
+) -> dict[str, tuple[str, ...]]:
+    """Return for each of `specs` the services that have to be ready before it gets that spec.
+
+    `old` has the present services by name. `changed` are the services that get another spec, and
+    `runs` the one-time services that run. `started` are those on which a dependent task could start
+    now: jobs that are done, and other services that have had a task.
+    """
+    edges = _edges(specs)
+    _add_shared_images(edges, specs, old, runs)
+    nearest: dict[str, set[str]] = {}
+    # What the tasks of a service that has not started wait for anyway (`shoal.depends_on`)
+    gates: dict[str, set[str]] = {}
+    declared = _edges(specs)
+    for name in TopologicalSorter(edges).static_order():
+        nearest[name], gates[name] = set(), set()
+        for other, condition in edges[name].items():
+            is_awaited = other in changed and other in started
+            if other in runs:
+                is_awaited = condition == _COMPLETED
+            nearest[name] |= {other} if is_awaited else nearest[other]
+            if other not in started and other in declared[name]:
+                gates[name] |= {other} if is_awaited else gates[other]
+    found = {
+        name: others if name in started or not others <= gates[name] else set()
+        for name, others in nearest.items()
+        if name in changed or name in runs
+    }
+    _follow_claims(found, specs, old)
+    return {spec.name: tuple(sorted(found.get(spec.name, ()))) for spec in specs}
+
+
+def _edges(specs: Sequence[ServiceSpec]) -> Edges:
+    names = {spec.name.lower(): spec.name for spec in specs}
+    edges: Edges = {spec.name: {} for spec in specs}
+    for spec in specs:
+        for wish in extensions.parse_stored(spec).depends_on:
+            found = (names.get(each) for each in extensions.candidates(spec, wish.name))
+            other = next(filter(None, found), None)
+            if other is not None and edges[spec.name].get(other) != _COMPLETED:
+                edges[spec.name][other] = wish.condition
+    return edges
+
+
+def _awaited(edges: Edges) -> set[str]:
+    return {name for own in edges.values() for name, wish in own.items() if wish == _COMPLETED}
+
+
+def _add_shared_images(
+    edges: Edges, specs: Sequence[ServiceSpec], old: Mapping[str, Service], runs: Collection[str]
+) -> None:
+    """Let a service that gets the new image of a migration wait for it, also without depends_on."""
+    migrations: dict[str, list[str]] = {}
+    awaited = _awaited(edges)
+    for spec in specs:
+        if spec.name in runs and spec.name in awaited:
+            migrations.setdefault(_code(spec), []).append(spec.name)
+    needed = _reached(edges, runs)
+    for spec in specs:
+        for migration in migrations.get(_code(spec), ()) if spec.name not in needed else ():
+            before = old.get(spec.name) or old.get(migration)
+            if before is not None and _code(before.spec) != _code(spec):
+                edges[spec.name][migration] = _COMPLETED
+
+
+def _code(spec: ServiceSpec) -> str:
+    """Return the digest of the service's image, or its name if it has none."""
+    return image_of(spec).rpartition("@")[2]
+
+
+def _reached(edges: Mapping[str, Iterable[str]], starts: Iterable[str]) -> set[str]:
+    found = set(starts)
+    left = list(found)
+    while left:
+        new = set(edges.get(left.pop(), ())) - found
+        found |= new
+        left += new
+    return found
+
+
+def _follow_claims(
+    found: dict[str, set[str]], specs: Sequence[ServiceSpec], old: Mapping[str, Service]
+) -> None:
+    """Let a service that takes over a port or a route wait as long as the one that has it."""
+    owners = {claim: name for name, one in old.items() for claim in _addresses(one.spec)}
+    for spec in specs:
+        for claim in _addresses(spec) if spec.name in found else ():
+            others = found.get(owners.get(claim, ""), set())
+            if others and spec.name not in _reached(found, others):
+                found[spec.name] = found[spec.name] | others
+
+
+def _addresses(spec: ServiceSpec) -> set[str]:
+    ports = (port for port in defaults.endpoint_ports(spec) if port.published_port)
+    return {f"port {port.published_port}/{port.protocol}" for port in ports} | {
+        f"route {route.host}{route.path}" for route in extensions.parse_stored(spec).routes
+    }
+
+
+def succeeds(new: ServiceSpec, leaving: ServiceSpec, *, is_created: bool) -> bool:
+    """Whether `leaving` has to be removed before `new` is stored, as after a change of its name."""
+    if not _addresses(new).isdisjoint(_addresses(leaving)):
+        return True
+    return is_created and not new.mode.is_job and not _written(new).isdisjoint(_written(leaving))
+
+
+def _written(spec: ServiceSpec) -> set[str]:
+    container = spec.task_template.container_spec
+    mounts = container.mounts if container is not None else ()
+    return {mount.source for mount in mounts if mount.source and not mount.read_only}

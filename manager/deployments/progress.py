@@ -1,0 +1,210 @@
+"""Says how far each service of a deployment is. Does no I/O.
+
+Only tasks with the deployment's spec count, and of a job only those of its current run. So no task
+of an earlier deployment can answer for this one.
+"""
+
+import dataclasses
+import datetime as dt
+from collections.abc import Sequence
+
+from common.model.deployment import Step
+from common.model.node import Node, NodeState
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from manager.control.chunked import by_age
+from manager.orchestrator import update
+from manager.orchestrator.global_services import takes_new
+from manager.orchestrator.reconcile_state import (
+    deadline,
+    has_completed,
+    has_exited,
+    is_active,
+    key_of,
+)
+from manager.specs import defaults, extensions, revisions
+from manager.specs.task_dirty import is_dirty
+from manager.store.view import View
+
+# A task without a health check in its spec has to run for so long, as in the docker command.
+STABLE = dt.timedelta(seconds=5)
+NO_NODE = "no node is available that matches the service's constraints"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Progress:
+    """The state of one service in a deployment.
+
+    `failure` says why the service will not get ready, and `task` is the one that shows it.
+    `overtaken` says what somebody else has done with the service. `tasks` are those that count.
+    """
+
+    text: str
+    is_ready: bool = False
+    failure: str = ""
+    task: Task | None = None
+    overtaken: str = ""
+    service: Service | None = None
+    tasks: Sequence[Task] = ()
+
+
+def of_step(view: View, step: Step, now: dt.datetime) -> Progress:
+    service = next(iter(view.find(Service, name=step.name)), None)
+    if (service.id if service is not None else "") != step.service_id:
+        what = "removed" if step.service_id else "created"
+        return Progress(what, overtaken=f"service {step.name} was {what} meanwhile")
+    if service is not None and (revision := revisions.present(service)).number != step.revision:
+        if revision.cause == revisions.FAILED_UPDATE and step.applied_at is not None:
+            return _rolled_back(view, service, step.applied_at)
+        by = f" by {revision.by}" if revision.by else ""
+        return Progress("changed", overtaken=f"service {step.name} was changed meanwhile{by}")
+    if service is None or step.is_held:
+        return Progress(f"waits for {', '.join(step.awaits)}")
+    if service.spec.mode.is_job and not step.is_one_time:
+        return Progress(_of_idle_job(service), is_ready=True)
+    return of_service(view, service, now)
+
+
+def _rolled_back(view: View, service: Service, since: dt.datetime) -> Progress:
+    tasks = view.find(Task, service_id=service.id)
+    task = _troubled([t for t in tasks if t.created_at >= since and _is_old(view, service, t)])
+    why = f": {ending(task)}" if task is not None else ""
+    return Progress("rolled back", failure=f"its update was rolled back{why}", task=task)
+
+
+def _of_idle_job(service: Service) -> str:
+    status = service.job_status
+    if status is not None and status.next_execution is not None:
+        return f"scheduled: next run at {status.next_execution:%Y-%m-%dT%H:%M:%SZ}"
+    is_scheduled = extensions.parse_stored(service.spec).schedule is not None
+    return "scheduled" if is_scheduled else "is not run"
+
+
+def of_service(view: View, service: Service, now: dt.datetime) -> Progress:
+    """Return whether `service` runs as its spec says, or has done its job."""
+    everything = view.find(Task, service_id=service.id)
+    if (status := service.job_status) is not None:
+        tasks = [task for task in everything if task.job_iteration == status.job_iteration]
+        found = _of_job(view, service, tasks)
+    else:
+        tasks = [task for task in everything if not _is_old(view, service, task)]
+        found = _of_lasting(view, service, tasks, everything, now)
+    return dataclasses.replace(found, service=service, tasks=tasks)
+
+
+def _of_job(view: View, service: Service, tasks: Sequence[Task]) -> Progress:
+    job = service.spec.mode.replicated_job
+    total = len(_places(view, service, tasks)) if job is None else job.total_completions or 0
+    done = sum(map(has_completed, tasks))
+    text = f"{done} of {total} tasks completed"
+    if done >= total and (tasks or job is not None):
+        return Progress(f"{text}: job done", is_ready=True)
+    if ended := given_up(tasks):
+        return Progress(f"{text}: failed", failure=ending(ended[-1]), task=ended[-1])
+    return Progress(_with_trouble(text, tasks))
+
+
+def _of_lasting(
+    view: View,
+    service: Service,
+    tasks: Sequence[Task],
+    everything: Sequence[Task],
+    now: dt.datetime,
+) -> Progress:
+    spec, status = service.spec, service.update_status
+    is_global = spec.mode.global_ is not None
+    wanted = len(_places(view, service, everything)) if is_global else defaults.replicas(spec)
+    running = [task for task in tasks if _runs(view, task)]
+    serving = sum(_runs(view, task) for task in everything)
+    text = f"{len(running)} of {wanted} tasks running"
+    if serving > len(running):
+        text = f"{len(running)} of {wanted} updated, {serving} running"
+    if status is not None and update.is_paused(service):
+        since = status.started_at or now
+        task = _troubled([task for task in tasks if task.created_at >= since])
+        why = ending(task) if task is not None and has_exited(task) else status.message
+        return Progress(text, failure=f"its update is paused: {why}", task=task)
+    if status is not None and update.is_under_way(service):
+        waits = update_waits(service)
+        return Progress(f"{text}: {waits}" if waits else _with_trouble(text, tasks))
+    if ended := given_up(tasks):
+        # Without restarts, a command may be meant to end. But not one that has to answer.
+        serves = defaults.endpoint_ports(spec) or extensions.parse_stored(spec).routes
+        if bad := [task for task in ended if serves or task.status.state is not TaskState.COMPLETE]:
+            failure = f"a task ended and will not be restarted: {ending(bad[-1])}"
+            return Progress(text, failure=failure, task=bad[-1])
+    if is_global and not wanted:
+        return Progress(f"{text}: {NO_NODE}")
+    if len(running) + len(ended) != wanted or serving > len(running):
+        return Progress(_with_trouble(text, tasks))
+    if not _has_check(service) and any(deadline(now, t.updated_at, STABLE) for t in running):
+        return Progress(f"{text}; waiting {STABLE.seconds} s to see that they stay up")
+    return Progress(f"{text}, {len(ended)} completed" if ended else f"{text}: converged", True)
+
+
+def update_waits(service: Service) -> str:
+    """Return why the update of `service` waits, or ""."""
+    status = service.update_status
+    reason = status.message.partition(" ")[2] if status is not None else ""
+    return reason if reason.startswith("waits for ") and update.is_under_way(service) else ""
+
+
+def given_up(tasks: Sequence[Task]) -> list[Task]:
+    """Return the last task of each slot that stays empty because of the restart policy.
+
+    The orchestrator creates a successor in the same transaction in which it closes an ended task.
+    """
+    latest = {key_of(task): task for task in sorted(tasks, key=by_age)}
+    return [
+        task
+        for task in latest.values()
+        if task.desired_state is TaskState.SHUTDOWN and has_exited(task) and _may_give_up(task)
+    ]
+
+
+def _may_give_up(task: Task) -> bool:
+    rules = defaults.restart_rules(task.spec)
+    is_end = rules.condition == "on-failure" and task.status.state is TaskState.COMPLETE
+    return rules.condition == "none" or bool(rules.max_attempts) or is_end
+
+
+def ending(task: Task) -> str:
+    """Return why `task` has ended, or why it waits."""
+    if task.status.err or task.status.state is not TaskState.COMPLETE:
+        return task.status.err or task.status.message
+    return "its command ended with exit code 0, but has to keep running"
+
+
+def _places(view: View, service: Service, tasks: Sequence[Task]) -> set[str]:
+    """Return the ids of the nodes that have to run a task of a global service."""
+    nodes = {node.id for node in view.all(Node) if takes_new(service.spec, node)}
+    return nodes | {task.node_id for task in tasks if is_active(task)}
+
+
+def _is_old(view: View, service: Service, task: Task) -> bool:
+    return is_dirty(service, task, view.get(Node, task.node_id))
+
+
+def _runs(view: View, task: Task) -> bool:
+    if not task.status.state is task.desired_state is TaskState.RUNNING:
+        return False
+    node = view.get(Node, task.node_id)
+    return node is not None and node.status.state is NodeState.READY
+
+
+def _has_check(service: Service) -> bool:
+    container = service.spec.task_template.container_spec
+    check = container.healthcheck if container is not None else None
+    return check is not None and check.test[:1] not in ((), ("NONE",))
+
+
+def _with_trouble(text: str, tasks: Sequence[Task]) -> str:
+    up = {key_of(task) for task in tasks if task.status.state is TaskState.RUNNING}
+    task = _troubled([task for task in tasks if key_of(task) not in up and task.status.err])
+    return text if task is None else f"{text}: {ending(task)}"
+
+
+def _troubled(tasks: Sequence[Task]) -> Task | None:
+    """Return the newest task that has ended by itself, or else the newest one with an error."""
+    found = [task for task in tasks if has_exited(task) or task.status.err]
+    return max(found, key=lambda task: (has_exited(task), by_age(task)), default=None)

@@ -1,0 +1,125 @@
+"""Decides when it is useless to wait for tasks that keep failing or cannot start. Does no I/O.
+
+The cluster never gives up on them, unless the restart policy says so. But a deployment has to end.
+Failures are counted in the leader's memory, because the store keeps only a few old tasks. A new
+leader counts again, which can only delay the outcome.
+"""
+
+import datetime as dt
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from common import patience
+from common.model.deployment import Step
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.patience import Activity
+from manager.deployments.progress import NO_NODE, Progress, ending, update_waits
+from manager.orchestrator import update
+from manager.orchestrator.reconcile_state import Key, has_exited, is_active, key_of
+from manager.specs import defaults
+from manager.specs.cluster_volumes import mounts
+
+Place = tuple[str, Key]  # id of a service, and one of its slots
+
+
+class Failure(NamedTuple):
+    """Why a deployment has failed. The log of `task` may say more."""
+
+    text: str
+    task: Task | None = None
+
+
+class Setbacks:
+    """Follows the services of one deployment through repeated calls of `look`."""
+
+    def __init__(self, now: dt.datetime) -> None:
+        # The ids of the failed tasks of each slot, and when the first one was seen
+        self._failures: dict[Place, tuple[set[str], dt.datetime]] = {}
+        self._starting_at = self._pulling_at = now  # when a task last did this
+        self._moved_at = now  # when waiting last seemed worthwhile
+
+    def look(self, found: Sequence[tuple[Step, Progress]], now: dt.datetime) -> Failure | None:
+        """Take note of the tasks. Return a failure if waiting is useless."""
+        left = [(step, one, one.service) for step, one in found if one.service and not one.is_ready]
+        failed = [
+            (service, task)
+            for step, one, service in left
+            for task in self._new_failures(step, service, one.tasks, now)
+        ]
+        states = [
+            (activity, reason, service)
+            for _, one, service in left
+            for activity, reason in self._states(service, one.tasks)
+        ]
+        if not states:
+            self._moved_at = now
+            return None
+        activity, reason, service = max(states, key=lambda state: (state[0], bool(state[1])))
+        if activity >= Activity.STARTING:
+            self._starting_at = now
+        if activity is Activity.PULLING:
+            self._pulling_at = now
+        for crashing, task in failed:
+            if count := self._attempts_in_vain(crashing, task, now):
+                text = f"{crashing.spec.name}: a task failed {count} times: {ending(task)}"
+                return Failure(text, task)
+        if not reason:
+            self._moved_at = now
+        limit = patience.BLOCKED_S + defaults.stop_grace(service.spec.task_template).total_seconds()
+        if (now - self._moved_at).total_seconds() < limit or not reason:
+            return None
+        return Failure(f"{service.spec.name}: a task could not start for {limit:g} s: {reason}")
+
+    def _new_failures(
+        self, step: Step, service: Service, tasks: Sequence[Task], now: dt.datetime
+    ) -> Iterator[Task]:
+        # A task of a service that exits with 0 is restarted like any other.
+        condition = defaults.restart_rules(service.spec.task_template).condition
+        must_run = not service.spec.mode.is_job and condition == "any"
+        for task in tasks:
+            is_bad = has_exited(task) and (must_run or task.status.state is not TaskState.COMPLETE)
+            if is_bad and task.updated_at >= (step.applied_at or now):
+                seen, _ = self._failures.setdefault((service.id, key_of(task)), (set(), now))
+                if task.id not in seen:
+                    seen.add(task.id)
+                    yield task
+
+    def _attempts_in_vain(self, service: Service, task: Task, now: dt.datetime) -> int:
+        """Return how often the slot of `task` has failed, or 0 if it may still succeed."""
+        seen, since = self._failures[service.id, key_of(task)]
+        has_limit = defaults.restart_rules(task.spec).max_attempts
+        if len(seen) < patience.ATTEMPTS or (service.spec.mode.is_job and has_limit):
+            return 0
+
+        def past(other: dt.datetime) -> float:
+            return (now - max(since, other)).total_seconds()
+
+        if task.status.state is TaskState.REJECTED:  # other services have no part in this
+            is_over = past(since) >= patience.REJECTED_S
+        else:
+            is_over = (
+                past(self._starting_at) >= patience.CRASHING_S
+                or past(self._pulling_at) >= patience.CRASHING_MAX_S
+            )
+        return len(seen) if is_over else 0
+
+    def _states(self, service: Service, tasks: Sequence[Task]) -> Iterator[tuple[Activity, str]]:
+        """Yield what the service and its tasks are doing, and the reason if that may be in vain."""
+        waits, mode = update_waits(service), service.spec.mode
+        if waits and not waits.startswith("waits for task "):
+            yield patience.of_waiting(waits, has_cluster_volume=False)
+        elif update.is_under_way(service) and not waits:
+            yield Activity.TRYING, ""
+        elif not tasks and (mode.global_ is not None or mode.global_job is not None):
+            yield Activity.BLOCKED, NO_NODE
+        for task in filter(is_active, tasks):
+            state, reason = task.status.state, task.status.err
+            if state is TaskState.COMPLETE or (state is TaskState.RUNNING and not mode.is_job):
+                continue
+            if not state.has_node and reason:
+                yield patience.of_waiting(reason, has_cluster_volume=bool(mounts(task.spec)))
+            elif reason or (service.id, key_of(task)) in self._failures:
+                yield Activity.TRYING, ""
+            else:
+                yield Activity.PULLING if state is TaskState.PREPARING else Activity.STARTING, ""

@@ -1,0 +1,71 @@
+"""Describes deployments for clients. Does no I/O."""
+
+import datetime as dt
+
+from common.model.base import Model
+from common.model.deployment import RUNNING, Deployment, Step
+from common.model.stack import StackPart
+from manager.deployments import contents, progress
+from manager.store.view import View
+
+# These classes have no defaults, because the API leaves out fields that equal their default.
+
+
+class ShownService(Model, frozen=True, kw_only=True):
+    name: str
+    status: str
+    is_ready: bool
+    is_held: bool
+    is_changed: bool
+    is_one_time: bool
+    before: int
+
+
+class ShownDeployment(Model, frozen=True, kw_only=True):
+    number: int
+    state: str
+    created_at: dt.datetime
+    finished_at: dt.datetime | None
+    by: str
+    message: str
+    error: str
+    failed_task: str
+    rollback_to: int
+    rolled_back_by: int
+    notes: tuple[str, ...]
+    parts: tuple[StackPart, ...]
+    services: tuple[ShownService, ...]
+
+
+def shown(view: View, deployment: Deployment, now: dt.datetime) -> ShownDeployment:
+    """Return `deployment`. While it runs, its services have their progress in `view`."""
+
+    def service(step: Step) -> ShownService:
+        found = progress.Progress(step.status, step.is_ready)
+        if deployment.state == RUNNING:
+            found = progress.of_step(view, step, now)
+        return ShownService(
+            name=step.name,
+            status=found.text,
+            is_ready=found.is_ready,
+            is_held=step.is_held,
+            is_changed=step.is_changed,
+            is_one_time=step.is_one_time,
+            before=step.before,
+        )
+
+    return ShownDeployment(
+        number=deployment.number,
+        state=deployment.state,
+        created_at=deployment.created_at,
+        finished_at=deployment.finished_at,
+        by=deployment.by,
+        message=deployment.message,
+        error=deployment.error,
+        failed_task=deployment.failed_task,
+        rollback_to=deployment.rollback_to,
+        rolled_back_by=deployment.rolled_back_by,
+        notes=deployment.notes,
+        parts=contents.of(deployment).parts,
+        services=tuple(map(service, deployment.steps)),
+    )

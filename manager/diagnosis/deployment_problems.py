@@ -1,0 +1,60 @@
+"""Finds stacks whose last deployment has not taken effect.
+
+A failed deployment leaves the old services running, so none of them need have a problem.
+"""
+
+import datetime as dt
+from collections.abc import Iterator
+
+from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment
+from manager.deployments import history, progress
+from manager.diagnosis.advice import command, listed
+from manager.diagnosis.problems import Problem
+from manager.store.view import View
+
+SLOW = dt.timedelta(minutes=10)  # as long as `stack deploy` waits
+
+
+def deployment_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
+    stacks = {one.stack for one in view.all(Deployment) if one.state != SUCCEEDED}
+    for stack in sorted(stacks):
+        found = history.of(view, stack)
+        latest = found[0]
+        is_recent = latest.state == RUNNING and now - latest.created_at < SLOW
+        if latest.state != SUCCEEDED and not is_recent:
+            yield from _problems(view, latest, history.last_good(found), now)
+
+
+def _problems(
+    view: View, latest: Deployment, good: Deployment | None, now: dt.datetime
+) -> Iterator[Problem]:
+    steps = [(step, progress.of_step(view, step, now)) for step in latest.steps]
+    held = [step.name for step, one in steps if step.is_held and not one.overtaken]
+    left = [f"{step.name}: {one.text}" for step, one in steps if not (one.is_ready or step.is_held)]
+    own = [one for step, one in steps if step.is_changed]
+    if latest.state == FAILED:
+        # It may have come to run by itself, or somebody has replaced all that it had changed.
+        is_mended = not held and not any(not (one.is_ready or one.overtaken) for _, one in steps)
+        is_mixed = any(one.overtaken for one in own) and not all(one.overtaken for one in own)
+        if (is_mended and not is_mixed) or (own and all(one.overtaken for one in own)):
+            return
+    elif latest.state != RUNNING and not held:
+        return
+    again = f"deploy again: {command('stack', 'deploy', latest.stack)}"
+    back = (
+        [f"go back to deployment {good.number}: {command('stack', 'rollback', latest.stack)}"]
+        if good
+        else []
+    )
+    reasons = [latest.error or listed(left), held and f"not deployed: {listed(held)}"]
+    state = {RUNNING: "has not ended", FAILED: "has failed"}.get(latest.state, "was overtaken")
+    yield Problem(
+        severity="error" if latest.state == FAILED else "warning",
+        kind="stack",
+        id=latest.id,
+        name=latest.stack,
+        text=f"deployment {latest.number} {state}",
+        since=latest.finished_at or latest.created_at,
+        reasons=tuple(text for text in reasons if isinstance(text, str) and text),
+        remedy="; or ".join([*back, f"correct the cause, and {again}"]),
+    )
