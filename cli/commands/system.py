@@ -2,11 +2,7 @@
 
 import click
 
-from cli.commands.container_stats import df
-from cli.commands.dial_stdio import dial_stdio
-from cli.commands.info import info
-from cli.commands.prune import system as prune
-from cli.commands.report import report
+from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
 from cli.flags import types
 from cli.output import format as fmt
@@ -54,14 +50,17 @@ def events(client: Client, since: str, until: str, output: str, wanted: tuple[st
         )
 
 
-@click.group()
+# Each command through ssh:// waits for the start of dial-stdio, so it imports none of the others.
+_PLACES = {
+    "df": "container_stats:df",
+    "dial-stdio": "dial_stdio:dial_stdio",
+    "events": "system:events",
+    "info": "info:info",
+    "prune": "prune:system",
+    "report": "report:report",
+}
+
+
+@click.group(commands=LazyCommands("system", _PLACES))
 def system() -> None:
     """Show this node's state, clean up its disk, report a bug."""
-
-
-system.add_command(df)
-system.add_command(dial_stdio)
-system.add_command(events)
-system.add_command(info)
-system.add_command(prune)
-system.add_command(report)
