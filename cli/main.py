@@ -126,7 +126,7 @@ def _for_services(ctx: click.Context, message: str) -> str:
         except CliError:
             continue
         if found["Spec"]["Name"] == name:  # otherwise, `name` is the beginning of an id
-            instead = f"{name} is a service; run: {for_service(ctx.meta['words'][0], name)}"
+            instead = f"{name} is a service; run: {for_service(ctx.meta['words'], name)}"
             message = message.replace(f"No such container: {name}", instead)
     return message
 

@@ -65,7 +65,8 @@ def audit(
         **wanted,
     )
     headings = ("TIME", "WHO", "ACTION", "OBJECT", "STACK", "NODE", "DETAILS")
-    fmt.show(headings, [_row(one) for one in found], found, quiet=False, output=output, whole=True)
+    rows, below = [_row(one) for one in found], ("DETAILS", "NODE", "STACK", "OBJECT")
+    fmt.show(headings, rows, found, quiet=False, output=output, below=below)
     if len(found) == last and output == "table":
         click.echo(f"These are the newest {last}; for more, use --last or --until.", err=True)
 

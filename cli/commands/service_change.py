@@ -154,10 +154,13 @@ def rollback(
 
 @click.command()
 @no_wait_option
+@quiet_wait_option
 @dry_run_option
 @click.argument("targets", metavar="SERVICE=REPLICAS...", nargs=-1, required=True)
 @pass_client
-def scale(client: Client, detach: bool, dry_run: str | None, targets: tuple[str, ...]) -> None:
+def scale(
+    client: Client, detach: bool, quiet: bool, dry_run: str | None, targets: tuple[str, ...]
+) -> None:
     """Set the number of tasks of services.
 
     Works for replicated services and replicated jobs. A job runs again.
@@ -184,7 +187,7 @@ def scale(client: Client, detach: bool, dry_run: str | None, targets: tuple[str,
         changed.append((ref, found["ID"]))
     for ref, service_id in changed:
         try:
-            _wait(client, service_id, {"detach": detach})
+            _wait(client, service_id, {"detach": detach, "quiet": quiet})
         except TasksFailed as error:
             raise TasksFailed(f"{ref}: {error}") from error
 

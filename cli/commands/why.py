@@ -2,7 +2,6 @@
 
 import re
 import shutil
-import textwrap
 from typing import Any
 
 import click
@@ -12,6 +11,7 @@ from cli.daemon.client import Client
 from cli.output import format as fmt
 from cli.output.command import Output, pass_client
 from cli.output.safe_terminal import draw
+from cli.output.wrap import wrapped
 
 WIDTH_MAX = 100  # maximum number of columns to use, because longer lines are hard to read
 EVENTS = 10  # maximum number of events to show with a service
@@ -78,7 +78,8 @@ def lines_of(problem: dict[str, Any]) -> list[str]:
     since = problem.get("Since")
     head = f"{problem['Name']}: {problem['Text']}" + (f", for {fmt.ago(since)}" if since else "")
     severity = problem["Severity"]
-    lines = [f"{click.style(severity, fg=_COLOURS.get(severity))} {fmt.printable(head)}"]
+    lines = wrapped(fmt.printable(head), _width(), f"{severity} ", "  ")
+    lines[0] = click.style(severity, fg=_COLOURS.get(severity)) + lines[0].removeprefix(severity)
     parts = [("why", reason) for reason in problem["Reasons"]]
     # Each alternative begins a line, so that fewer commands are wrapped.
     first, *others = problem["Remedy"].split("; or ")
@@ -86,7 +87,7 @@ def lines_of(problem: dict[str, Any]) -> list[str]:
     parts.append(("also", problem.get("Also", "")))
     for title, text in parts:
         if text:
-            lines += _wrapped(title, fmt.printable(text))
+            lines += wrapped(fmt.printable(text), _width(), f"  {title + ':':<7}", " " * 9)
     return lines
 
 
@@ -97,12 +98,5 @@ def event_line(event: dict[str, Any], *, named: bool = False) -> str:
     return f"{fmt.ago(event['At']) + ' ago':<16}{fmt.printable(text)}{times}"
 
 
-def _wrapped(title: str, text: str) -> list[str]:
-    return textwrap.wrap(
-        text,
-        min(shutil.get_terminal_size().columns, WIDTH_MAX),
-        initial_indent=f"  {title + ':':<7}",
-        subsequent_indent=" " * 9,
-        break_long_words=False,
-        break_on_hyphens=False,
-    )
+def _width() -> int:
+    return min(shutil.get_terminal_size().columns, WIDTH_MAX)

@@ -95,6 +95,7 @@ _IN_SERVICE = _OF_SERVICES | {
     "status": "service ps {name}",
     "tasks": "service ps {name}",
 }
+_COPY_IN = "service exec -i {name} sh -c 'cat > PATH' < FILE"
 _NOTHING_LIKE_IT = "Shoal has nothing like it"
 _LEAVE_OUT = f"leave it out, because {_NOTHING_LIKE_IT}"
 _FOR_WINDOWS = "leave it out, because it is only for Windows"
@@ -206,7 +207,7 @@ def instead_of_command(words: Sequence[str]) -> str:
     file, others = _file(list(words))
     if words[0] in ("compose", "docker-compose"):
         name = next(iter(others[1:]), "up")
-        form = _COMPOSE.get(name) or _OF_SERVICES.get(name, "")
+        form = _COMPOSE.get(name) or _for_container_command(others[1:])
     else:
         subcommand = " ".join(others[:2])
         if reason := _REASONS.get(subcommand):
@@ -221,7 +222,9 @@ def instead_of_command(words: Sequence[str]) -> str:
 def service_command_meant(words: Sequence[str]) -> str:
     """Return the command line to suggest for `service WORDS` with an unknown command, or ""."""
     names = [word for word in words[1:] if not word.startswith("-")]
-    form = _IN_SERVICE.get(words[0], "") if words else ""
+    form = _for_container_command(words) or _IN_SERVICE.get(words[0], "") if words else ""
+    if words[:1] == ["cp"]:
+        names = [name.partition(":")[0] for name in names if ":" in name]
     return f"shoal {form.format(name=names[0] if names else 'SERVICE')}" if form else ""
 
 
@@ -239,13 +242,21 @@ def missing_containers(message: str) -> list[str]:
     return _NO_CONTAINER.findall(message)
 
 
-def for_service(command: str, name: str) -> str:
+def for_service(words: Sequence[str], name: str) -> str:
     """Return the command line to suggest for service `name`.
 
-    `command` is the command for containers that the user typed.
+    `words` are the command for containers that the user typed, and its arguments.
     """
-    form = _OF_SERVICES.get(command, "service ps {name}")
+    form = _for_container_command(words) or "service ps {name}"
     return f"shoal {form.format(name=name)}"
+
+
+def _for_container_command(words: Sequence[str]) -> str:
+    """Return the closest command for a service, or "". That for `cp` depends on its direction."""
+    paths = [word for word in words[1:] if not word.startswith("-")]
+    if words[0] == "cp" and paths and re.match(r"[^/.][^/]*:", paths[-1]):
+        return _COPY_IN
+    return _OF_SERVICES.get(words[0], "")
 
 
 def options_first(command: click.Command, image: str, arguments: Sequence[str]) -> str:

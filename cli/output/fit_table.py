@@ -8,9 +8,12 @@ Columns = list[list[str]]  # each column begins with its heading
 GAP, NARROW_GAP = 3, 2  # spaces between columns
 CELL_MIN = 10  # cells are not cut to fewer characters
 _NAMES = ("NAME", "NAMES", "HOSTNAME")
+_UNCUT = (*_NAMES, "TASK", "WHO", "ACTION", "OBJECT")
 _IDS = ("ID", "CONTAINER ID")
 _MINOR = ("COMMAND", "CREATED", "MODE", "ENGINE VERSION", "BLOCK I/O", "DESIRED STATE")
 _TIMES = ("CREATED", "UPDATED", "STATUS", "CURRENT STATE")
+_DIGEST = re.compile(r"@sha256:([0-9a-f]{12})[0-9a-f]*$")
+_DIGITS_MIN = 7  # so many digits of a digest still tell images apart
 _SPAN = re.compile(r"\b(\d+) (s)econds?\b|\b(\d+) (m)inutes?\b|\b(\d+) (h)ours?\b")
 
 
@@ -26,7 +29,12 @@ def fitted(columns: Columns, width: int) -> tuple[Columns, int]:
     """
     if width_of(columns, GAP) <= width:
         return columns, GAP
-    steps: list[Callable[[Columns], Columns]] = [_without_empty, _with_short_times, _without_id]
+    steps: list[Callable[[Columns], Columns]] = [
+        _without_empty,
+        _with_short_digests,
+        _with_short_times,
+        _without_id,
+    ]
     steps += [_without_minor] * len(_MINOR)
     for step in steps:
         if width_of(columns, NARROW_GAP) > width:
@@ -34,14 +42,14 @@ def fitted(columns: Columns, width: int) -> tuple[Columns, int]:
     widths = [max(map(len, column)) for column in columns]
     for place, (heading, *cells) in enumerate(columns):
         if heading == "IMAGE":  # its registry and path go before anything else is cut
-            least = max([len(heading), *(len(cell.rpartition("/")[2]) + 1 for cell in cells)])
+            least = max([len(heading), *(len(cell.rpartition("/")[2]) + 2 for cell in cells)])
             excess = max(width_of(columns, NARROW_GAP) - width, 0)
             widths[place] = min(widths[place], max(least, widths[place] - excess))
     while sum(widths) + NARROW_GAP * (len(widths) - 1) > width:
         long = [
             place
             for place, (heading, *_) in enumerate(columns)
-            if place and heading not in _NAMES and not heading.endswith("ID")
+            if place and heading not in _UNCUT and not heading.endswith("ID")
             if widths[place] > max(len(heading), CELL_MIN)
         ]
         if not long:
@@ -52,6 +60,13 @@ def fitted(columns: Columns, width: int) -> tuple[Columns, int]:
 
 def _without_empty(columns: Columns) -> Columns:
     return [column for column in columns if any(column[1:]) or len(column) == 1] or columns
+
+
+def _with_short_digests(columns: Columns) -> Columns:
+    return [
+        [_DIGEST.sub(r"@\1", cell) for cell in column] if column[0] == "IMAGE" else column
+        for column in columns
+    ]
 
 
 def _with_short_times(columns: Columns) -> Columns:
@@ -72,12 +87,30 @@ def _without_id(columns: Columns) -> Columns:
 
 def _without_minor(columns: Columns) -> Columns:
     headings = [column[0] for column in columns]
+    if "REVISION" in headings:  # a history needs its times
+        return columns
     least = next((heading for heading in _MINOR if heading in headings), None)
     return [column for column in columns if column[0] != least]
 
 
 def _cut(column: Sequence[str], most: int) -> list[str]:
-    """Cut the cells of a column. An image keeps its end, which has its name and tag."""
-    if column[0] == "IMAGE":
-        return [cell if len(cell) <= most else f"…{cell[1 - most :]}" for cell in column]
-    return [cell if len(cell) <= most else f"{cell[: most - 1]}…" for cell in column]
+    cut = _cut_image if column[0] == "IMAGE" else _cut_text
+    return [cut(cell, most) for cell in column]
+
+
+def _cut_text(text: str, most: int) -> str:
+    return text if len(text) <= most else f"{text[: most - 1]}…"
+
+
+def _cut_image(image: str, most: int) -> str:
+    """Give up the path of an image first. Its tag, or the start of its digest, goes last."""
+    parts = image.split("/")
+    shorter = (f"…/{'/'.join(parts[start:])}" for start in range(1, len(parts)))
+    for text in (image, *shorter, parts[-1]):
+        if len(text) <= most:
+            return text
+    name, mark, version = parts[-1].partition("@" if "@" in image else ":")
+    if mark == "@":
+        version = version[: max(most - len(name) - 1, _DIGITS_MIN)]
+    end = _cut_text(mark + version, most - 2)
+    return _cut_text(name, most - len(end)) + end

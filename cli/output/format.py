@@ -14,6 +14,7 @@ from cli.output.fit_table import CELL_MIN, GAP, fitted, width_of
 from cli.output.safe_terminal import draw
 from cli.output.safe_terminal import printable as printable
 from cli.output.times import moment_of
+from cli.output.wrap import wrapped
 
 SECOND_NS = 1_000_000_000
 STATES = ("STATUS", "STATE", "CURRENT STATE")
@@ -60,11 +61,12 @@ def show(
     quiet: bool,
     output: str,
     whole: bool = False,
+    below: Sequence[str] = ("ERROR",),
 ) -> None:
     """Print a list as a table, as ids, as one JSON object on each line, or with a template.
 
-    On a terminal, wide tables are cut, unless `whole` is set. Raises click.BadParameter for an
-    invalid template.
+    On a terminal, wide tables are cut, unless `whole` is set. For `below`, see `for_terminal`.
+    Raises click.BadParameter for an invalid template.
     """
     if output == "json":
         for item in objects:
@@ -79,22 +81,31 @@ def show(
         import shutil  # imported here, because the import is slow
 
         width = 0 if whole else shutil.get_terminal_size().columns
-        draw(for_terminal(headings, rows, width, colours="NO_COLOR" not in os.environ))
+        draw(for_terminal(headings, rows, width, colours="NO_COLOR" not in os.environ, below=below))
     else:
         click.echo(table(headings, rows))
 
 
 def for_terminal(
-    headings: Sequence[str], rows: Sequence[Sequence[object]], width: int, *, colours: bool
+    headings: Sequence[str],
+    rows: Sequence[Sequence[object]],
+    width: int,
+    *,
+    colours: bool,
+    below: Sequence[str] = ("ERROR",),
 ) -> str:
     """Return a table that fits into `width` characters (0: no limit), with coloured states.
 
-    If the table is too wide, each error is printed below its row. For the rest, see `fitted`.
+    While the table is too wide, the columns `below` go under their rows, one after the other. All
+    but the first get their heading there. For the rest, see `fitted`.
     """
     cells = [[printable(str(cell)) for cell in row] for row in rows]
     columns, gap = [list(column) for column in zip(headings, *cells, strict=True)], GAP
-    if width and "ERROR" in headings and width_of(columns, gap) > width:
-        return _with_errors_below(headings, cells, width, colours=colours)
+    moved: list[list[str]] = []
+    for heading in below:
+        if width and width_of(columns, gap) > width:
+            moved += [column for column in columns if column[0] == heading]
+            columns = [column for column in columns if column[0] != heading]
     if width:
         columns, gap = fitted(columns, width)
     for column in columns:
@@ -103,24 +114,14 @@ def for_terminal(
         if colours and is_state:
             column[1:] = map(_coloured, column[1:])
     head, *lines = ((" " * gap).join(row).rstrip() for row in zip(*columns, strict=True))
-    return "\n".join([click.style(head, bold=True) if colours else head, *lines])
-
-
-def _with_errors_below(
-    headings: Sequence[str], cells: Sequence[Sequence[str]], width: int, *, colours: bool
-) -> str:
-    import textwrap  # imported here, because only narrow terminals need it
-
-    place = headings.index("ERROR")
-    rest = [[*row[:place], *row[place + 1 :]] for row in cells]
-    names = [*headings[:place], *headings[place + 1 :]]
-    head, *lines = for_terminal(names, rest, width, colours=colours).split("\n")
-    found = [head]
-    for line, row in zip(lines, cells, strict=True):
-        found.append(line)
-        found += textwrap.wrap(
-            row[place], max(width, 2 * CELL_MIN), initial_indent="    ", subsequent_indent="    "
+    found = [click.style(head, bold=True) if colours else head]
+    for number, line in enumerate(lines, 1):
+        parts = (
+            column[number] if column[0] == below[0] else f"{column[0].lower()}: {column[number]}"
+            for column in reversed(moved)
+            if column[number]
         )
+        found += [line, *wrapped("; ".join(parts), max(width, 2 * CELL_MIN), "    ", "    ")]
     return "\n".join(found)
 
 

@@ -15,7 +15,8 @@ def show_staying(volumes: list[dict[str, Any]], node: str) -> None:
         click.echo(f"No local volume stays on {node}")
         return
     click.echo(f"\nDraining moves no files. These local volumes stay on {node}:")
-    click.echo(fmt.table(_HEADINGS, [_row(volume) for volume in volumes]))
+    rows = [_row(volume) for volume in volumes]
+    fmt.show(_HEADINGS, rows, (), quiet=False, output="table", below=("TO MOVE IT", "USED BY"))
 
 
 def _row(volume: dict[str, Any]) -> tuple[str, ...]:

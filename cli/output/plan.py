@@ -44,7 +44,7 @@ def show_plan(plan: dict[str, Any], output: str) -> None:
     steps = plan["Steps"]
     rows = [_row(step) for step in steps[:STEPS_SHOWN]]
     if rows:
-        click.echo(fmt.table(_HEADINGS, rows))
+        fmt.show(_HEADINGS, rows, (), quiet=False, output="table", below=("REASON",))
     if len(steps) > len(rows):
         click.echo(f"… and {len(steps) - len(rows)} more; --dry-run-json has all")
     counts = plan["Counts"]

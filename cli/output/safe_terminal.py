@@ -2,17 +2,23 @@
 
 `protect` filters all text that commands print. The command's own colours and cursor movements, and
 the output of containers, go past the filter with `draw`. Pipes and files are not filtered.
+As all messages pass here, the filter also breaks long errors, warnings and notes between words.
 """
 
+import contextlib
+import os
 import re
 import sys
 from typing import Any, TextIO
 
 import click
 
+from cli.output.wrap import wrapped
+
 # All C0 and C1 controls but tab and line end, and the marks that reverse the direction of text
 _OBEYED = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
 _BREAKS = re.compile(r"[\t\n\r\u2028\u2029\ud800-\udfff]")  # lone surrogates cannot be encoded
+_MESSAGE = re.compile(r"^(?:Error|Warning|WARNING|warning|Note): .*", re.MULTILINE)
 
 
 class _Filtered:
@@ -22,7 +28,13 @@ class _Filtered:
         self.unfiltered = stream
 
     def write(self, text: str) -> int:
-        return self.unfiltered.write(_OBEYED.sub(" ", text))
+        return self.unfiltered.write(_MESSAGE.sub(self._wrapped, _OBEYED.sub(" ", text)))
+
+    def _wrapped(self, line: re.Match[str]) -> str:
+        with contextlib.suppress(OSError, ValueError):
+            if width := os.get_terminal_size(self.unfiltered.fileno()).columns:
+                return "\n".join(wrapped(line[0], width, indent="  "))
+        return line[0]
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.unfiltered, name)

@@ -25,7 +25,7 @@ def show_history(client: Client, ref: str, *, quiet: bool, output: str) -> None:
         )
         for place, item in enumerate(found)
     ]
-    fmt.show(headings, rows, found, quiet=quiet, output=output)
+    fmt.show(headings, rows, found, quiet=quiet, output=output, below=("CHANGED",))
 
 
 def _summary(old: dict[str, Any], new: dict[str, Any]) -> str:

@@ -4,6 +4,7 @@ import posixpath
 from collections.abc import Mapping
 from typing import Any
 
+from common.compose import misplaced_labels
 from common.compose.document import unset_variable
 from common.compose.problems import Keys
 from common.compose.section import Section
@@ -36,6 +37,8 @@ def container(
     The caller calculates `env`, `mounts` and `files` (secrets and configs), because they depend on
     the rest of the project.
     """
+    misplaced_labels.check(section)
+    _note_empty_commands(section)
     return compact(
         {
             "Image": section.text("image"),
@@ -72,6 +75,18 @@ def container(
             **files,
         }
     )
+
+
+def _note_empty_commands(section: Section) -> None:
+    """Add a note for an empty command, with which Compose clears that of the image."""
+    if section.raw("entrypoint") in ("", []):
+        section.note(
+            "entrypoint", 'is empty, so that of the image is used; to clear it, write [""]'
+        )
+    if section.raw("command") in ("", []) and not section.raw("entrypoint"):
+        section.note(
+            "command", "is empty, so that of the image is used; to clear it, set entrypoint:"
+        )
 
 
 def _health(section: Section) -> Spec:
@@ -143,6 +158,8 @@ def mounts(section: Section, volumes: Mapping[str, Spec | None]) -> list[Spec]:
             own = mount.get("VolumeOptions", {})
             mount["Source"] = named.get("Source", name)
             mount["VolumeOptions"] = named.get("VolumeOptions", {}) | own
+        labels = mount.get("VolumeOptions", {}).get("Labels", ())
+        misplaced_labels.check_volume(section, keys, labels)
         found.append(compact(mount))
     return found + [_tmpfs(section, text) for text in section.texts("tmpfs")]
 

@@ -32,7 +32,8 @@ def shortage(network: Spec, services: list[Spec]) -> str:
 
 
 def _is_on(service: Spec, network: str) -> bool:
-    return any(one["Target"] == network for one in service["TaskTemplate"].get("Networks", ()))
+    task = service.get("TaskTemplate", {})  # a service with mistakes may have none
+    return any(one["Target"] == network for one in task.get("Networks", ()))
 
 
 def _addresses(service: Spec) -> int:

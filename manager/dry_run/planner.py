@@ -19,12 +19,14 @@ from common.model.base import Model
 from common.model.caller import acting_as
 from common.model.node import Node
 from common.model.service import Service
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from manager.control.chunked import by_age
 from manager.dry_run.simulation import Simulation
+from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import Key, is_active, key_of
 from manager.specs import homes
 from manager.specs.local_volumes import has_local_data, shared_at_update, volumes_of, with_homes
+from manager.specs.task_dirty import is_dirty
 from manager.store.change import Event
 from manager.store.store import Store, Tx, View
 
@@ -92,18 +94,18 @@ class Planner:
         before = simulation.view
         simulation.services.clear()
         simulation.write(lambda tx: _repeat(tx, written))
-        simulation.speed_up_updates(_changed(before, simulation.view))
+        changed = _changed(before, simulation.view)
+        simulation.speed_up_updates(changed)
         simulation.run()
-        return compare(
-            self._store.shown(before), self._store.shown(simulation.view), simulation.services
-        )
+        shown = self._store.shown
+        return compare(shown(before), shown(simulation.view), {*simulation.services, *changed})
 
 
 def compare(before: View, after: View, service_ids: Iterable[str]) -> Plan:
     """Return how the tasks of these services differ between two states of the cluster."""
     steps: list[Step] = []
     for id in service_ids:
-        old, new = _filled(before, id), _filled(after, id)
+        old, new = _filled(before, id), {**_completed(before, after, id), **_filled(after, id)}
         made = (_step(before, after, old.get(key), new.get(key)) for key in {**old, **new})
         steps += [step for step in made if step is not None]
     steps.sort(key=lambda step: (step.service, step.slot, step.to_node, step.from_node))
@@ -134,6 +136,24 @@ def _filled(view: View, service_id: str) -> Mapping[Key, Task]:
     return {key_of(task): task for task in tasks if is_active(task)}
 
 
+def _completed(before: View, after: View, service_id: str) -> Mapping[Key, Task]:
+    """Return the new tasks that have run to their end, by slot."""
+    tasks = after.find(Task, service_id=service_id)
+    done = (task for task in tasks if task.status.state is TaskState.COMPLETE)
+    return {key_of(task): task for task in done if before.get(Task, task.id) is None}
+
+
+def _held_back(view: View, task: Task) -> Step | None:
+    """Return the step for a task that stays only because the update of its service waits."""
+    service = view.get(Service, task.service_id)
+    if service is None or service.spec.mode.is_job or not task.status.state.on_node:
+        return None
+    if not is_dirty(service, task, view.get(Node, task.node_id)):
+        return None
+    why = dependencies.waits(view, service).update
+    return _made("wait", task, _host(view, task), "", f"its update {why}") if why else None
+
+
 def _step(before: View, after: View, old: Task | None, new: Task | None) -> Step | None:
     if new is None:
         if old is None or old.status.state.has_ended:
@@ -142,7 +162,7 @@ def _step(before: View, after: View, old: Task | None, new: Task | None) -> Step
     placed = new.status.state.has_node
     runs = old is not None and old.status.state.on_node
     if old is not None and old.id == new.id and (runs or not placed or _ended(old)):
-        return None
+        return _held_back(after, new)
     here, there = _host(before, old) if old is not None and runs else "", _host(after, new)
     if not placed:
         waits = f"it waits for service {new.waits_for}" if new.waits_for else "it is not placed"

@@ -26,7 +26,7 @@ from manager.orchestrator.home_reconciler import HomeReconciler
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.orchestrator.reconcile_state import is_active
 from manager.scheduler.scheduler import Scheduler
-from manager.specs import defaults
+from manager.specs import defaults, extensions
 from manager.store.change import PROVISIONAL, Event
 from manager.store.view import Tx, View
 
@@ -135,6 +135,8 @@ class Simulation:
                 task = tx.get(Task, id)
                 if task is None or (state := _next(tx, task)) is task.status.state:
                     continue
+                if state is TaskState.RUNNING and _runs_once(tx, task):
+                    state = TaskState.COMPLETE
                 tx.put(replace(task, status=replace(task.status, state=state, timestamp=self._now)))
 
         before = len(self._tasks)
@@ -174,6 +176,18 @@ def _next(view: View, task: Task) -> TaskState:
     if node is None or node.status.state is NodeState.DOWN:
         return state
     return TaskState.SHUTDOWN if not desired.to_run else max(state, desired)
+
+
+def _runs_once(view: View, task: Task) -> bool:
+    """Whether `task` ends by itself although it is no job's, as a migration that others await."""
+    if defaults.restart_rules(task.spec).condition == "any":
+        return False
+    name = task.service_annotations.name.lower()
+    return any(
+        dep.condition == "completed" and name in extensions.candidates(other.spec, dep.name)
+        for other in view.all(Service)
+        for dep in extensions.parse_stored(other.spec).depends_on
+    )
 
 
 def _with_fast_updates(service: Service, tasks: int) -> Service:

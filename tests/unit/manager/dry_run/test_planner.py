@@ -9,9 +9,16 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, NotFound
+from common.model.extension_labels import DEPENDS_ON
 from common.model.node import Availability
-from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
-from common.model.task import Task
+from common.model.service import (
+    ReplicatedJob,
+    ReplicatedService,
+    Service,
+    ServiceMode,
+    UpdateConfig,
+)
+from common.model.task import RestartPolicy, Task
 from manager.api.nodes import Nodes
 from manager.dry_run.planner import Plan, Planner
 from manager.store.store import Tx
@@ -196,4 +203,26 @@ async def test_the_plan_shows_waiting_tasks_that_could_start(full_world: World) 
     assert sorted((step.service, step.action) for step in plan.steps) == [
         ("big", "stop"),
         ("late", "create"),
+    ]
+
+
+@pytest.mark.parametrize("is_job", [True, False])
+async def test_the_plan_has_the_tasks_that_follow_a_migration(full_world: World, is_job) -> None:
+    web = await full_world.create(replicas=2)
+    await full_world.all_running(web, 2)
+    once = build.service("migrate", restart=RestartPolicy(condition="none")).spec
+    if is_job:
+        once = replace(once, mode=ServiceMode(replicated_job=ReplicatedJob()))
+    _, create = full_world.services.creation(once)
+    current = full_world.services.get(web.id)
+    task = replace(current.spec.task_template, force_update=1, placement=None)
+    task = replace(task, container_spec=replace(task.container_spec, image="web:2"))
+    spec = replace(current.spec, task_template=task, labels={DEPENDS_ON: "migrate:completed"})
+    change = full_world.services.change(web.id, current.version.index, spec)
+    plan = await planner(full_world).plan(lambda tx: (create(tx), change(tx)))
+    assert [step.service for step in plan.steps] == ["migrate", "web", "web"]
+    assert (plan.counts["create"], plan.counts["replace"] + plan.counts["move"]) == (1, 2)
+    held = await planner(full_world).plan(change)
+    assert [(step.action, step.reason) for step in held.steps] == 2 * [
+        ("wait", "its update waits for service migrate, which does not exist")
     ]

@@ -1,0 +1,81 @@
+"""Finds labels that would have no effect where they stand, or as they are spelt. Does no I/O."""
+
+import difflib
+import re
+from collections.abc import Iterable, Mapping
+
+from common.compose.problems import Keys
+from common.compose.section import Section
+from common.model import extension_labels
+from common.model.extension_labels import PREFIX
+
+_OF_VOLUMES = (extension_labels.OPEN_TO, extension_labels.VOLUME_ID)
+_KNOWN = {
+    label
+    for label in vars(extension_labels).values()
+    if isinstance(label, str) and label.startswith(PREFIX) and label != PREFIX
+}
+_SEPARATOR = re.compile(r"[._/-]")
+_SIMILAR = 0.8  # one wrong letter in five
+_LENGTH_MAX = 60  # longer names are not compared
+
+
+def check(service: Section) -> None:
+    """Report the labels of a service that Shoal or Traefik would not read.
+
+    Shoal's labels are refused, and not moved: for a stack that already runs, that would grant
+    privileges, replace tasks, or run a job again, although its file is the same.
+    """
+    deploy = service.section("deploy")
+    of_containers, of_service = service.table("labels"), deploy.table("labels")
+    for name in of_containers:
+        why = "belongs under deploy: labels:; here it is a label of the containers, without effect"
+        if label := meant(name):
+            spelling = f". Write it as {label}" if label != name else ""
+            _report(service, name, why + spelling)
+        elif name.startswith(PREFIX):
+            service.note("labels", f"{name} is only put on the containers; Shoal does not read it")
+    for name in of_service:
+        # Managers refuse the unknown names with the prefix. They may know more than this release.
+        if not name.startswith(PREFIX) and (label := meant(name)):
+            _report(deploy, name, f"has no effect; write it as {label}")
+    if _for_traefik(of_containers) - of_service.keys():
+        service.note(
+            "labels",
+            "Traefik's provider for Swarm does not read these traefik.… labels: move them under "
+            "deploy: labels:. Its provider for Docker does, but only on Traefik's own node",
+        )
+
+
+def check_volume(service: Section, keys: Keys, labels: Iterable[str]) -> None:
+    """Add a note if the volume that `service` mounts at `keys` has labels for services."""
+    for name in labels:
+        if name.startswith(PREFIX) and name not in _OF_VOLUMES:
+            why = "has no effect on a volume; put it under deploy: labels: of the service"
+            service.problems.note(keys, f"the label {name} {why}")
+
+
+def meant(name: str) -> str:
+    """Return the label of Shoal that `name` is, or misspells. Otherwise, return ""."""
+    if name in _KNOWN:
+        return name
+    head, *rest = _SEPARATOR.split(name.strip().lower()[:_LENGTH_MAX])
+    if not difflib.get_close_matches(f"{head}.", [PREFIX], 1, _SIMILAR):
+        return ""
+    by_tail = {_SEPARATOR.sub(".", label.removeprefix(PREFIX)): label for label in sorted(_KNOWN)}
+    near = difflib.get_close_matches(".".join(rest), by_tail, 1, _SIMILAR)
+    return by_tail[near[0]] if near else ""
+
+
+def _report(holder: Section, name: str, text: str) -> None:
+    """Refuse the label `name`. If it may be another program's, only add a note."""
+    is_ours = name.strip().lower().startswith(PREFIX.rstrip("."))
+    report = holder.problems.add if is_ours else holder.problems.note
+    report((*holder.keys, "labels", name), text)
+
+
+def _for_traefik(labels: Mapping[str, str]) -> set[str]:
+    """Return the names of Traefik's labels, unless they only keep it away."""
+    found = {name for name in labels if name.startswith("traefik.")}
+    is_off = labels.get("traefik.enable", "").lower() == "false"
+    return set() if is_off and len(found) == 1 else found
