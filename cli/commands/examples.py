@@ -31,6 +31,7 @@ EXAMPLES = {
     "stack plan": "shoal stack plan -f compose.yaml shop",
     "stack ps": "shoal stack ps shop",
     "stack services": "shoal stack services shop",
+    "stack run": "shoal stack run shop db psql -h db -U shop",
     "stack rm": "shoal stack rm shop",
     "stack logs": "shoal stack logs -f --tail 20 shop",
     "stack config": "shoal stack config -f compose.yaml --profile debug",

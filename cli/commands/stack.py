@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
 
 import click
 
+from cli.commands.lazy import LazyCommands
 from cli.commands.service import show_services
 from cli.commands.stack_deployments import (
     NOT_STORED,
@@ -50,7 +51,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _NOTES_MAX = 200  # as many as a deployment stores
 
 
-@click.group()
+@click.group(commands=LazyCommands("stack", {"run": "stack_run:run_in_stack"}))
 def stack() -> None:
     """Deploy, show, roll back and remove stacks from compose files."""
 

@@ -40,6 +40,7 @@ BACKUP_BY = "shoal.backup.by"
 BACKUP_BEFORE = "shoal.backup.before"
 BACKUP_RESTORE = "shoal.backup.restore"
 BACKUP_OF = "shoal.backup.of"  # the cluster sets this label on the jobs that it creates for backups
+RUN_OF = "shoal.run.of"  # the cluster sets this label on the jobs of `stack run`
 SOURCES = "shoal.sources"  # `stack deploy` sets this on a service: digest of what it was built from
 # On a network, secret, config, cluster volume or service: other stacks that may use it
 OPEN_TO = "shoal.open_to"

@@ -17,7 +17,11 @@ PIECE = 32 * 1024  # maximum number of bytes in one message
 
 
 class ExecRequest(msgspec.Struct, frozen=True, kw_only=True, tag="exec"):
-    """Run a command in the container of a task. `env` is added to the container's own variables."""
+    """Run a command in the container of a task. `env` is added to the container's own variables.
+
+    Without `command`, connect to the container's own process. This is only for the task of a run,
+    which waits for it (from release 0.4.0 on). An empty first output says that it is connected.
+    """
 
     request_id: str
     task_id: str

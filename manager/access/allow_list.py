@@ -33,7 +33,7 @@ _LABELS = {
     labels.APART_PREFERRED, labels.STRATEGY, labels.PUBLISH_AT, labels.ROUTE, labels.ROUTE_CERT,
     labels.REBALANCE, labels.VOLUMES, labels.BACKUP, labels.BACKUP_BY, labels.BACKUP_BEFORE,
     labels.BACKUP_RESTORE, labels.SOURCES, labels.API, labels.API_STACKS, labels.OPEN_TO,
-    labels.TIME_LIMIT,
+    labels.TIME_LIMIT, labels.RUN_OF,
 }  # fmt: skip
 # The other drivers make the daemon connect to an address or socket of its host.
 _LOG_DRIVERS = ("", "json-file", "local", "none")

@@ -29,6 +29,7 @@ from common.model.service import (
     UpdateConfig,
     UpdateStatus,
 )
+from common.model.stack_run import is_run
 from common.model.task import (
     ContainerSpec,
     NetworkAttachmentConfig,
@@ -243,12 +244,15 @@ def find_service(view: View, ref: str) -> Service:
 
 
 def put_removed(tx: Tx, service: Service) -> None:
-    """Mark a service as removed, and the jobs that the cluster created for its backups.
+    """Mark a service as removed, and the jobs that the cluster created for its backups and runs.
 
     These jobs would otherwise keep the networks, secrets and configs of a stack in use.
     """
     name = service.spec.name
     tx.put(replace(service, pending_delete=True))
+    for run in [one for one in tx.all(Service) if is_run(one)]:
+        if run.spec.labels[extension_labels.RUN_OF] == name:
+            tx.put(replace(run, pending_delete=True))
     for job_name in (backup_name(name), restore_name(name)):
         for job in tx.find(Service, name=job_name.lower()):
             if job.spec.labels.get(extension_labels.BACKUP_OF) == name:

@@ -8,6 +8,7 @@ import msgspec
 from common.model.base import Model
 from common.model.node import HAS_COPY, Node, NodeState, Role
 from common.model.service import Service
+from common.model.stack_run import is_run
 from common.model.task import Task
 from common.problem_order import causes_first
 from manager.api.manager_status import ManagerInfo
@@ -200,7 +201,7 @@ def service_problems(
     Tasks that wait for their files, or run without them, are a problem of their own. Jobs need no
     running tasks; `job_advice.py` has their problems.
     """
-    if service.pending_delete:
+    if service.pending_delete or is_run(service):  # the client of a run hears of its problems
         return
     for problem in _of_service(survey, service, tasks, status, history):
         unmet = dependencies.unmet(survey.view, service)

@@ -7,6 +7,7 @@ clients get an error. The processes continue to run, except shells and others on
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -144,6 +145,9 @@ class RemoteExec:
         self._may_send.release()  # wake up a client that waits to write
 
 
+R = TypeVar("R", bound=RemoteExec)
+
+
 class ExecRelay:
     """All processes that clients run in tasks through this leader."""
 
@@ -161,12 +165,16 @@ class ExecRelay:
 
         Raises Unavailable if too many processes are running.
         """
+        return self.add(RemoteExec, node_id, request)
+
+    def add(self, kind: type[R], node_id: str, request: ExecRequest) -> R:
+        """Like `create`, for a special kind of process."""
         self._drop_old()
         open_ones = (e for e in self._execs.values() if e.started and not e.ended.is_set())
         if sum(1 for _ in open_ones) >= OPEN_MAX:
             raise Unavailable(f"{OPEN_MAX} exec processes are running already; end some first")
         id = self._ids.hex(64)
-        entry = RemoteExec(node_id, replace(request, request_id=id), self._send)
+        entry = kind(node_id, replace(request, request_id=id), self._send)
         self._execs[id] = entry
         return entry
 

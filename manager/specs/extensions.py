@@ -121,6 +121,7 @@ class ServiceExtensions:
     - `before_backup`: a command to run in the service's containers before a backup
     - `restore`: a command for the job that restores a backup
     - `backup_of`: the service that a job backs up or restores, if the cluster created the job
+    - `run_of`: the service from which `stack run` has made this job
     - `sources`: a digest of what the image was built from, which only clients read
     - `open_to`: the stacks that may name the service in their own labels
     - `volumes`: whether tasks wait for the home of their volumes; "" means the cluster's policy
@@ -147,6 +148,7 @@ class ServiceExtensions:
     before_backup: str = ""
     restore: str = ""
     backup_of: str = ""
+    run_of: str = ""
     sources: str = ""
     open_to: str = ""
     volumes: str = ""
@@ -198,6 +200,8 @@ def _read(given: Mapping[str, str]) -> ServiceExtensions:
 def check(spec: ServiceSpec) -> None:
     """Check the labels of `spec`, and whether they fit its kind of service. Raises Invalid."""
     found = read(spec)
+    if found.run_of:
+        raise Invalid(f"label {extension_labels.RUN_OF} is only for the jobs of `shoal stack run`")
     _check_autoscale(spec)
     for name in (extension_labels.SCHEDULE, extension_labels.TIME_LIMIT):
         if name in spec.labels and not spec.mode.is_job:
@@ -519,6 +523,7 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.BACKUP_BEFORE: ("before_backup", text),
     extension_labels.BACKUP_RESTORE: ("restore", text),
     extension_labels.BACKUP_OF: ("backup_of", text),
+    extension_labels.RUN_OF: ("run_of", text),
     extension_labels.SOURCES: ("sources", text),
     extension_labels.VOLUMES: ("volumes", volume_policy),
     extension_labels.ROUTE: ("routes", route_label.parse),

@@ -75,7 +75,7 @@ def with_homes(service: Service, slot: int, spec: TaskSpec | None = None) -> lis
     Replicas that mount the same name have a volume on each of their nodes, which can have no home.
     """
     wishes = extensions.parse_stored(service.spec)
-    if not slot or wishes.backup_of:
+    if not slot or wishes.backup_of or wishes.run_of:
         return []
     job = service.spec.mode.replicated_job
     most = (job.max_concurrent or 1) if job is not None else defaults.replicas(service.spec)

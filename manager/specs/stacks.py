@@ -6,6 +6,7 @@ from common.model import extension_labels
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import Service
+from common.model.stack_run import is_run
 from manager.store.view import View
 
 Part = Service | Network | Secret | Config
@@ -39,7 +40,10 @@ def living(view: View, kind: type[P]) -> list[P]:
 
 
 def of_stack(view: View, name: str, kind: type[P]) -> list[P]:
-    """Return the objects of this kind in the stack `name`, oldest first."""
+    """Return the objects of this kind in the stack `name`, oldest first. Runs are left out."""
     return [
-        each for each in living(view, kind) if each.spec.labels.get(extension_labels.STACK) == name
+        each
+        for each in living(view, kind)
+        if each.spec.labels.get(extension_labels.STACK) == name
+        and not (isinstance(each, Service) and is_run(each))
     ]

@@ -26,6 +26,7 @@ from node.api.cluster.secrets import config_routes, secret_routes
 from node.api.cluster.service_exec import ServiceExecRoutes
 from node.api.cluster.services import ServiceRoutes
 from node.api.cluster.shared_images import ShareRoutes
+from node.api.cluster.stack_run import StackRunRoutes
 from node.api.cluster.stacks import StackRoutes
 from node.api.cluster.swarm import SwarmRoutes
 from node.api.cluster.tasks import TaskRoutes
@@ -89,6 +90,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         secret_routes(daemon),
         config_routes(daemon),
         StackRoutes(daemon),
+        StackRunRoutes(daemon),
         ProxyRoutes(daemon),
         TaskRoutes(daemon),
         CertificateRoutes(daemon),

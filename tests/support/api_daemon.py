@@ -23,6 +23,7 @@ from common.ids import Ids
 from lab import images as lab_images
 from manager.api.api import Api
 from manager.dispatcher.exec_relay import ExecRelay
+from manager.dispatcher.exec_runs import Runs
 from manager.dispatcher.volume_requests import VolumeRequests
 from manager.history.timeline import Timeline
 from manager.raft.status import RaftStatus
@@ -62,6 +63,7 @@ async def _at_once(*_: object) -> None: ...
 
 def manager_on(store: Any, ids: Ids) -> Any:
     """Return a leader that has the real API for `store`."""
+    execs = ExecRelay(ids, lambda *_: False)
     return SimpleNamespace(
         api=Api(
             store=store,
@@ -74,7 +76,8 @@ def manager_on(store: Any, ids: Ids) -> Any:
         ),
         store=store,
         dispatcher=SimpleNamespace(
-            execs=ExecRelay(ids, lambda *_: False),
+            execs=execs,
+            runs=Runs(store, execs),
             local_volumes=VolumeRequests(ids, lambda *_: False),
             logs=_nothing,
             sender=SimpleNamespace(mismatches=0),

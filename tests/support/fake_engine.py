@@ -234,7 +234,7 @@ class FakeProcess:
     async def close(self) -> None:
         self.closed = True
 
-    def resize(self, rows: int, columns: int) -> None:
+    async def resize(self, rows: int, columns: int) -> None:
         self.size = rows, columns
 
     async def exit_code(self) -> int | None:

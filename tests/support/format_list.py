@@ -76,6 +76,7 @@ LABELS = {
     "shoal.backup.before": "pg_dump -f /data/dump",
     "shoal.backup.restore": "restic restore latest",
     "shoal.backup.of": "db",
+    "shoal.run.of": "db",
     "shoal.route": "app.example.com:8000,app.example.com/api:9000",
     "shoal.route.cert": "tls",
     "shoal.route.trusted": "10.0.0.0/8",

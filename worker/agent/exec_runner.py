@@ -44,7 +44,7 @@ class Process(Protocol):
         """Disconnect from the command. This ends it only if it has a terminal."""
         ...
 
-    def resize(self, rows: int, columns: int) -> None: ...
+    async def resize(self, rows: int, columns: int) -> None: ...
     async def exit_code(self) -> int | None:
         """Wait until the command has ended, and return its exit code.
 
@@ -69,8 +69,8 @@ class ExecRunner:
         self._credit = asyncio.Semaphore(CREDIT)
         self._input: deque[bytes] = deque()
         self._more = asyncio.Event()
-        self._process: Process | None = None
-        self._size: tuple[int, int] | None = None
+        self._size = 0, 0
+        self._resized = asyncio.Event()
 
     def take(self, message: ExecInput | ExecCredit | ExecResize) -> None:
         """Handle a message from the client.
@@ -86,7 +86,7 @@ class ExecRunner:
                 self._more.set()
             case ExecResize():
                 self._size = message.rows, message.columns
-                self._resize()
+                self._resized.set()
 
     async def run(self) -> None:
         """Run the command, and send its output and exit code to the manager.
@@ -94,7 +94,7 @@ class ExecRunner:
         When cancelled, this disconnects from the command.
         """
         try:
-            self._process = await self._start(self._request)
+            process = await self._start(self._request)
         except NotStarted as error:
             await self._output(1, f"{error}\r\n".encode())
             await self._end(error.exit_code)
@@ -102,25 +102,28 @@ class ExecRunner:
         except (ShoalError, OSError) as error:
             await self._end(None, describe(error))
             return
-        self._resize()
         try:
-            await self._transfer(self._process)
+            await self._transfer(process)
         finally:
-            await self._process.close()
+            await process.close()
 
     async def _transfer(self, process: Process) -> None:
         code, failure = None, ""
         async with asyncio.TaskGroup() as group:
+            resizer = group.create_task(self._resize(process), name="exec size")
             writer = group.create_task(self._write(process), name="exec input")
             while (piece := await process.read()) is not None:
                 stream, data = piece
-                for begin in range(0, len(data), PIECE):
+                for begin in range(0, len(data) or 1, PIECE):  # a run begins with an empty piece
                     await self._output(stream, data[begin : begin + PIECE])
             try:
                 code = await process.exit_code()
+            except NotStarted as error:
+                code, failure = error.exit_code, str(error)
             except ShoalError as error:  # the engine forgets the exit codes of old commands
                 failure = str(error)
             writer.cancel()
+            resizer.cancel()
         await self._end(code, failure)
 
     async def _write(self, process: Process) -> None:
@@ -144,6 +147,8 @@ class ExecRunner:
         id = self._request.request_id
         await self._send(ExecEnd(request_id=id, exit_code=code, error=error))
 
-    def _resize(self) -> None:
-        if self._process is not None and self._size is not None:
-            self._process.resize(*self._size)
+    async def _resize(self, process: Process) -> None:
+        while True:
+            await self._resized.wait()
+            self._resized.clear()
+            await process.resize(*self._size)

@@ -28,6 +28,7 @@ from common.protocol.task_usage import TaskUsage
 from worker.agent import container_config
 from worker.agent.api_sockets import TARGET, ApiSockets
 from worker.agent.drain import drain
+from worker.agent.exec_clients import RunClients
 from worker.agent.exec_runner import NotStarted, Process
 from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskFiles, wanted
@@ -160,6 +161,7 @@ class EngineExecutor:
         """
         self._engine = engine
         self._images = TaskImages(images)
+        self._runs = RunClients(engine)
         self._describe = describe
         self._files = files
         self._volumes = volumes
@@ -213,6 +215,7 @@ class EngineExecutor:
             auth = self._files.credentials(task)
             await self._images.ensure(image, auth, lambda: self._peers(task))
         await self._volumes.ready(task)
+        await self._runs.wait(task)
 
     async def gather(self, task: Task) -> None:
         await self._files.ready(task)
@@ -222,7 +225,7 @@ class EngineExecutor:
 
     async def create(self, task: Task) -> None:
         plan = container_config.plan(task, self._describe(), self._volumes.places(task))
-        body = plan.body
+        body = self._runs.configured(task, plan.body)
         if routes.is_proxy(task):
             await asyncio.to_thread(self._proxy.control.prepare)
             body = proxy_container.confined(body, self._proxy.control.directory)
@@ -261,7 +264,7 @@ class EngineExecutor:
             self._prove(task)
 
     async def start(self, task: Task) -> None:
-        start = functools.partial(self._engine.start, await self._filled(task))
+        start = functools.partial(self._runs.start, task, await self._filled(task))
         if routes.is_proxy(task):
             await self._proxy.start(start, lambda: bool((c := self._find(task.id)) and c.live))
         else:
@@ -332,6 +335,8 @@ class EngineExecutor:
         return task_usage(task_id, await self._engine.statistics.stats(container.id))
 
     async def exec(self, request: ExecRequest) -> Process:
+        if not request.command:
+            return await self._runs.connect(request)
         config = ExecConfig(
             attach_stdin=request.stdin,
             attach_stdout=True,
@@ -392,7 +397,7 @@ class _EngineProcess:
         self.close_stdin = stdio.close_stdin
         self.close = stdio.hang_up
 
-    def resize(self, rows: int, columns: int) -> None:
+    async def resize(self, rows: int, columns: int) -> None:
         if isinstance(self._stdio, Pipes):
             self._stdio.resize(rows, columns)
 

@@ -29,7 +29,7 @@ _DEPLOY = """
     POST /secrets/create, POST /secrets/{id}/update, POST /secrets/{id}/versions,
     DELETE /secrets/{id}, POST /configs/create, POST /configs/{id}/update,
     POST /configs/{id}/versions, DELETE /configs/{id},
-    POST /shoal/stacks/{name}, DELETE /shoal/stacks/{name},
+    POST /shoal/stacks/{name}, DELETE /shoal/stacks/{name}, POST /shoal/stacks/{name}/run,
     POST /shoal/stacks/{name}/deployments, POST /shoal/stacks/{name}/rollback,
     POST /services/{id}/exec, POST /shoal/exec/{id}/start, GET /shoal/exec/{id}/stream,
     POST /shoal/exec/{id}/resize, GET /shoal/exec/{id}/json,

@@ -30,6 +30,7 @@ ALWAYS = {
     ("POST", "/networks/prune"),
     ("POST", "/shoal/volumes/{name}/move"),
     ("POST", "/shoal/services/{id}/restore"),
+    ("POST", "/shoal/stacks/{name}/run"),
 }
 # Other routes ignore the parameter dryRun, so it must not keep them out of the log.
 WITH_DRY_RUN = {

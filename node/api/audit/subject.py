@@ -17,7 +17,7 @@ from node.api.server.backend import Backend
 _PARAMETERS = (
     "name", "fromImage", "repo", "tag", "image", "path", "signal", "force", "slot", "node", "to",
 )  # fmt: skip
-_FIELDS = ("Image", "Container", "User", "Privileged", "ForceNewCluster")
+_FIELDS = ("Image", "Container", "Service", "User", "Privileged", "ForceNewCluster")
 
 
 class Subject(msgspec.Struct, frozen=True):

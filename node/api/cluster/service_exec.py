@@ -6,7 +6,9 @@ manager forwards the input and output through a WebSocket to the leader. The fir
 message says what the message contains:
 
   to the leader       0: input; 1: end of the input
-  from the leader     1: stdout; 2: stderr
+  from the leader     1: stdout; 2: stderr; 3: the end of a run (`stack_run.py`)
+
+With the parameter `paced`, which managers know from release 0.4.0 on, it is a `PacedStream`.
 """
 
 import asyncio
@@ -16,17 +18,20 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from common.errors import Invalid, NotLeader, NotSupported
+from common.model.cluster import Cluster
 from common.model.task import Task
 from common.protocol.exec import ExecRequest
+from common.releases import is_older
 from common.wire import rpc
 from common.wire.message_stream import Stream, StreamClosed
+from common.wire.paced_stream import paced
 from node.api.cluster.on_leader import WRITE_WAIT_S, require_manager
 from node.api.cluster.services import leading_manager
 from node.api.containers.containers import size
 from node.api.containers.exec import ExecStart
 from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.hijack import Duplex, attach_stream
+from node.api.server.hijack import attach_stream
 from node.api.server.own_stacks import check_exec
 from node.api.server.route import Route, json_response
 from worker.engine.exec import ExecConfig
@@ -36,6 +41,7 @@ if TYPE_CHECKING:
     from manager.manager import Manager
 
 _INPUT, _INPUT_END = b"\x00", b"\x01"
+_PACED = "0.4.0"
 
 
 class ServiceExecRoutes:
@@ -93,7 +99,6 @@ class ServiceExecRoutes:
         id = request.match_info["id"]
         found = require_manager(self._daemon)
         await found.wait_leader(found.patience_s(WRITE_WAIT_S))
-        duplex: Duplex
         if found.is_leader:
             entry = self._find(request)
             entry.start()
@@ -102,12 +107,14 @@ class ServiceExecRoutes:
             if entry.request.detach:
                 await entry.wait()
                 return web.Response(status=200)
-            duplex = entry
-        else:
-            rows, columns = options.console_size or (0, 0)
-            path = f"/shoal/exec/{id}/stream?h={rows}&w={columns}"
-            duplex = _Relayed(await self._daemon.stream_to_leader(path))
-        return await attach_stream(request, duplex, tty=options.tty)
+            return await attach_stream(request, entry, tty=options.tty)
+        rows, columns = options.console_size or (0, 0)
+        clusters = found.store.view().all(Cluster)
+        is_paced = not any(is_older(cluster.release, _PACED) for cluster in clusters)
+        path = f"/shoal/exec/{id}/stream?h={rows}&w={columns}&paced={int(is_paced)}"
+        stream = await self._daemon.stream_to_leader(path)
+        async with paced(stream) if is_paced else contextlib.nullcontext(stream) as stream:
+            return await attach_stream(request, _Relayed(stream), tty=options.tty)
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
         """Run the command, and connect its stdio to a WebSocket.
@@ -122,8 +129,10 @@ class ServiceExecRoutes:
             entry.resize(rows, columns)
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(entry.close)
-            stream = await rpc.accept_stream(request)
+            stream: Stream = await rpc.accept_stream(request)
             stack.push_async_callback(stream.close)
+            if params.number(request, "paced", 0):
+                stream = await stack.enter_async_context(paced(stream))
             try:
                 async with asyncio.TaskGroup() as group:
                     reader = group.create_task(_take_input(stream, entry), name="exec input")

@@ -1,0 +1,122 @@
+"""Implements `shoal stack run`, which runs a one-off command with the settings of a service."""
+
+import contextlib
+import json
+import os
+import shlex
+import shutil
+import sys
+from typing import Any
+
+import click
+
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, CliError
+from cli.daemon.terminal import follow_size, raw_terminal, relay_terminal
+from cli.flags import types
+from cli.output.command import pass_client
+
+_LOST = (
+    "the connection to the command is lost, for example because the cluster's leader has changed. "
+    "The command is stopped, and its result is not known"
+)
+
+
+@click.command("run", context_settings={"allow_interspersed_args": False})
+@click.option("-T", "--no-tty", is_flag=True, help="Give the command no terminal.")
+@click.option(
+    "-e",
+    "--env",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Set an environment variable; NAME alone takes its value from your shell.",
+)
+@click.option(
+    "-u",
+    "--user",
+    default="",
+    metavar="NAME|UID[:GROUP|GID]",
+    help="User that runs the command (default: that of the service).",
+)
+@click.option(
+    "-w",
+    "--workdir",
+    default="",
+    metavar="DIR",
+    help="Directory in which the command starts (default: that of the service).",
+)
+@click.option(
+    "--entrypoint", metavar="COMMAND", help="Replace the entrypoint ('': run without one)."
+)
+@click.argument("stack")
+@click.argument("service")
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@pass_client
+def run_in_stack(
+    client: Client,
+    no_tty: bool,
+    env: tuple[str, ...],
+    user: str,
+    workdir: str,
+    entrypoint: str | None,
+    stack: str,
+    service: str,
+    command: tuple[str, ...],
+) -> int:
+    """Run a one-off command in a new container of a service.
+
+    The container has the image, variables, secrets, configs, networks and volumes of SERVICE, but
+    gets no requests. It reads your standard input, and has a terminal if your input and output are
+    one. It is removed when the command ends, or when you are disconnected.
+
+    Exits with the exit code of the command.
+    """
+    tty = not no_tty and all(one is not None and one.isatty() for one in (sys.stdin, sys.stdout))
+    config: dict[str, Any] = {
+        "Service": service,
+        "Cmd": list(command),
+        "Entrypoint": _words(entrypoint),
+        "Env": types.environment(env, (), dict(os.environ)),
+        "User": user,
+        "WorkingDir": workdir,
+        "Tty": tty,
+    }
+    if tty:
+        size = shutil.get_terminal_size()
+        config["ConsoleSize"] = [size.lines, size.columns]
+    try:
+        id = client.post(f"/shoal/stacks/{stack}/run", config)["Id"]
+    except ApiError as error:
+        if error.status == 404 and "page not found" in str(error):
+            raise CliError("stack run needs release 0.4.0 of Shoal on all managers") from error
+        raise
+    end = _relay(client, id, tty=tty)
+    if end.get("Error"):
+        click.echo(f"Error: {end['Error']}", err=True)
+        return end.get("ExitCode") or 1
+    return int(end["ExitCode"])
+
+
+def _words(entrypoint: str | None) -> list[str]:
+    try:
+        return [] if entrypoint is None else shlex.split(entrypoint) or [""]
+    except ValueError as error:
+        raise click.BadParameter(f"{entrypoint!r}: {error}", param_hint="--entrypoint") from error
+
+
+def _relay(client: Client, id: str, *, tty: bool) -> dict[str, Any]:
+    """Connect the terminal to the command, and return how it has ended. Raises CliError."""
+    raw, started = client.hijack(f"/shoal/exec/{id}/start", {})
+    if tty:
+        follow_size(lambda height, width: _resize(client, id, height, width))
+    with contextlib.closing(raw), raw_terminal(tty):
+        try:
+            relay_terminal(raw, started, stdin=True, is_tty=False)
+        except CliError as last_frame:  # the stream that otherwise has an error of the daemon
+            return dict(json.loads(str(last_frame)))
+    raise CliError(_LOST)
+
+
+def _resize(client: Client, id: str, height: int, width: int) -> None:
+    with contextlib.suppress(CliError):  # the command may have ended
+        client.post(f"/shoal/exec/{id}/resize", h=height, w=width)

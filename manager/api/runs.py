@@ -1,0 +1,21 @@
+"""Stores runs: the jobs of `stack run`. The dispatcher removes them (`exec_runs.py`)."""
+
+from msgspec.structs import replace
+
+from common.model.extension_labels import RUN_OF
+from common.model.stack_run import RunConfig
+from manager.api import services, validate
+from manager.specs import pull_credentials, runs
+from manager.store.store import Tx
+
+
+def put_run(tx: Tx, id: str, stack: str, config: RunConfig) -> None:
+    """Store the job `id`. Raises NotFound, Invalid, NotSupported and Conflict.
+
+    The sender's rights are checked as for any other new service.
+    """
+    service = runs.service_of(tx, stack, config.service)
+    spec = runs.run_spec(tx, service, config, id)
+    validate.service(spec)  # before the label, which it refuses
+    spec = replace(spec, labels=spec.labels | {RUN_OF: service.spec.name})
+    services.put_new(tx, id, spec, tx.now, pull_credentials.found(service, spec.task_template))

@@ -1,0 +1,283 @@
+"""Creates the spec of a run: a job that runs one command with the settings of a service.
+
+Does no I/O. The job has no homes of its own. A constraint keeps it where the service's files are.
+"""
+
+import posixpath
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from common.errors import Conflict, NotSupported
+from common.model import extension_labels as labels
+from common.model import routes
+from common.model.mounts import Mount
+from common.model.node import Node
+from common.model.service import EndpointSpec, ReplicatedJob, Service, ServiceMode, ServiceSpec
+from common.model.stack_run import RunConfig
+from common.model.task import (
+    ContainerSpec,
+    HealthConfig,
+    LogDriver,
+    Placement,
+    ResourceRequirements,
+    Resources,
+    RestartPolicy,
+    Task,
+    TaskSpec,
+    TaskState,
+    TaskStatus,
+)
+from common.model.task_template import context, expand
+from common.model.volume import VolumeHome
+from common.releases import is_older
+from manager.specs import constraint, defaults, homes, local_volumes
+from manager.specs.lookup import not_found
+from manager.specs.node_release import check_managers, check_release
+from manager.specs.stacks import of_stack
+from manager.specs.task_dirty import constraints
+from manager.store.view import View
+
+RUNS = "0.4.0"  # first release whose managers remove runs, and whose nodes wait for their clients
+_NAME_MAX = 63
+# Other labels could give the job requests, schedules, backups or dependencies.
+_LABELS = (labels.STACK, labels.DEVICES, labels.PRIVILEGED, labels.API, labels.API_STACKS)
+# Programs of which two must not have the same files. Their locks often fail between containers.
+_SERVERS = {
+    "postgres", "postmaster", "pg_ctl", "mysqld", "mysqld_safe", "mariadbd", "mariadbd-safe",
+    "mongod", "redis-server", "valkey-server", "keydb-server", "etcd", "influxd", "cassandra",
+    "clickhouse-server", "elasticsearch", "opensearch", "rabbitmq-server",
+}  # fmt: skip
+
+
+def service_of(view: View, stack: str, name: str) -> Service:
+    """Return the service of `stack` with this short or full name. Raises NotFound."""
+    own = {service.spec.name.lower(): service for service in of_stack(view, stack, Service)}
+    for known in (f"{stack}_{name}".lower(), name.lower()):
+        if known in own:
+            return own[known]
+    raise not_found("service", f"{stack}_{name}", own)
+
+
+def run_spec(view: View, service: Service, config: RunConfig, id: str) -> ServiceSpec:
+    """Return the spec of the job `id`, still without the label shoal.run.of.
+
+    Raises Conflict if the command cannot run now, or could damage the service's files.
+    """
+    check_managers(view, RUNS, "one-off commands (stack run)")
+    task = service.spec.task_template
+    if task.container_spec is None:
+        raise NotSupported(f"service {service.spec.name} has no containers")
+    container, nodes = _container(task.container_spec, config), _nodes(view, service)
+    if local_volumes.has_local_data(task):
+        nodes = nodes[:1]
+        container = replace(container, mounts=_filled(service, nodes[0], id))
+    _check_not_twice(view, service, container, nodes)
+    placement = task.placement or Placement()
+    where = placement.constraints
+    if local_volumes.has_local_data(task) or any(map(_is_old, view.all(Node))):
+        where += (f"node.id in ({', '.join(node.id for node in nodes)})",)
+    suffix = f"-run-{id[:6]}"
+    return ServiceSpec(
+        name=service.spec.name[: _NAME_MAX - len(suffix)] + suffix,
+        labels=_labels(service.spec, container),
+        mode=ServiceMode(replicated_job=ReplicatedJob(max_concurrent=1, total_completions=1)),
+        endpoint_spec=EndpointSpec(mode="dnsrr"),
+        task_template=TaskSpec(
+            container_spec=container,
+            resources=_resources(task.resources),
+            restart_policy=RestartPolicy(condition="none"),
+            placement=replace(placement, constraints=where, max_replicas=0),
+            runtime=task.runtime,
+            networks=tuple(
+                replace(wish, aliases=())
+                for wish in task.networks
+                if wish.target != routes.NETWORK_ID
+            ),
+            # The output is for the client alone. It may be a dump of the whole database.
+            log_driver=LogDriver(name="none"),
+        ),
+    )
+
+
+def _container(own: ContainerSpec, config: RunConfig) -> ContainerSpec:
+    given = {line.partition("=")[0]: line.replace("{{", '{{"{{"}}') for line in config.env}
+    kept = (line for line in own.env if line.partition("=")[0] not in given)
+    return replace(
+        own,
+        command=config.entrypoint or own.command,
+        args=config.cmd or (() if config.entrypoint else own.args),  # as in Compose
+        env=(*kept, *given.values()),
+        user=config.user or own.user,
+        dir=config.working_dir or own.dir,
+        tty=config.tty,
+        open_stdin=True,
+        hostname="",  # with the host name db, `psql -h db` would connect to its own container
+        labels={name: value for name, value in own.labels.items() if name == labels.STACK},
+        healthcheck=HealthConfig(test=("NONE",)),
+    )
+
+
+def _labels(spec: ServiceSpec, container: ContainerSpec) -> dict[str, str]:
+    """Return the labels that give rights, and those that the templates of variables read."""
+    templates = " ".join(line for line in container.env if ".Service.Labels" in line)
+    return {
+        name: value
+        for name, value in spec.labels.items()
+        if name in _LABELS or (name in templates and not name.startswith(labels.PREFIX))
+    }
+
+
+def _resources(own: ResourceRequirements | None) -> ResourceRequirements | None:
+    """Return `own` without reserved CPUs and memory: a database's node seldom has them twice."""
+    if own is None or own.reservations is None:
+        return own
+    devices = own.reservations.generic_resources
+    return replace(own, reservations=Resources(generic_resources=devices))
+
+
+def _filled(service: Service, node: Node, id: str) -> tuple[Mount, ...]:
+    """Return the mounts with the sources that the service's first task would have on `node`."""
+    spec, slot = service.spec.task_template, local_volumes.slots_of(service)[0]
+    task = Task(
+        id=id,
+        name=f"{service.spec.name}.{slot or node.id}.{id}",
+        spec=spec,
+        service_id=service.id,
+        service_annotations=service.spec,
+        slot=slot,
+        node_id=node.id,
+        status=TaskStatus(state=TaskState.NEW),
+        desired_state=TaskState.RUNNING,
+    )
+    names = context(task, node.description)
+    mounts = (spec.container_spec or ContainerSpec()).mounts
+    return tuple(replace(mount, source=expand(mount.source, names)) for mount in mounts)
+
+
+def _nodes(view: View, service: Service) -> list[Node]:
+    """Return the nodes on which the command may run, the best first. Raises Conflict."""
+    spec, name = service.spec.task_template, service.spec.name
+    wanted = next(filter(None, _with_files(view, service)), None)
+    found = [node for id in wanted or () if (node := view.get(Node, id)) is not None]
+    found = found if wanted else view.find(Node)
+    ready = [node for node in found if not homes.obstacle(view, node.id, spec)]
+    if not ready:
+        reasons = (f"{homes.name_of(n)} {homes.obstacle(view, n.id, spec)}" for n in found[:3])
+        which = f"with the files of service {name}" if wanted else f"for service {name}"
+        why = "; ".join(reasons) or "it was removed from the cluster"
+        raise Conflict(f"no node {which} takes a task now: {why}")
+    if all(map(_is_old, ready)):
+        check_release(ready[0], RUNS)
+    return [node for node in ready if not _is_old(node)]
+
+
+def _is_old(node: Node) -> bool:
+    return is_older(node.description.engine.engine_version, RUNS)
+
+
+def _with_files(view: View, service: Service) -> Iterator[list[str]]:
+    """Yield lists of the ids of nodes that may have the service's files, the surest first.
+
+    Raises Conflict if a task of the service would have to wait for its files.
+    """
+    spec, slot = service.spec.task_template, local_volumes.slots_of(service)[0]
+    if not local_volumes.has_local_data(spec):
+        return
+    names = [one.name for one in local_volumes.volumes_of(service, slot) if one.is_plain]
+    moved = homes.moved_out_of_reach(view, service, slot, spec)
+    found = [moved] if moved else homes.locate_all(view, service, slot)
+    if reason := _waiting_reason(view, names, found, spec):
+        name = service.spec.name
+        raise Conflict(f"service {name} {reason}; see: shoal why {name}")
+    yield [location.node_id for location in found if location.node_id][:1]
+    # Other volumes and paths exist on each node on which a task has used them.
+    tasks = [t for t in view.find(Task, service_id=service.id) if homes.was_on_node(t)]
+    tasks.sort(key=lambda task: task.slot)
+    yield [task.node_id for task in tasks if task.desired_state.to_run]
+    holders = (node for name in names for node in homes.holders(view, name))
+    yield [node.id for node in holders if constraint.fits(constraints(spec), node)]
+    yield [task.node_id for task in reversed(tasks)]
+
+
+def _waiting_reason(
+    view: View, volumes: list[str], found: list[homes.Location], spec: TaskSpec
+) -> str:
+    for volume in volumes:
+        for other in view.find(Service, moved_volume=volume):
+            if other.volume_move is not None and other.volume_move.holds_tasks:
+                return other.volume_move.waiting_reason
+    for location in found:
+        # The service would take files that a run creates for old ones, and leave them behind.
+        is_given_up = location.copies or view.has(VolumeHome, volume=location.volume)
+        if not location.node_id and not location.doubt and is_given_up:
+            return f"has to start first, because its volume {location.volume} needs a new home"
+    return homes.waiting_reason(view, found, spec)
+
+
+def _check_not_twice(
+    view: View, service: Service, container: ContainerSpec, nodes: list[Node]
+) -> None:
+    """Raise Conflict if `container` would start a server on files that a server is using.
+
+    Managers do not know what a program does. So a server is the service's own command, or a known
+    database. Other commands, such as a client or a shell, may share the files.
+    """
+    written = _written(container)
+    is_database = _is_database(container)
+    if not written or not (is_database or _is_own_command(service, container)):
+        return
+    name, ids = service.spec.name, {node.id for node in nodes}
+    user = name if _keeps_running(service) else ""  # also between two crashes
+    for task in (task for id in ids for task in view.find(Task, node_id=id)):
+        other, of = task.spec.container_spec, task.service_annotations
+        if other is None or task.status.state.has_ended or user:
+            continue
+        if of.labels.get(labels.RUN_OF) == name:
+            is_rival = _is_database(other) or _is_own_command(service, other)
+        else:
+            is_rival = task.service_id == service.id or (
+                is_database and not set(written).isdisjoint(_written(other))
+            )
+        user = of.name if is_rival else ""
+    if user:
+        stop = f"; or stop the server first: shoal service scale {name}=0"
+        raise Conflict(
+            f"this would start the server of {name} a second time on {written[0]}, which can "
+            f"destroy its data. Give another command, such as a client; or run yours beside the "
+            f"server: shoal service exec -it {user} COMMAND"
+            + (stop if user == name and _can_scale(service) else "")
+        )
+
+
+def _written(container: ContainerSpec) -> list[str]:
+    """Return the volumes and paths of the node to which `container` can write, volumes first."""
+    mounts = sorted(container.mounts, key=lambda mount: mount.type == "bind")
+    return [mount.source for mount in mounts if mount.source and not mount.read_only]
+
+
+def _is_database(container: ContainerSpec) -> bool:
+    programs = (*container.command[:1], *container.args[:1])
+    return any(posixpath.basename(program) in _SERVERS for program in programs)
+
+
+def _is_own_command(service: Service, container: ContainerSpec) -> bool:
+    """Whether `container` runs the service's command, perhaps with more or other options."""
+    own, args = service.spec.task_template.container_spec or ContainerSpec(), container.args
+    if container.command != own.command:
+        return False
+    # The entrypoints of most images pass options on to their server.
+    is_default = not args or args[0].startswith("-")
+    return is_default or (bool(own.args) and args[: len(own.args)] == own.args)
+
+
+def _can_scale(service: Service) -> bool:
+    return service.spec.mode.name == "replicated"
+
+
+def _keeps_running(service: Service) -> bool:
+    """Whether the cluster starts a task of `service` whenever none runs."""
+    spec = service.spec
+    if spec.mode.is_job or defaults.restart_rules(spec.task_template).condition == "none":
+        return False
+    return not _can_scale(service) or defaults.replicas(spec) > 0

@@ -1,0 +1,41 @@
+"""A paced stream empties its connection while its reader pauses, and loses nothing at its end."""
+
+import asyncio
+
+import pytest
+
+from common.wire.message_stream import StreamClosed
+from common.wire.paced_stream import WINDOW, paced
+from tests.support.memory_stream import Wire
+
+
+async def test_a_sender_waits_for_a_slow_reader_and_all_arrives_after_the_end() -> None:
+    near, far = Wire().ends
+    messages, sent = [b"%d" % number for number in range(3 * WINDOW)], []
+
+    async def send() -> None:
+        async with paced(near) as stream:
+            for message in messages:
+                await stream.send(message)
+                sent.append(message)
+        await near.close()
+
+    async with asyncio.TaskGroup() as group, paced(far) as stream:
+        group.create_task(send())
+        received = []
+        for _ in messages:
+            await asyncio.sleep(60)
+            assert len(sent) == min(len(received) + WINDOW, len(messages))
+            received.append(await stream.receive())
+        assert received == messages
+        with pytest.raises(StreamClosed):
+            await stream.receive()
+
+
+async def test_a_waiting_sender_hears_of_the_end() -> None:
+    near, far = Wire().ends
+    async with paced(near) as stream:
+        for _ in range(WINDOW):
+            await stream.send(b"x")
+        ends = await asyncio.gather(stream.send(b"x"), far.close(), return_exceptions=True)
+        assert isinstance(ends[0], StreamClosed)

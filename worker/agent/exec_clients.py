@@ -1,0 +1,144 @@
+"""Connects the client of a run (`stack run`) to its container, before the container starts.
+
+So no output is lost. A run without a client never starts, not even after a reboot.
+"""
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from common.errors import Conflict, ShoalError, describe
+from common.model.container import ContainerCreate
+from common.model.extension_labels import RUN_OF
+from common.model.task import Task
+from common.protocol.exec import ExecRequest
+from worker.agent.exec_runner import NotStarted, Process
+from worker.engine.stdio import Attachment, NullStdio
+
+if TYPE_CHECKING:
+    from worker.engine.engine import Engine
+
+CLIENT_S = 60.0  # how long a task waits for its client, which may first have to log in by ssh
+_END_S = 30.0  # if a container runs for so long after the end of its output, its shim was lost
+_NOT_EXECUTABLE = (126, 127)
+_NO_CLIENT = "the client of `stack run` is not connected"
+
+
+class RunClients:
+    """The clients that wait for the start of their tasks. Other tasks pass through unchanged."""
+
+    def __init__(self, engine: "Engine") -> None:
+        self._engine = engine
+        self._waiting: dict[str, _Run] = {}  # by task id
+        self._arrived = asyncio.Event()
+
+    async def connect(self, request: ExecRequest) -> Process:
+        """Return the process of a task at once. Its output begins with the task's start."""
+        run = self._waiting[request.task_id] = _Run(self._engine, request, self._waiting)
+        self._arrived.set()
+        return run
+
+    async def wait(self, task: Task) -> None:
+        """Wait until the task has its client. Raises Conflict if none comes."""
+        try:
+            async with asyncio.timeout(CLIENT_S):
+                while _is_run(task) and task.id not in self._waiting:
+                    self._arrived.clear()
+                    await self._arrived.wait()
+        except TimeoutError:
+            raise Conflict(_NO_CLIENT) from None
+
+    def configured(self, task: Task, body: ContainerCreate) -> ContainerCreate:
+        """Return `body` with the size of the client's terminal, and an input that can end."""
+        if (run := self._waiting.get(task.id)) is None:
+            return body
+        host = replace(body.host_config, console_size=run.size or (0, 0))
+        return replace(body, stdin_once=True, host_config=host)
+
+    async def start(self, task: Task, container: str) -> None:
+        """Start the task's container. Raises the engine's errors, and Conflict without a client."""
+        if not _is_run(task):
+            await self._engine.start(container)
+        elif (run := self._waiting.pop(task.id, None)) is not None:
+            await run.start(container)
+        else:
+            raise Conflict(_NO_CLIENT)
+
+
+def _is_run(task: Task) -> bool:
+    return RUN_OF in task.service_annotations.labels
+
+
+class _Run:
+    """The main process of a container, as a `Process` (exec_runner.py)."""
+
+    def __init__(self, engine: "Engine", request: ExecRequest, waiting: dict[str, "_Run"]) -> None:
+        self.size = request.size
+        self._engine = engine
+        self._task_id = request.task_id
+        self._waiting = waiting
+        self._container = ""
+        self._stdio: Attachment | NullStdio = NullStdio(())
+        self._error = ""  # why the container has not started
+        self._is_closed = False
+        self._is_announced = False
+        self._starts = asyncio.Event()
+        self._started = asyncio.Event()  # also set if the start has failed
+
+    async def start(self, container: str) -> None:
+        self._container, self._error = container, "the container was not started"
+        self._starts.set()
+        try:
+            self._stdio = await self._engine.streams.attach(container, stdin=True)
+            if self._is_closed:
+                raise Conflict(_NO_CLIENT)
+            await self._engine.start(container)
+            self._error = ""
+        except (ShoalError, OSError) as error:
+            self._error = describe(error)
+            # Not Unavailable, after which the task would try again: the client has its answer.
+            raise Conflict(self._error) from error
+        finally:
+            self._started.set()
+            if self._error:
+                await self._stdio.close()
+
+    async def read(self) -> tuple[int, bytes] | None:
+        if not self._is_announced:
+            await self._starts.wait()
+            self._is_announced = True
+            return 1, b""
+        await self._started.wait()
+        return None if self._error else await self._stdio.read()
+
+    async def write(self, data: bytes) -> None:
+        await self._started.wait()
+        await self._stdio.write(data)
+
+    async def close_stdin(self) -> None:
+        await self._started.wait()
+        await self._stdio.close_stdin()
+
+    async def close(self) -> None:
+        self._is_closed = True
+        self._waiting.pop(self._task_id, None)
+        await self._stdio.close()
+
+    async def resize(self, rows: int, columns: int) -> None:
+        await self._started.wait()
+        with contextlib.suppress(ShoalError, OSError):  # the container has ended
+            await self._engine.streams.resize(self._container, rows, columns)
+
+    async def exit_code(self) -> int | None:
+        if self._error:
+            code = self._engine.find(self._container).exit_code
+            raise (
+                NotStarted(self._error, code) if code in _NOT_EXECUTABLE else Conflict(self._error)
+            )
+        try:
+            async with asyncio.timeout(_END_S):
+                return await self._engine.wait(self._container)
+        except TimeoutError:
+            raise Conflict("the node has lost the command's output, so it is stopped") from None
