@@ -1,11 +1,15 @@
 """Finds settings of a service that are allowed, but probably do not have the expected effect."""
 
+from msgspec.structs import replace
+
+from common.model import extension_labels
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
-from common.model.task import ResourceRequirements, Resources
+from common.model.task import ResourceRequirements, Resources, Task, TaskState
 from manager.scheduler.nodeset import is_ready
 from manager.specs import constraint, defaults, extensions, homes, local_volumes
-from manager.specs.task_dirty import constraints
+from manager.specs.local_volumes import Scope
+from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.view import View
 
 
@@ -14,7 +18,9 @@ def warnings(view: View, service: Service) -> list[str]:
     return [
         *_backup_warnings(view, service),
         *_order_warnings(view, service),
+        *_gap_warnings(view, service),
         *_volume_warnings(view, service),
+        *_split_warnings(view, service),
         *_spec_warnings(service.spec),
     ]
 
@@ -25,6 +31,7 @@ def _volume_warnings(view: View, service: Service) -> list[str]:
         f"update order start-first: during an update of {name}, the old and the new task both "
         f"write to volume {volume}; for a database, choose stop-first"
         for volume in local_volumes.shared_at_update(service)[:1]
+        if not _has_closed_gap(service)
     ]
     slot = local_volumes.slots_of(service)[0]
     for volume in local_volumes.with_homes(service, slot) if constraints(spec) else ():
@@ -39,6 +46,64 @@ def _volume_warnings(view: View, service: Service) -> list[str]:
                 f"exclude {homes.names_of(copies)}"
             )
     return found
+
+
+def _split_warnings(view: View, service: Service) -> list[str]:
+    """Warn if a volume of a stack is one directory with Compose, but here one on each node."""
+    spec, labels = service.spec, service.spec.labels
+    if extension_labels.STACK not in labels or extension_labels.VOLUMES in labels:
+        return []
+    at_home = local_volumes.with_homes(service, 1)
+    split = [
+        volume.name
+        for volume in local_volumes.volumes_of(service, 1)
+        if volume.is_plain and volume.scope is Scope.SERVICE and volume.name not in at_home
+    ]
+    wanted = constraints(spec.task_template)
+    if (
+        not split
+        or spec.mode.name != "replicated"
+        or sum(constraint.fits(wanted, node) for node in view.find(Node)) < 2
+    ):
+        return []
+    return [
+        f"replicas of {spec.name} on different nodes do not share the files of volume {split[0]}; "
+        "to keep them on one node, write shoal.volumes: home under deploy: labels: (or anywhere, "
+        "if each node may have its own files)"
+    ]
+
+
+def _gap_warnings(view: View, service: Service) -> list[str]:
+    """Warn if a volume keeps a stack from replacing the only task of a route without a gap."""
+    spec = service.spec
+    if (
+        not spec.labels.keys() >= {extension_labels.STACK, extension_labels.ROUTE}
+        or (spec.update_config is not None and spec.update_config.order)
+        or spec.mode.name != "replicated"
+        or defaults.replicas(spec) != 1
+        or all(mount.read_only for mount in local_volumes.volume_mounts(spec.task_template))
+        or not any(
+            task.status.state is task.desired_state is TaskState.RUNNING
+            and is_dirty(service, task, view.get(Node, task.node_id))
+            for task in view.find(Task, service_id=service.id)
+        )
+    ):
+        return []
+    return [
+        f"{spec.name} has a volume, so it stops before its new task starts, and its route loses "
+        "requests; if two tasks can share the files, write order: start-first under deploy: "
+        "update_config: (or stop-first, if they cannot)"
+    ]
+
+
+def _has_closed_gap(service: Service) -> bool:
+    """Whether the user has followed `_gap_warnings` before, and so knows of the shared files."""
+    before = service.previous_spec
+    return (
+        before is not None
+        and extension_labels.ROUTE in before.labels
+        and bool(local_volumes.shared_at_update(replace(service, spec=before)))
+    )
 
 
 def _spec_warnings(spec: ServiceSpec) -> list[str]:

@@ -1,0 +1,80 @@
+"""Tests the warnings about volumes with which a stack behaves unlike Compose on one machine."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from common.model import extension_labels
+from common.model.mounts import DriverConfig, Mount, VolumeOptions
+from common.model.service import Service, UpdateConfig
+from common.model.task import ContainerSpec, TaskState
+from manager.api.service_warnings import warnings
+from tests.support import build
+from tests.unit.manager.api.conftest import World
+
+STACK = {extension_labels.STACK: "shop"}
+ROUTED = STACK | {extension_labels.ROUTE: "shop.test:80"}
+MEDIA = Mount(type="volume", source="media", target="/media")
+ON_A_SERVER = VolumeOptions(driver_config=DriverConfig(options={"type": "nfs"}))
+
+
+def web(image: str = "web:1", mount: Mount = MEDIA, **settings: Any) -> Service:
+    made = build.service(**{"labels": STACK} | settings)
+    container = ContainerSpec(image=image, mounts=(mount,))
+    template = replace(made.spec.task_template, container_spec=container)
+    return replace(made, spec=replace(made.spec, task_template=template))
+
+
+async def said(world: World, service: Service, running: Service | None = None) -> str:
+    await world.put(build.node("n1", id="n1"), build.node("n2", id="n2"))
+    if running is not None:
+        await world.put(build.task(running, node="n1", state=TaskState.RUNNING, spec_version=None))
+    return "\n".join(warnings(world.store.view(), service))
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_split"),
+    [
+        ({}, True),
+        ({"mount": replace(MEDIA, read_only=True)}, True),  # it misses what another one writes
+        ({"replicas": 1}, False),
+        ({"global_": True}, False),
+        ({"labels": {}}, False),
+        ({"labels": STACK | {extension_labels.VOLUMES: "home"}}, False),
+        ({"labels": STACK | {extension_labels.VOLUMES: "anywhere"}}, False),
+        ({"constraints": ["node.id == n1"]}, False),
+        ({"mount": replace(MEDIA, source="media-{{.Task.Slot}}")}, False),
+        ({"mount": replace(MEDIA, volume_options=ON_A_SERVER)}, False),
+    ],
+)
+async def test_a_volume_that_replicas_split_over_nodes_is_named(
+    world: World, settings: dict[str, Any], is_split: bool
+) -> None:
+    text = await said(world, web(**{"replicas": 2} | settings))
+    assert ("volume media" in text and "shoal.volumes: home" in text) if is_split else not text
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_gap"),
+    [
+        ({}, True),
+        ({"image": "web:1"}, False),  # its task stays
+        ({"labels": STACK}, False),
+        ({"update": UpdateConfig(order="stop-first")}, False),
+        ({"mount": replace(MEDIA, read_only=True)}, False),
+        ({"replicas": 2}, False),
+    ],
+)
+async def test_the_gap_of_a_route_is_named_when_its_only_task_is_replaced(
+    world: World, settings: dict[str, Any], has_gap: bool
+) -> None:
+    new = web(**{"image": "web:2", "labels": ROUTED} | settings)
+    assert "order: start-first" not in await said(world, new)  # nothing runs yet
+    assert ("order: start-first" in await said(world, new, web(labels=ROUTED))) is has_gap
+
+
+async def test_who_follows_that_advice_is_warned_of_shared_files_only_once(world: World) -> None:
+    first = web(labels=ROUTED, update=UpdateConfig(order="start-first"))
+    assert "both write" in await said(world, replace(first, previous_spec=web(labels=ROUTED).spec))
+    assert not await said(world, replace(first, previous_spec=first.spec))
