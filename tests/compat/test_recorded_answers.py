@@ -7,9 +7,7 @@ import pytest
 
 from lab import images
 from lab.cluster import Cluster
-from lab.machine import Machine
 from tests.support.compare import KINDS, RECORDED
-from tests.support.compare.differences import differences
 from tests.support.docker_cli import newest
 
 pytestmark = pytest.mark.root
@@ -17,22 +15,23 @@ pytestmark = pytest.mark.root
 ENTRIES = [
     json.loads(line) | {"kind": kind}
     for kind in KINDS
+    if KINDS[kind].MACHINES == 1  # test_compose_projects.py has the others
     for line in (RECORDED / f"{kind}.jsonl").read_text().splitlines()
 ]
 
 
 @pytest.fixture(scope="module")
-def machine(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Machine:
+def alone(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Cluster:
     cluster.up(1)
     archive = images.busybox(tmp_path_factory.mktemp("images") / "box.tar", name="box:1")
     cluster.machines[0].api.load(archive)
-    return cluster.machines[0]
+    return cluster
 
 
 @pytest.mark.parametrize("entry", ENTRIES, ids=lambda entry: entry["name"])
-def test_a_user_sees_the_same_as_with_docker(machine: Machine, entry: dict[str, Any]) -> None:
+def test_a_user_sees_the_same_as_with_docker(alone: Cluster, entry: dict[str, Any]) -> None:
     kind, case = KINDS[entry["kind"]], entry["case"]
     if case["client"] == "docker":
         newest()
-    seen = kind.observe(case, machine, is_oracle=False)
-    assert differences(kind.text(case), entry["docker"], seen) == [], kind.text(case)
+    seen = kind.observe(case, alone, is_oracle=False)
+    assert kind.compare(case, entry["docker"], seen) == [], kind.text(case)

@@ -3,13 +3,14 @@
 from pathlib import Path
 from typing import Any
 
-from tests.support.compare import builds, command_lines, commands
+from tests.support.compare import builds, command_lines, commands, projects
 
 KINDS: dict[str, Any] = {
     "builds": builds,
     "run": commands.Kind(command_lines.run),
     "sequences": commands.Kind(command_lines.sequence),
     "services": commands.Kind(command_lines.service),
+    "projects": projects,
 }
 # KIND.jsonl has a case and Docker's answer on each line. `make test` needs no dockerd for these.
 RECORDED = Path(__file__).parents[2] / "data/compare"

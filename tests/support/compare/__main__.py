@@ -1,6 +1,7 @@
 """Gives generated cases to Docker Engine and to Shoal, and prints the differences: `make compare`.
 
-A kind of cases has the functions `generate`, `observe`, `smaller` and `text`.
+A kind of cases has the functions `generate`, `observe`, `compare`, `smaller` and `text`. Shoal gets
+as many machines as its `MACHINES` says, and Docker one.
 """
 
 import argparse
@@ -21,16 +22,14 @@ from typing import Any
 from bench.docker_swarm import DockerCluster
 from lab import images
 from lab.cluster import Cluster
-from lab.machine import Machine
 from lab.namespaces import LabError
 from tests.support.compare import KINDS, RECORDED
-from tests.support.compare.differences import differences
 
 
 class Pair:
-    """A machine with Docker and one with Shoal."""
+    """A lab with Docker and one with Shoal."""
 
-    def __init__(self, kind: Any, docker: Machine, shoal: Machine) -> None:
+    def __init__(self, kind: Any, docker: Cluster, shoal: Cluster) -> None:
         self._kind, self._docker, self._shoal = kind, docker, shoal
 
     def answer(self, case: dict[str, Any]) -> dict[str, Any]:
@@ -41,7 +40,7 @@ class Pair:
             with ThreadPoolExecutor(1) as thread:
                 answer = thread.submit(self.answer, case)
                 seen = self._kind.observe(case, self._shoal, is_oracle=False)
-            return differences(self._kind.text(case), answer.result(), seen)
+            return self._kind.compare(case, answer.result(), seen)
         except (LabError, subprocess.TimeoutExpired) as error:
             return [f"a daemon hangs or fails: {error}"]
 
@@ -56,12 +55,12 @@ class Pair:
         return case
 
 
-def _start(stack: contextlib.ExitStack, cluster: Cluster) -> Machine:
+def _start(stack: contextlib.ExitStack, cluster: Cluster, machines: int = 1) -> Cluster:
     stack.callback(cluster.down)
-    cluster.up(1)
+    cluster.up(machines)
     with tempfile.TemporaryDirectory() as directory:
-        cluster.machines[0].api.load(images.busybox(Path(directory, "box.tar"), name="box:1"))
-    return cluster.machines[0]
+        cluster.load(images.busybox(Path(directory, "box.tar"), name="box:1"))
+    return cluster
 
 
 def _say(*lines: str) -> None:
@@ -104,11 +103,15 @@ def main() -> int:
     count = given.count or (sys.maxsize - first if given.seed is None else 1)
     with contextlib.ExitStack() as stack, contextlib.suppress(KeyboardInterrupt):
         docker = _start(stack, DockerCluster(f"compare{os.getpid()}-d"))
-        version = docker.api.get("/version")["Version"]
+        version = docker.machines[0].api.get("/version")["Version"]
         if int(version.partition(".")[0]) < 28:
             sys.exit(f"dockerd is {version}: put one of release 28 or newer first on the PATH")
-        shoal = _start(stack, Cluster(f"compare{os.getpid()}-s"))
-        pairs = {name: Pair(KINDS[name], docker, shoal) for name in given.kind or KINDS}
+        kinds = {name: KINDS[name] for name in given.kind or KINDS}
+        shoal = {
+            size: _start(stack, Cluster(f"compare{os.getpid()}-s{size}"), size)
+            for size in {kind.MACHINES for kind in kinds.values()}
+        }
+        pairs = {name: Pair(kind, docker, shoal[kind.MACHINES]) for name, kind in kinds.items()}
         if given.record:
             for name, pair in pairs.items():
                 _record(pair, RECORDED / f"{name}.jsonl")

@@ -14,12 +14,15 @@ from click.testing import CliRunner
 
 from cli.commands.build import build as shoal_build
 from cli.daemon.client import Client
+from lab.cluster import Cluster
 from lab.machine import Machine
+from tests.support.compare.differences import differences
 from tests.support.compare.dockerfiles import ARCHIVES, CONTEXT, generate
 from tests.support.docker_cli import NEWEST, Docker
 
-__all__ = ["generate", "observe", "smaller", "text"]
+__all__ = ["MACHINES", "compare", "generate", "observe", "smaller", "text"]
 
+MACHINES = 1
 # What the engine adds to a container, and the base image's programs, which differ between machines.
 _NOT_BUILT = (
     ".dockerenv", "dev", "proc", "sys", "etc/hosts", "etc/hostname", "etc/resolv.conf", "etc/mtab",
@@ -38,9 +41,13 @@ def smaller(case: dict[str, Any]) -> Iterator[dict[str, Any]]:
             yield case | {part: case[part][:at] + case[part][at + 1 :]}
 
 
-def observe(case: dict[str, Any], machine: Machine, *, is_oracle: bool) -> dict[str, Any]:
+def compare(case: dict[str, Any], docker: dict[str, Any], shoal: dict[str, Any]) -> list[str]:
+    return differences(text(case), docker, shoal)
+
+
+def observe(case: dict[str, Any], cluster: Cluster, *, is_oracle: bool) -> dict[str, Any]:
     """Build the case. The oracle uses no cache, so a stale result of Shoal's is a difference."""
-    seen, files = {}, dict(CONTEXT)
+    machine, seen, files = cluster.machines[0], {}, dict(CONTEXT)
     with tempfile.TemporaryDirectory() as home:
         context, dockerfile = Path(home, "context"), Path(home, "Dockerfile")
         dockerfile.write_text("\n".join(case["lines"]) + "\n")

@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from lab.api import ApiError, wait_until
+from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.support.compare import objects
+from tests.support.compare.differences import differences
 from tests.support.docker_cli import NEWEST, Docker
 
 # Prints lines of NAME: VALUE. Lines with the same name are compared as a sorted list.
@@ -56,6 +58,8 @@ _PRINTS = re.compile(r"run (?!-d)|exec|logs|port|diff|ps|images|volume ls|wait")
 class Kind:
     """A kind of cases that consist of command lines."""
 
+    MACHINES = 1
+
     def __init__(self, generate: Callable[[int], dict[str, Any]]) -> None:
         self.generate = generate
 
@@ -73,8 +77,14 @@ class Kind:
                 less = line[: flag.start()] + line[flag.end() :]
                 yield case | {"lines": [*lines[:at], less, *lines[at + 1 :]]}
 
-    def observe(self, case: dict[str, Any], machine: Machine, *, is_oracle: bool) -> dict[str, Any]:
+    def compare(
+        self, case: dict[str, Any], docker: dict[str, Any], shoal: dict[str, Any]
+    ) -> list[str]:
+        return differences(self.text(case), docker, shoal)
+
+    def observe(self, case: dict[str, Any], cluster: Cluster, *, is_oracle: bool) -> dict[str, Any]:
         """Return for each line its error or output, and what it changed."""
+        machine = cluster.machines[0]
         own = case["client"] == "shoal" and not is_oracle
         host, seen = machine.directory / "host", {}
         _clear(machine, host)
