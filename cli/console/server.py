@@ -22,7 +22,7 @@ import aiohttp
 from aiohttp import web
 
 from cli.console.channels import Channels, message_of
-from cli.console.stack_files import deploy
+from cli.console.stack_files import deploy, plan
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
@@ -136,7 +136,11 @@ class ConsoleServer:
     async def _stack(self, request: web.Request) -> web.StreamResponse:
         body = await request.json()
         name, source = request.match_info["name"], str(body.get("source", ""))
-        done = await deploy(self._client, name, source, dry_run=bool(body.get("dryRun")))
+        if body.get("dryRun"):
+            done = await plan(self._client, name, source)
+        else:
+            message = str(body.get("message", ""))
+            done = await deploy(self._client, name, source, message, body.get("after"))
         return web.json_response(done, headers=_HEADERS)
 
     async def _static(self, request: web.Request) -> web.StreamResponse:

@@ -2,8 +2,9 @@
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
+from secrets import token_hex
 from typing import Any
 from urllib.parse import quote
 
@@ -19,29 +20,72 @@ from common.model.extension_labels import SOURCES, STACK
 _NAME = "compose.yaml"
 
 
-async def deploy(client: Client, name: str, source: str, *, dry_run: bool) -> dict[str, Any]:
-    """Deploy the compose file `source` as the stack `name`, or only plan the deployment.
+async def plan(client: Client, name: str, source: str) -> dict[str, Any]:
+    """Return what `deploy` would change, with notes about the file. Raises CliError.
 
-    Returns the daemon's answer, with notes about the file. Raises CliError.
+    `After` in the answer is the number of the stack's last deployment, or None if the cluster
+    stores no deployments yet.
     """
-    return await asyncio.to_thread(_deploy, client, name, source, dry_run)
+
+    def work() -> dict[str, Any]:
+        after = _last_number(client, name)
+        return _send(client, name, source, "", after, dryRun=True) | {"After": after}
+
+    return await _in_thread(work)
 
 
-def _deploy(client: Client, name: str, source: str, dry_run: bool) -> dict[str, Any]:
-    path, query = f"/shoal/stacks/{quote(name, safe='')}", {"dryRun": True} if dry_run else {}
+async def deploy(
+    client: Client, name: str, source: str, message: str, after: int | None
+) -> dict[str, Any]:
+    """Deploy the compose file `source` as the stack `name`.
+
+    `after` is from the plan that the user has seen: the daemon refuses the deployment if another
+    one was made since. Returns the daemon's answer, with notes about the file. Raises CliError.
+    """
+    return await _in_thread(lambda: _send(client, name, source, message, after))
+
+
+async def _in_thread(work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     try:
-        spec, notes = spec_of(name, source, *_deployed(client, path, name))
-        built = [each for each in spec["Services"] if _image(each) == unbuilt(each["Name"])]
-        pulled = [each for each in spec["Services"] if each not in built]
-        pin_all(client, pulled, name, "always", notes.append)
-        for each in built:
-            keep_image(each, client.get(f"/services/{each['Name']}")["Spec"])
-        answer: dict[str, Any] = client.post(path, spec, **query)
+        return await asyncio.to_thread(work)
     except (OSError, HttpError) as error:
         raise CliError(
             "the connection to the daemon ended before its answer was complete; before you repeat "
             "this, see whether the stack has changed"
         ) from error
+
+
+def _path(name: str) -> str:
+    return f"/shoal/stacks/{quote(name, safe='')}"
+
+
+def _last_number(client: Client, name: str) -> int | None:
+    try:
+        history = client.get(f"{_path(name)}/deployments")
+    except ApiError as error:
+        if error.status != 404:  # releases before 0.4.0 do not know the route
+            raise
+        return None
+    if not history.get("Enabled"):
+        return None
+    return max((int(each["Number"]) for each in history.get("Deployments") or ()), default=0)
+
+
+def _send(
+    client: Client, name: str, source: str, message: str, after: int | None, **query: Any
+) -> dict[str, Any]:
+    path = _path(name)
+    spec, notes = spec_of(name, source, *_deployed(client, path, name))
+    built = [each for each in spec["Services"] if _image(each) == unbuilt(each["Name"])]
+    pulled = [each for each in spec["Services"] if each not in built]
+    pin_all(client, pulled, name, "always", notes.append)
+    for each in built:
+        keep_image(each, client.get(f"/services/{each['Name']}")["Spec"])
+    if after is None:
+        answer: dict[str, Any] = client.post(path, spec, **query)
+    else:
+        body = {"Stack": spec, "Message": message, "After": after, "Prune": True}
+        answer = client.post(f"{path}/deployments", body | {"RequestID": token_hex(16)}, **query)
     return answer | {"Notes": [*notes, *(answer.get("Warnings") or ())]}
 
 

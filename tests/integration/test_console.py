@@ -43,6 +43,21 @@ services:
 volumes: {{data: {{}}}}
 secrets: {{password: {{file: ./password.txt}}}}
 """
+SITE = """
+services:
+  migrate:
+    image: localhost:5999/web:{version}
+    command: [sh, -c, "{migration}"]
+    healthcheck: {{disable: true}}
+    deploy: {{placement: {{constraints: [node.role == manager]}}}}
+  web:
+    image: localhost:5999/web:{version}
+    depends_on: {{migrate: {{condition: service_completed_successfully}}}}
+    ports: [{{target: 80, published: 8099, host_ip: 127.0.0.1, mode: host}}]
+    deploy:
+      labels: {{shoal.route: "site.test:80"}}
+      placement: {{constraints: [node.role == manager]}}
+"""
 
 
 def service(name, role="manager", **more):
@@ -136,6 +151,11 @@ def go(page, place):
     page.goto(f"{page.url.partition('#')[0]}#/{place}")
 
 
+def update(machine, spec):
+    path = f"/services/{spec['Name']}"
+    machine.api.post(f"{path}/update", spec, version=machine.api.get(path)["Version"]["Index"])
+
+
 def fact(page, name):
     """Return the value beside `name` in a list of facts."""
     return page.locator(f"dt:text-is('{name}') + dd")
@@ -209,8 +229,7 @@ def test_a_paused_update_shows_what_changed_and_rolls_back_by_a_button(page, mac
         "Command": ["/\u202eno\x1b[31mne"],
     }
     spec["TaskTemplate"]["ContainerSpec"] = changed
-    version = machine.api.get("/services/api")["Version"]["Index"]
-    machine.api.post("/services/api/update", spec, version=version)
+    update(machine, spec)
     page.get_by_role("link", name="Revisions").click()
     expect(fact(page, "Container Env").locator("del, ins")).to_have_text(["MODE=old", "MODE=new"])
     page.get_by_role("link", name="Tasks").click()
@@ -221,6 +240,91 @@ def test_a_paused_update_shows_what_changed_and_rolls_back_by_a_button(page, mac
     expect(fact(dialog, "Container Image").locator("ins")).to_have_text(f"{IMAGE}:1")
     dialog.get_by_role("button", name="Roll back").click()
     expect(page.locator(".summary")).to_contain_text(f"{IMAGE}:1")
+
+
+def test_the_rollback_of_a_service_does_what_its_dialog_shows(page, machine):
+    """An update that changes nothing, such as a repeated CI job, overwrites `PreviousSpec`."""
+    spec = service("again", Env=["V=1"]) | {"Mode": {"Replicated": {"Replicas": 0}}}
+    machine.api.post("/services/create", spec)
+    spec["TaskTemplate"]["ContainerSpec"]["Env"] = ["V=2"]
+    for _ in range(2):
+        wait_until(
+            lambda: (
+                "UpdateStatus" not in (found := machine.api.get("/services/again"))
+                or found["UpdateStatus"]["State"] == "completed"
+            ),
+            "the update ends",
+            30,
+        )
+        update(machine, spec)
+    found = machine.api.get("/services/again")
+    assert found["PreviousSpec"] == found["Spec"]
+    go(page, "services/again/spec")
+    page.get_by_role("button", name="Roll back").click()
+    dialog = page.get_by_role("dialog")
+    expect(fact(dialog, "Container Env").locator("del, ins")).to_have_text(["V=2", "V=1"])
+    dialog.get_by_role("button", name="Roll back").click()
+    expect(fact(page, "Env")).to_have_text("V=1")
+
+
+def test_a_scheduled_job_shows_its_next_run_and_is_green_after_run_now(page, machine):
+    spec = service("nightly", Command=["true"], Healthcheck={"Test": ["NONE"]})
+    spec |= {"Mode": {"ReplicatedJob": {}}, "Labels": {"shoal.schedule": "0 3 29 2 *"}}
+    machine.api.post("/services/create", spec)
+    go(page, "services/nightly")
+    expect(page.locator("h1 .state.over")).to_have_text("not run yet")
+    expect(page.locator(".summary")).to_contain_text(re.compile(r"0 3 29 2 \*.*next run in \d"))
+    page.get_by_role("button", name="Run now").click()
+    page.get_by_role("dialog").get_by_role("button", name="Run").click()
+    expect(page.locator("h1 .state.good")).to_have_text("1/1 complete")
+
+
+def test_a_stack_shows_its_deployments_and_goes_back_after_a_failed_one(page, machine, tmp_path):
+    def deploy(version, migration, message):
+        (tmp_path / "compose.yaml").write_text(SITE.format(version=version, migration=migration))
+        words = ["stack", "deploy", "-d", "--resolve-image=never", "-m", message, "site"]
+        command = [sys.executable, "-m", "cli.main", "-H", machine.host, *words]
+        subprocess.run(command, check=True, cwd=tmp_path)
+
+    deploy(1, "true", "first")
+    go(page, "stacks/site")
+    entries = page.locator(".deployment")
+    newest = entries.first
+    expect(newest.locator("summary")).to_contain_text(re.compile("1succeededfirstby root"))
+    expect(page.get_by_role("link", name="site.test")).to_have_attribute("href", "http://site.test")
+    expect(page.get_by_role("row", name="site_web")).to_contain_text("127.0.0.1:8099:80/tcp")
+    expect(page.get_by_role("button", name="Roll back")).to_be_disabled()
+
+    deploy(2, "echo no such table; until test -e /tmp/end; do sleep 0.1; done; exit 3", HOSTILE)
+    expect(newest.locator("summary")).to_contain_text(f"2running{HOSTILE}")
+    expect(newest.locator(".progress li", has_text="site_web").last).to_contain_text("waiting")
+    expect(page.locator("h1 .state.between")).to_have_text("updating")
+    expect(page.get_by_role("row", name="site_migrate")).to_contain_text("1 running")
+    [task] = machine.api.get("/containers/json", filters='{"name": ["site_migrate"]}')
+    end = [sys.executable, "-m", "cli.main", "-H", machine.host, "exec", "-d", task["Id"]]
+    subprocess.run([*end, "touch", "/tmp/end"], check=True)
+    expect(newest.locator(".error-text")).to_contain_text("site_migrate")
+    expect(page.locator("h1 .state.bad")).to_contain_text("deployment failed")
+    newest.get_by_role("link", name="Log of the failed task").click()
+    expect(page.locator(".line")).to_contain_text("no such table")
+
+    go(page, "problems")
+    card = page.locator(".problem", has=page.get_by_role("link", name="site", exact=True))
+    expect(card.locator("h2 a")).to_have_attribute("href", "#/stacks/site")
+    card.get_by_role("button", name="Roll back stack site").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text(re.compile("to deployment 1.*Data does not go back"))
+    expect(dialog).to_contain_text("update service site_migrate")
+    dialog.get_by_role("button", name="Roll back", exact=True).click()
+    expect(card).to_have_count(0)
+    go(page, "stacks/site")
+    expect(newest.locator("summary")).to_contain_text("3succeededRollback to 1")
+    expect(page.get_by_role("row", name="site_migrate").locator(".state.good")).to_be_visible()
+    expect(page.get_by_label("Compose file")).to_contain_text(f"{IMAGE}:1")
+
+    spec = machine.api.get("/services/site_web")["Spec"]
+    update(machine, spec | {"Mode": {"Replicated": {"Replicas": 0}}})
+    expect(page.locator(".by-hand")).to_contain_text(re.compile("since deployment 3.*site_web"))
 
 
 def test_a_stack_with_a_secret_from_a_file_can_be_changed(page, machine):
@@ -236,7 +340,7 @@ def test_a_stack_with_a_secret_from_a_file_can_be_changed(page, machine):
     )
     page.get_by_role("button", name="Show the plan").click()
     page.get_by_role("button", name="Deploy").click()
-    expect(page.get_by_role("status")).to_contain_text("Deployed")
+    expect(page.get_by_role("status")).to_contain_text("Deployment 2 succeeded")
     assert machine.api.get("/configs/shop_new")
     assert machine.api.get("/secrets/shop_password") == secret
 
@@ -288,7 +392,7 @@ def test_a_compose_file_can_be_deployed_as_a_stack(page):
     page.get_by_role("button", name="Show the plan").click()
     expect(page.locator(".outcome")).to_contain_text("create service blog_db", timeout=WAIT_MS)
     page.get_by_role("button", name="Deploy").click()
-    expect(page.get_by_role("link", name="blog_db")).to_be_visible(timeout=WAIT_MS)
+    expect(page.get_by_role("row", name="blog_db")).to_be_visible(timeout=WAIT_MS)
 
 
 def test_ctrl_k_finds_and_opens_a_service(page):
@@ -333,7 +437,8 @@ def test_a_standalone_container_shows_its_log_and_can_be_stopped_and_removed(pag
     press("Stop")
     expect(row).to_contain_text("exited (137)")
     press("Remove")
-    expect(page.get_by_text("There are none.")).to_be_visible()
+    expect(page.get_by_text("There are no standalone containers.")).to_be_visible()
+    expect(page.get_by_role("main")).to_contain_text(re.compile(r"m1 also runs \d+ tasks"))
 
 
 def test_the_join_command_is_that_of_the_command_line(page, machine):
@@ -365,7 +470,8 @@ def test_a_network_can_be_created_after_a_mistake(page, machine):
 
 @pytest.mark.parametrize("view", ["", "services", "services/web", "stacks", "nodes", "nodes/m1",
                                   "logs", "timeline", "files", "resources", "problems", "volumes",
-                                  "services/web/spec", "containers", "routes"])  # fmt: skip
+                                  "services/web/spec", "containers", "routes",
+                                  "stacks/site"])  # fmt: skip
 def test_every_view_fits_a_phone(page, view):
     page.set_viewport_size({"width": 390, "height": 800})
     go(page, view)

@@ -49,7 +49,7 @@ PLACES = {
     "services/shop_web/spec": "shop_default",
     "services/shop_web/revisions": "Revision 1",
     "stacks": "healthy",
-    "stacks/shop": "open for business",
+    "stacks/shop": re.compile("succeeded.*open for business", re.S),
     "stack-logs/shop": "open for business",
     "routes": "There are none",
     "nodes": "Only tasks of stack",
@@ -230,7 +230,7 @@ def test_deploy_gets_the_buttons_for_its_own_objects(ci):
     assert offers(ci) == {
         **{place: ["Logs", "Shell", *changes] for place in PLACES if "services/" in place},
         "stacks": ["New stack"],
-        "stacks/shop": ["Logs", "Remove", "Show the plan", "Deploy"],
+        "stacks/shop": ["Logs", "Roll back", "Remove", "Show the plan", "Deploy"],
         "audit": ["Refresh"],
         "files": ["New version", "Remove"],  # not for the lent ones
         "resources": ["Look for newer images"],
@@ -251,7 +251,7 @@ def test_deploy_creates_its_other_stack_and_a_new_version_of_a_config(ci):
     ci.get_by_label("Compose file").fill(f"services: {{db: {{image: '{IMAGE}'}}}}")
     ci.get_by_role("button", name="Show the plan").click()
     ci.get_by_role("button", name="Deploy").click()
-    expect(ci.get_by_role("link", name="blog_db")).to_be_visible()
+    expect(ci.get_by_role("row", name="blog_db")).to_be_visible()
     go(ci, "files")
     ci.get_by_text("shop_site").click()
     ci.get_by_role("button", name="New version").click()

@@ -62,6 +62,14 @@ export const post = async <T>(path: string, body?: unknown, query?: Query): Prom
 export const remove = async <T>(path: string, query?: Query): Promise<T> =>
   json<T>(await request("DELETE", `/api${url(path, query)}`));
 
+interface StackFile {
+  source: string;
+  dryRun?: boolean;
+  message?: string;
+  /** `After` of the plan. The daemon refuses the deployment if there is a later one. */
+  after?: number | null | undefined;
+}
+
 /** Deploy a compose file, or plan it with `dryRun`. The server of the console reads it like `shoal stack`. */
-export const deployStack = async <T>(name: string, source: string, dryRun: boolean): Promise<T> =>
-  json<T>(await request("POST", `/stack/${encodeURIComponent(name)}`, { source, dryRun }));
+export const deployStack = async <T>(name: string, file: StackFile): Promise<T> =>
+  json<T>(await request("POST", `/stack/${encodeURIComponent(name)}`, file));

@@ -57,7 +57,7 @@ export interface NodeRow {
 
 export interface Problem {
   Severity: "error" | "warning";
-  Kind: "cluster" | "node" | "service";
+  Kind: "cluster" | "node" | "service" | "stack";
   ID: string;
   Name: string;
   Text: string;
@@ -96,6 +96,13 @@ export interface UsageSeries {
   MemoryBytes: (number | null)[];
 }
 
+export interface Port {
+  PublishedPort?: number;
+  TargetPort: number;
+  Protocol: string;
+  HostIp?: string;
+}
+
 export interface Task {
   ID: string;
   ServiceID: string;
@@ -110,7 +117,7 @@ export interface Task {
     Message?: string;
     Err?: string;
     ContainerStatus?: { ExitCode?: number; ContainerID?: string };
-    PortStatus?: { Ports?: { PublishedPort: number; TargetPort: number; Protocol: string }[] };
+    PortStatus?: { Ports?: Port[] };
   };
   Spec: TaskSpec;
   NetworksAttachments?: { Network: { Spec?: { Name: string } }; Addresses: string[] }[];
@@ -142,7 +149,7 @@ export interface Health {
 export interface ServiceSpec {
   Name: string;
   Labels?: Record<string, string>;
-  Mode: { Replicated?: { Replicas?: number }; Global?: object };
+  Mode: { Replicated?: { Replicas?: number }; Global?: object; ReplicatedJob?: { TotalCompletions?: number } };
   TaskTemplate: TaskSpec;
 }
 
@@ -154,6 +161,12 @@ export interface Service {
   Spec: ServiceSpec;
   PreviousSpec?: ServiceSpec;
   UpdateStatus?: { State: string; Message?: string; StartedAt?: string; CompletedAt?: string };
+  Endpoint?: { Ports?: Port[] };
+  JobStatus?: { LastExecution?: string; NextExecution?: string; SkippedAt?: string };
+  /** The rollback of its stack gave the job this spec, without running it. */
+  RunSkipped?: boolean;
+  /** Only in lists that were asked for it. */
+  ServiceStatus?: { RunningTasks: number; DesiredTasks: number; CompletedTasks?: number };
 }
 
 export interface Revision {
@@ -162,7 +175,7 @@ export interface Revision {
   Cause: string;
   /** The client that made it. Empty or missing: the cluster itself, or before release 0.3.0. */
   By?: string;
-  Spec: unknown;
+  Spec: ServiceSpec;
 }
 
 /** The tasks that a change would create, replace, move or stop. */
@@ -203,6 +216,42 @@ export interface StackPart {
   Changed?: string[];
 }
 
+/** How far a deployment is with one service. */
+export interface DeploymentStep {
+  Name: string;
+  Status?: string;
+  IsReady?: boolean;
+  /** It has not got its new spec, because it waits for other services. */
+  IsHeld?: boolean;
+}
+
+export interface Deployment {
+  Number: number;
+  CreatedAt: string;
+  FinishedAt?: string | null;
+  By?: string;
+  Message?: string;
+  State: "running" | "succeeded" | "failed" | "overtaken";
+  Error?: string;
+  /** The id of the task that made it fail. */
+  FailedTask?: string;
+  RollbackTo?: number;
+  RolledBackBy?: number;
+  Parts?: StackPart[];
+  Services?: DeploymentStep[];
+}
+
+export interface History {
+  /** Newest first. */
+  Deployments: Deployment[];
+  /** What was changed by hand since the last deployment. */
+  Changes: StackPart[];
+  /** The deployment that a plain rollback goes to; 0: none. */
+  RollbackTo: number;
+  /** False until all managers have release 0.4.0. */
+  Enabled: boolean;
+}
+
 /** A secret or config, without its content. */
 export interface StoredFile {
   ID: string;
@@ -233,7 +282,7 @@ export interface ContainerSummary {
   State: string;
   Status: string;
   Labels: Record<string, string> | null;
-  Ports: { PrivatePort: number; PublicPort?: number; Type: string }[] | null;
+  Ports: { IP?: string; PrivatePort: number; PublicPort?: number; Type: string }[] | null;
 }
 
 export interface ImageSummary {

@@ -18,10 +18,22 @@ export function Ago({ at }: { at: string | undefined }): JSX.Element | null {
   );
 }
 
-const GOOD = new Set(["running", "ready", "active", "completed", "complete", "healthy"]);
+/** Shows a time that may be in the future. */
+export function When({ at }: { at: string | null | undefined }): JSX.Element {
+  useTicks(REDRAW_MS);
+  if (!at) return <>–</>;
+  const seconds = (Date.parse(at) - Date.now()) / 1000;
+  return (
+    <time dateTime={at} title={new Date(at).toLocaleString()}>
+      {seconds > 0 ? `in ${span(seconds)}` : `${span(-seconds)} ago`}
+    </time>
+  );
+}
+
+const GOOD = new Set(["succeeded", "running", "ready", "active", "completed", "complete", "healthy"]);
 const BAD = new Set(["failed", "rejected", "down", "paused", "rollback_paused", "unhealthy", "error", "lost"]);
 
-const OVER = new Set(["shutdown", "remove", "orphaned"]);
+const OVER = new Set(["shutdown", "remove", "orphaned", "overtaken"]);
 
 /** Return the class for a state: green: good, red: bad, yellow: in between, grey: ended. */
 export function colourOf(state: string): string {
@@ -31,16 +43,6 @@ export function colourOf(state: string): string {
 
 export function State({ name, children }: { name: string; children?: ComponentChildren }): JSX.Element {
   return <span class={`state ${colourOf(name)}`}>{children ?? name.replaceAll("_", " ")}</span>;
-}
-
-/** Shows the number of running tasks, and how many there should be. */
-export function Replicas({ running, wanted }: { running: number; wanted: number }): JSX.Element {
-  const name = running >= wanted ? "running" : running === 0 ? "failed" : "starting";
-  return (
-    <State name={name}>
-      {running}/{wanted}
-    </State>
-  );
 }
 
 export function Empty({ children }: { children: ComponentChildren }): JSX.Element {

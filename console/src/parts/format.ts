@@ -1,6 +1,6 @@
 // Formats values for people.
 
-import type { NodeVolume, Task } from "../daemon/types";
+import type { NodeVolume, Port, Task } from "../daemon/types";
 
 const SPANS: [limit: number, size: number, unit: string][] = [
   [60, 1, "s"],
@@ -52,6 +52,15 @@ export const counted = (count: number, noun: string): string =>
 /** Return an image's name without registry defaults and digest. */
 export const shortImage = (image: string): string =>
   image.replace(/@sha256:.*/, "").replace(/^docker\.io\/(library\/)?/, "");
+
+/** Return an image's name with the start of its digest, which tells two versions of one tag apart. */
+export const exactImage = (image: string): string => shortImage(image.replace(/@sha256:(.{12}).*/, "@$1"));
+
+/** Return a port as `--publish` takes it. Without an address, it is open at all of them. */
+export function portText({ HostIp: address = "", PublishedPort: outer = 0, TargetPort: inner, Protocol: protocol }: Port): string {
+  const at = ["", "0.0.0.0", "::"].includes(address) ? "" : address.includes(":") ? `[${address}]:` : `${address}:`;
+  return `${at}${outer}:${inner}/${protocol}`;
+}
 
 export const sizeOf = (volume: NodeVolume): string => (volume.Size < 0 ? "size unknown" : bytes(volume.Size));
 

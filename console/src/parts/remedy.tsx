@@ -8,6 +8,7 @@ import { useRights } from "../rights";
 import { NodeChange, type NodeAction } from "./node_change";
 import { plain } from "./plain_text";
 import { ServiceChange } from "./service_change";
+import { StackRollback } from "./stack_rollback";
 
 // A command follows a colon, a semicolon or a bracket, and ends where the sentence goes on.
 const COMMAND = /(?<=^|[:;] |\(|\n *)((?:shoal|systemctl|journalctl|docker) .*?)(?=[;)\n]|[,.]\s|\.?$)/;
@@ -30,6 +31,12 @@ function actionsOf(command: string, { services, nodes }: Cluster): Action[] {
   if (service) {
     const dialog: Action["dialog"] = (onClose) => <ServiceChange id={service.ID} kind="rollback" onClose={onClose} />;
     return [{ title: `Roll back ${service.Name}`, role: "deploy", dialog }];
+  }
+  // Only the bare command: with a flag such as --to, it means another rollback than the dialog's.
+  const stack = /^shoal stack rollback (\S+)$/.exec(command)?.[1];
+  if (stack !== undefined && [...services.values()].some((row) => row.Stack === stack)) {
+    const dialog: Action["dialog"] = (onClose) => <StackRollback stack={stack} onClose={onClose} />;
+    return [{ title: `Roll back stack ${stack}`, role: "deploy", dialog }];
   }
   const [, verb = "", name] = NODE_COMMAND.exec(command) ?? [];
   // Host names need not be unique, and a button must not guess.

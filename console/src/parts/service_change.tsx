@@ -3,15 +3,16 @@
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { get, post, remove } from "../daemon/api";
-import type { Plan, Service, ServiceSpec } from "../daemon/types";
+import type { Plan, Revision, Service, ServiceSpec } from "../daemon/types";
 import { goTo } from "../route";
 import { ErrorText } from "./basics";
 import { ChangeDialog, Dialog, ValueDialog } from "./change";
 import { shortImage } from "./format";
 import { messageOf, useLoaded } from "./load";
+import { rollbackTarget } from "./rollback_target";
 import { Differences } from "./spec";
 
-export type ServiceAction = "scale" | "image" | "restart" | "rollback" | "remove";
+export type ServiceAction = "scale" | "image" | "restart" | "run" | "rollback" | "remove";
 
 /** Return `spec` with another image, or so that all tasks are restarted. */
 function withTasks(spec: ServiceSpec, change: { image?: string; restart?: boolean }): ServiceSpec {
@@ -42,15 +43,20 @@ const TITLES: Record<ServiceAction, (name: string) => string> = {
   scale: (name) => `Scale ${name}`,
   image: (name) => `Change the image of ${name}`,
   restart: (name) => `Restart the tasks of ${name}`,
+  run: (name) => `Run ${name} now`,
   rollback: (name) => `Roll ${name} back to its previous spec`,
   remove: (name) => `Remove ${name}`,
 };
-const ACTIONS = { scale: "Scale", image: "Change", restart: "Restart", rollback: "Roll back" };
+const ACTIONS = { scale: "Scale", image: "Change", restart: "Restart", run: "Run", rollback: "Roll back" };
 
 export function ServiceChange(props: { id: string; kind: ServiceAction; onClose(): void }): JSX.Element | null {
   const { id, kind, onClose } = props;
-  const { data, error } = useLoaded(() => get<Service>(`/services/${id}`), [id]);
-  if (data !== undefined) return <LoadedChange service={data} kind={kind} onClose={onClose} />;
+  const { data, error } = useLoaded(async () => {
+    // In this order, the service's version guards the history, too.
+    const service = await get<Service>(`/services/${id}`);
+    return { service, history: kind === "rollback" ? await get<Revision[]>(`/services/${id}/history`) : [] };
+  }, [id]);
+  if (data !== undefined) return <LoadedChange {...data} kind={kind} onClose={onClose} />;
   return error === "" ? null : (
     <Dialog title="The service cannot be read" onClose={onClose}>
       <ErrorText error={error} />
@@ -58,11 +64,11 @@ export function ServiceChange(props: { id: string; kind: ServiceAction; onClose(
   );
 }
 
-function LoadedChange(props: { service: Service; kind: ServiceAction; onClose(): void }): JSX.Element {
-  const { service, kind, onClose } = props;
+function LoadedChange(props: { service: Service; history: Revision[]; kind: ServiceAction; onClose(): void }): JSX.Element {
+  const { service, history, kind, onClose } = props;
   const { Spec: spec, ID: id } = service;
   const [chosen, setChosen] = useState<ServiceSpec | undefined>(
-    kind === "restart" ? withTasks(spec, { restart: true }) : kind === "rollback" ? spec : undefined,
+    kind === "restart" || kind === "run" ? withTasks(spec, { restart: true }) : kind === "rollback" ? spec : undefined,
   );
   const [warning, setWarning] = useState("");
   const title = TITLES[kind](spec.Name);
@@ -105,11 +111,12 @@ function LoadedChange(props: { service: Service; kind: ServiceAction; onClose():
       />
     );
   }
-  const after = kind === "rollback" ? service.PreviousSpec : kind === "image" ? chosen : undefined;
+  const back = kind === "rollback" ? rollbackTarget(service, history) : undefined;
+  const after = kind === "image" ? chosen : back?.spec;
   const send = <T,>(dryRun?: boolean): Promise<T> =>
     post<T>(`/services/${id}/update`, chosen, {
       version: service.Version.Index,
-      rollback: kind === "rollback" ? "previous" : undefined,
+      ...back?.query,
       dryRun,
     });
   return (

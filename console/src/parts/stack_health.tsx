@@ -1,21 +1,35 @@
-// Sums up the health of a stack's services.
+// Sums up the health of a stack's services, and the outcome of its last deployment.
 
 import type { JSX } from "preact";
 import { useCluster, type Cluster } from "../cluster";
 import type { ServiceRow } from "../daemon/types";
 import { State } from "./basics";
+import { counted } from "./format";
+import { failingIds, isUpdating } from "./service_state";
 
-export const isUpdating = (row: ServiceRow): boolean => row.Update === "updating" || row.Update === "rollback_started";
+const hasFailedDeployment = (name: string, { problems }: Cluster): boolean =>
+  problems.some((problem) => problem.Kind === "stack" && problem.Name === name && problem.Severity === "error");
 
-/** Return how many of the services have a problem. The managers know, for example, that jobs need not run. */
-export function troubleOf(rows: readonly ServiceRow[], { problems }: Cluster): number {
-  const troubled = new Set(problems.map((problem) => problem.ID));
-  return rows.filter((row) => troubled.has(row.ID)).length;
+/** Return how many of the services have an error. The managers know, for example, that jobs need not run. */
+function unhealthyOf(rows: readonly ServiceRow[], cluster: Cluster): number {
+  const failing = failingIds(cluster);
+  return rows.filter((row) => failing.has(row.ID)).length;
 }
 
-export function StackHealth({ rows }: { rows: readonly ServiceRow[] }): JSX.Element {
-  const count = troubleOf(rows, useCluster());
+/** Return a number by which stacks in trouble come first. */
+export const troubleOf = (name: string, rows: readonly ServiceRow[], cluster: Cluster): number =>
+  unhealthyOf(rows, cluster) + Number(hasFailedDeployment(name, cluster));
+
+export function StackHealth(props: { name: string; rows: readonly ServiceRow[]; isDeploying?: boolean }): JSX.Element {
+  const { name, rows } = props;
+  const cluster = useCluster();
+  const count = unhealthyOf(rows, cluster);
+  if (hasFailedDeployment(name, cluster))
+    return <State name="error">deployment failed{count > 0 && `, ${count} of ${rows.length} unhealthy`}</State>;
   if (count > 0) return <State name="error">{count} of {rows.length} unhealthy</State>;
   if (rows.length === 0) return <State name="shutdown">no services</State>;
-  return <State name={rows.some(isUpdating) ? "updating" : "healthy"} />;
+  if (props.isDeploying === true || rows.some(isUpdating)) return <State name="updating" />;
+  const own = new Set(rows.map((row) => row.ID));
+  const warnings = cluster.problems.filter((one) => own.has(one.ID) || (one.Kind === "stack" && one.Name === name)).length;
+  return warnings > 0 ? <State name="warning">{counted(warnings, "warning")}</State> : <State name="healthy" />;
 }

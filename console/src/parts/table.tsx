@@ -65,22 +65,24 @@ export function Table<T>({ name, rows, columns, keyOf, classOf, empty }: Props<T
       {(rows.length >= FILTER_FROM || wanted !== "") && (
         <FilterField value={wanted} onChange={setWanted} label={`Filter ${name}`} />
       )}
-      <table aria-label={name}>
-        <thead>
-          <tr>{columns.map(heading)}</tr>
-        </thead>
-        <tbody>
-          {(isWhole ? found : found.slice(0, SHOWN)).map((row) => (
-            <tr key={keyOf(row)} class={classOf?.(row)}>
-              {columns.map(({ title, cell, value, isWide }) => (
-                <td key={title} class={isWide === true ? "wide" : undefined}>
-                  {(cell ?? value)?.(row)}
-                </td>
-              ))}
-            </tr>
-          ))}
-        </tbody>
-      </table>
+      <div class="scrolls">
+        <table aria-label={name}>
+          <thead>
+            <tr>{columns.map(heading)}</tr>
+          </thead>
+          <tbody>
+            {(isWhole ? found : found.slice(0, SHOWN)).map((row) => (
+              <tr key={keyOf(row)} class={classOf?.(row)}>
+                {columns.map(({ title, cell, value, isWide }) => (
+                  <td key={title} class={isWide === true ? "wide" : undefined}>
+                    {(cell ?? value)?.(row)}
+                  </td>
+                ))}
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      </div>
       {found.length === 0 && <Empty>No {name} match.</Empty>}
       {!isWhole && found.length > SHOWN && (
         <button type="button" onClick={() => setWhole(true)}>

@@ -5,7 +5,7 @@ import { useCluster, type Cluster } from "../cluster";
 import type { Task } from "../daemon/types";
 import { hrefOf } from "../route";
 import { Ago, ErrorText, State } from "./basics";
-import { compare, shortImage, slotOf } from "./format";
+import { compare, exactImage, slotOf } from "./format";
 import type { Loaded } from "./load";
 import { Table, type Column } from "./table";
 
@@ -42,7 +42,7 @@ export function Tasks(props: { loaded: Loaded<Task[]>; empty: string; showNodes?
       compare(taskName(a, cluster), taskName(b, cluster)) ||
       compare(b.CreatedAt, a.CreatedAt),
   );
-  const imageOf = (task: Task): string => shortImage(task.Spec.ContainerSpec?.Image ?? "");
+  const imageOf = (task: Task): string => exactImage(task.Spec.ContainerSpec?.Image ?? "");
   const node: Column<Task> = {
     title: "Node",
     value: (task) => nodeOf(task, cluster),

@@ -7,7 +7,7 @@ import { get, post, remove } from "../daemon/api";
 import type { ContainerSummary } from "../daemon/types";
 import { Ago, ErrorText, State } from "../parts/basics";
 import { ChangeDialog } from "../parts/change";
-import { compare, shortImage } from "../parts/format";
+import { compare, counted, portText, shortImage } from "../parts/format";
 import { useLoaded, useTicks } from "../parts/load";
 import { LogView } from "../parts/log_view";
 import { Table } from "../parts/table";
@@ -22,11 +22,15 @@ const ACTIONS = {
 type Action = keyof typeof ACTIONS;
 
 const nameOf = (container: ContainerSummary): string => container.Names[0]?.slice(1) ?? container.Id.slice(0, 12);
+const isOfTask = (container: ContainerSummary): boolean => container.Labels?.["com.docker.swarm.task.id"] !== undefined;
 const hasEnded = ({ State: state }: ContainerSummary): boolean => ["created", "exited", "dead"].includes(state);
 
 function portsOf({ Ports: ports }: ContainerSummary): string {
   const published = (ports ?? []).filter((port) => port.PublicPort !== undefined);
-  return [...new Set(published.map((port) => `${port.PublicPort}:${port.PrivatePort}/${port.Type}`))].join(", ");
+  const texts = published.map((port) =>
+    portText({ HostIp: port.IP, PublishedPort: port.PublicPort, TargetPort: port.PrivatePort, Protocol: port.Type }),
+  );
+  return [...new Set(texts)].join(", ");
 }
 
 function Status({ container }: { container: ContainerSummary }): JSX.Element {
@@ -43,9 +47,8 @@ export function Containers(): JSX.Element {
     [useTicks(RELOAD_MS)],
   );
   const [change, setChange] = useState<{ action: Action; container: ContainerSummary }>();
-  const rows = data
-    ?.filter((container) => container.Labels?.["com.docker.swarm.task.id"] === undefined)
-    .sort((a, b) => compare(nameOf(a), nameOf(b)));
+  const rows = data?.filter((container) => !isOfTask(container)).sort((a, b) => compare(nameOf(a), nameOf(b)));
+  const tasks = data?.filter((container) => isOfTask(container) && container.State === "running").length ?? 0;
   const buttons = (container: ContainerSummary): JSX.Element => (
     <div class="buttons">
       {(hasEnded(container) ? (["Start", "Remove"] as const) : (["Stop"] as const)).map((action) => (
@@ -58,14 +61,21 @@ export function Containers(): JSX.Element {
   return (
     <>
       <h1>Containers on {connection?.node ?? "this node"}</h1>
-      <p class="summary">These belong to no service. Those of other nodes are not listed.</p>
+      <p class="summary">
+        <span>This list has the containers that belong to no service, and none of other nodes.</span>
+        {tasks > 0 && connection !== undefined && (
+          <a href={hrefOf("nodes", connection.node)}>
+            {connection.node} also runs {counted(tasks, "task")} of services.
+          </a>
+        )}
+      </p>
       <ErrorText error={error} />
       {rows !== undefined && (
         <Table
           name="containers"
           rows={rows}
           keyOf={(row) => row.Id}
-          empty="There are none."
+          empty="There are no standalone containers."
           columns={[
             { title: "Container", value: nameOf, cell: (row) => <a href={hrefOf("containers", nameOf(row))}>{nameOf(row)}</a> },
             { title: "State", value: (row) => row.State, cell: (row) => <Status container={row} /> },

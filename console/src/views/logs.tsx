@@ -5,9 +5,10 @@ import { useMemo, useRef } from "preact/hooks";
 import { byName, stacksOf, useCluster } from "../cluster";
 import { filters, get } from "../daemon/api";
 import type { ServiceRow, Task } from "../daemon/types";
-import { Empty, Replicas } from "../parts/basics";
+import { Empty } from "../parts/basics";
 import { useLoaded } from "../parts/load";
 import { LogView } from "../parts/log_view";
+import { isJob, TaskCount, useDetails } from "../parts/service_state";
 import { Table } from "../parts/table";
 import { taskName } from "../parts/tasks";
 import { hrefOf } from "../route";
@@ -15,7 +16,8 @@ import { hrefOf } from "../route";
 const SERVICES_MAX = 50; // each takes a stream, of which a tab has 64 (`cli/console/channels.py`)
 
 export function LogChoice(): JSX.Element {
-  const { services } = useCluster();
+  const rows = byName(useCluster().services.values());
+  const details = useDetails(rows.filter(isJob));
   return (
     <>
       <header class="head">
@@ -23,7 +25,7 @@ export function LogChoice(): JSX.Element {
       </header>
       <Table
         name="services"
-        rows={byName(services.values())}
+        rows={rows}
         keyOf={(row) => row.ID}
         empty="There are no services yet."
         columns={[
@@ -34,8 +36,8 @@ export function LogChoice(): JSX.Element {
           },
           {
             title: "Tasks",
-            value: (row) => row.Running - row.Wanted,
-            cell: (row) => <Replicas running={row.Running} wanted={row.Wanted} />,
+            value: (row) => (isJob(row) ? 0 : row.Running - row.Wanted),
+            cell: (row) => <TaskCount row={row} details={details.get(row.ID)} />,
           },
           {
             title: "Stack logs",

@@ -4,13 +4,14 @@ import type { ComponentChildren, JSX } from "preact";
 import { byName, stacksOf, useCluster } from "../cluster";
 import { get } from "../daemon/api";
 import type { Happening } from "../daemon/types";
-import { Empty, ErrorText, Replicas, State } from "../parts/basics";
+import { Empty, ErrorText, State } from "../parts/basics";
 import { Events } from "../parts/events";
 import { compare, counted, shortImage } from "../parts/format";
 import { useLoaded, useTicks } from "../parts/load";
 import { NodeCards } from "../parts/node_cards";
 import { Command } from "../parts/remedy";
-import { isUpdating, StackHealth, troubleOf } from "../parts/stack_health";
+import { isUpdating, TaskCount } from "../parts/service_state";
+import { StackHealth, troubleOf } from "../parts/stack_health";
 import { useRights } from "../rights";
 import { hrefOf } from "../route";
 import { placeOf } from "./problems";
@@ -30,7 +31,7 @@ export function Overview(): JSX.Element {
   const running = services.reduce((sum, row) => sum + row.Running, 0);
   const updating = byName(services.filter(isUpdating));
   const stacks = [...stacksOf(cluster)]
-    .map(([name, rows]) => ({ name, rows, trouble: troubleOf(rows, cluster) }))
+    .map(([name, rows]) => ({ name, rows, trouble: troubleOf(name, rows, cluster) }))
     .sort((a, b) => b.trouble - a.trouble || compare(a.name, b.name));
   const events = useLoaded(() => get<Happening[]>("/shoal/history"), [useTicks(EVENTS_MS)]);
   return (
@@ -77,7 +78,7 @@ export function Overview(): JSX.Element {
                   <a href={hrefOf("services", row.Name)}>{row.Name}</a>{" "}
                   {row.Update === "updating" ? "is updating" : "is rolling back"} <small>{shortImage(row.Image)}</small>
                 </span>
-                <Replicas running={row.Running} wanted={row.Wanted} />
+                <TaskCount row={row} />
               </li>
             ))}
           </ul>
@@ -104,7 +105,7 @@ export function Overview(): JSX.Element {
                   <span>
                     <a href={hrefOf("stacks", name)}>{name}</a> <small>{counted(rows.length, "service")}</small>
                   </span>
-                  <StackHealth rows={rows} />
+                  <StackHealth name={name} rows={rows} />
                 </li>
               ))}
             </ul>

@@ -40,7 +40,7 @@ export function ProblemCards({ problems }: { problems: readonly Problem[] }): JS
 }
 
 export const placeOf = ({ Kind, Name }: Problem): string =>
-  Kind === "service" || Kind === "node" ? hrefOf(`${Kind}s`, Name) : hrefOf("nodes");
+  Kind === "cluster" ? hrefOf("nodes") : hrefOf(`${Kind}s`, Name);
 
 function ProblemCard({ problem }: { problem: Problem }): JSX.Element {
   const card = useRef<HTMLElement>(null);

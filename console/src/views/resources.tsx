@@ -1,6 +1,6 @@
 // Lists networks and images, with the services that use them.
 
-import type { JSX } from "preact";
+import { Fragment, type JSX } from "preact";
 import { useState } from "preact/hooks";
 import { byName, useCluster } from "../cluster";
 import { filters, get, post, remove } from "../daemon/api";
@@ -35,9 +35,9 @@ function Users({ services }: { services: Service[] }): JSX.Element {
     <>
       {services.length === 0 && "no service"}
       {services.map(({ ID, Spec }) => (
-        <a key={ID} href={hrefOf("services", Spec.Name)}>
-          {Spec.Name}{" "}
-        </a>
+        <Fragment key={ID}>
+          <a href={hrefOf("services", Spec.Name)}>{Spec.Name}</a>{" "}
+        </Fragment>
       ))}
     </>
   );
@@ -184,7 +184,7 @@ function ServiceImages({ services }: { services: Service[] }): JSX.Element | nul
 
 function Newest({ image, found }: { image: string; found: Found | undefined }): JSX.Element | null {
   if (found === undefined) return null;
-  if (found.error !== "") return <small>{found.error}</small>;
+  if (found.error !== "") return <small class="long">{found.error}</small>;
   if (!image.includes("@")) return <small>each node looks the tag up</small>;
   return image.endsWith(found.digest) ? (
     <State name="ready">yes</State>

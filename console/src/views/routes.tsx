@@ -4,9 +4,9 @@ import type { JSX } from "preact";
 import { useCluster } from "../cluster";
 import { get } from "../daemon/api";
 import type { Certificate, Route, RouteTraffic } from "../daemon/types";
-import { Empty, ErrorText, State } from "../parts/basics";
-import { span } from "../parts/format";
+import { Empty, ErrorText, State, When } from "../parts/basics";
 import { useLoaded, useTicks } from "../parts/load";
+import { RouteLink } from "../parts/route_links";
 import { Table, type Column } from "../parts/table";
 import { hrefOf } from "../route";
 
@@ -43,7 +43,11 @@ export function Routes(): JSX.Element {
             keyOf={(route) => route.Name}
             empty="There are none. Give a service a label such as shoal.route=app.example.com:8000."
             columns={[
-              { title: "Route", value: (route) => route.Name },
+              {
+                title: "Route",
+                value: (route) => route.Name,
+                cell: (route) => <RouteLink route={route} certificates={certificates.data ?? []} />,
+              },
               {
                 title: "Service",
                 value: (route) => route.Service,
@@ -92,7 +96,7 @@ function Certificates({ rows }: { rows: Certificate[] }): JSX.Element {
           { title: "State", value: stateOf, cell: (one) => <State name={COLOURS[stateOf(one)] ?? "starting"}>{stateOf(one)}</State> },
           when("Expires", "NotAfter"),
           when("Next order", "NextOrder"),
-          { title: "Details", value: detailsOf, isWide: true },
+          { title: "Details", value: detailsOf, cell: (one) => <span class="long">{detailsOf(one)}</span>, isWide: true },
         ]}
       />
     </section>
@@ -110,14 +114,4 @@ function stateOf({ State: state, NotAfter: end }: Certificate): string {
 function detailsOf(one: Certificate): string {
   if (one.State === "off") return "To order certificates: shoal certificate enable";
   return one.State === "own" ? `From secret ${one.Secret}` : one.Reason;
-}
-
-function When({ at }: { at: string | null }): JSX.Element {
-  if (at === null) return <>–</>;
-  const seconds = (Date.parse(at) - Date.now()) / 1000;
-  return (
-    <time dateTime={at} title={new Date(at).toLocaleString()}>
-      {seconds > 0 ? `in ${span(seconds)}` : `${span(-seconds)} ago`}
-    </time>
-  );
 }

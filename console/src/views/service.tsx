@@ -5,13 +5,15 @@ import { useState } from "preact/hooks";
 import { useCluster } from "../cluster";
 import { filters, get } from "../daemon/api";
 import type { Happening, Revision, Service as ServiceObject, ServiceRow, Task, UsageSeries } from "../daemon/types";
-import { Ago, Empty, ErrorText, Replicas, State } from "../parts/basics";
+import { Ago, Empty, ErrorText, State, When } from "../parts/basics";
 import { UsageChart } from "../parts/chart";
 import { Events } from "../parts/events";
 import { shortImage } from "../parts/format";
 import { Homes } from "../parts/homes";
 import { useLoaded, useTicks } from "../parts/load";
+import { RouteLinks } from "../parts/route_links";
 import { ServiceChange, type ServiceAction } from "../parts/service_change";
+import { isJob, portsOf, TaskCount, useDetails } from "../parts/service_state";
 import { Differences, Spec } from "../parts/spec";
 import { Tasks } from "../parts/tasks";
 import { useRights } from "../rights";
@@ -26,6 +28,7 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
   const { may } = useRights();
   const row = [...cluster.services.values()].find((each) => each.Name === name || each.ID === name);
   const [change, setChange] = useState<ServiceAction>();
+  const details = useDetails(row === undefined ? [] : [row]).get(row?.ID ?? "");
   if (row === undefined) {
     return <Empty>{cluster.isLoaded ? `There is no service ${name}.` : "Loading …"}</Empty>;
   }
@@ -35,7 +38,7 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
     <>
       <header class="head">
         <h1>
-          {row.Name} <Replicas running={row.Running} wanted={row.Wanted} />
+          {row.Name} <TaskCount row={row} details={details} />
         </h1>
         <div class="buttons">
           <a class="button" href={hrefOf("logs", row.Name)}>
@@ -43,12 +46,13 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
           </a>
           {may("deploy") && (
             <>
+              {isJob(row) && <Action name="Run now" onClick={() => setChange("run")} />}
               <a class="button" href={hrefOf("shell", row.Name)}>
                 Shell
               </a>
               {isReplicated && <Action name="Scale" onClick={() => setChange("scale")} />}
               <Action name="Change image" onClick={() => setChange("image")} />
-              <Action name="Restart" onClick={() => setChange("restart")} />
+              {!isJob(row) && <Action name="Restart" onClick={() => setChange("restart")} />}
               <Action name="Roll back" onClick={() => setChange("rollback")} />
               <button type="button" class="danger" onClick={() => setChange("remove")}>
                 Remove
@@ -57,11 +61,11 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
           )}
         </div>
       </header>
-      <p class="summary">
+      <div class="summary">
         <span>{shortImage(row.Image)}</span>
         <span>{row.Mode}</span>
         {row.Stack !== "" && <a href={hrefOf("stacks", row.Stack)}>stack {row.Stack}</a>}
-        {row.Ports.map((port) => (
+        {portsOf(row, details).map((port) => (
           <span key={port}>{port}</span>
         ))}
         {row.Update !== "" && (
@@ -69,7 +73,9 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
             last update: <State name={row.Update} />
           </span>
         )}
-      </p>
+        {isJob(row) && details !== undefined && <Runs job={details} />}
+        <RouteLinks stack={row.Stack} service={row.Name} when={row.UpdatedAt} />
+      </div>
       <ProblemCards problems={problems} />
       <div class="tabs">
         {Object.entries(TABS).map(([tab, title]) => (
@@ -90,6 +96,32 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
         </>
       )}
       {change !== undefined && <ServiceChange id={row.ID} kind={change} onClose={() => setChange(undefined)} />}
+    </>
+  );
+}
+
+/** Shows when a job runs. */
+function Runs({ job }: { job: ServiceObject }): JSX.Element {
+  const schedule = job.Spec.Labels?.["shoal.schedule"];
+  const { LastExecution: last, NextExecution: next, SkippedAt: skipped } = job.JobStatus ?? {};
+  const times = { "next run": next, "last run": job.RunSkipped === true ? undefined : last, "skipped a run": skipped };
+  return (
+    <>
+      {schedule !== undefined && (
+        <span>
+          schedule <code>{schedule}</code>
+          {!schedule.includes("TZ=") && " (UTC)"}
+        </span>
+      )}
+      {Object.entries(times).map(
+        ([name, at]) =>
+          at !== undefined && (
+            <span key={name}>
+              {name} <When at={at} />
+            </span>
+          ),
+      )}
+      {job.RunSkipped === true && <span>The rollback of its stack did not run it again.</span>}
     </>
   );
 }

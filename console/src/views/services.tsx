@@ -3,8 +3,9 @@
 import type { JSX } from "preact";
 import { byName, useCluster } from "../cluster";
 import type { ServiceRow } from "../daemon/types";
-import { Ago, Replicas, State } from "../parts/basics";
+import { Ago, State } from "../parts/basics";
 import { shortImage } from "../parts/format";
+import { isJob, portsOf, TaskCount, useDetails } from "../parts/service_state";
 import { Table } from "../parts/table";
 import { hrefOf } from "../route";
 
@@ -21,6 +22,7 @@ export function Services(): JSX.Element {
 }
 
 export function ServiceTable({ rows }: { rows: ServiceRow[] }): JSX.Element {
+  const details = useDetails(rows);
   return (
     <Table
       name="services"
@@ -41,11 +43,11 @@ export function ServiceTable({ rows }: { rows: ServiceRow[] }): JSX.Element {
         {
           title: "Tasks",
           // Services that lack tasks come first.
-          value: (row) => (row.Running < row.Wanted ? row.Running - row.Wanted : row.Running),
-          cell: (row) => <Replicas running={row.Running} wanted={row.Wanted} />,
+          value: (row) => (row.Running < row.Wanted && !isJob(row) ? row.Running - row.Wanted : row.Running),
+          cell: (row) => <TaskCount row={row} details={details.get(row.ID)} />,
         },
         { title: "Image", value: (row) => shortImage(row.Image), isWide: true },
-        { title: "Ports", value: (row) => row.Ports.join(", "), isWide: true },
+        { title: "Ports", value: (row) => portsOf(row, details.get(row.ID)).join(", "), isWide: true },
         { title: "Updated", value: (row) => -Date.parse(row.UpdatedAt), cell: (row) => <Ago at={row.UpdatedAt} />, isWide: true },
       ]}
     />

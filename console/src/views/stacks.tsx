@@ -1,29 +1,23 @@
-// Shows stacks and their compose files, and deploys or removes them.
+// Shows stacks with their deployments and compose files, and rolls them back or removes them.
 
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { byName, stacksOf, useCluster } from "../cluster";
-import { deployStack, filters, get, remove } from "../daemon/api";
-import type { Plan, StackPart, StackSummary } from "../daemon/types";
+import { filters, get, remove } from "../daemon/api";
+import type { StackSummary } from "../daemon/types";
 import { Empty, ErrorText } from "../parts/basics";
-import { ChangeDialog, PlanSteps, ValueDialog } from "../parts/change";
-import { CodeEditor } from "../parts/code_editor";
+import { ChangeDialog, ValueDialog } from "../parts/change";
+import { Deployments, useHistory } from "../parts/deployments";
 import { counted } from "../parts/format";
-import { messageOf, useLoaded } from "../parts/load";
+import { useLoaded } from "../parts/load";
+import { RouteLinks } from "../parts/route_links";
+import { StackEditor } from "../parts/stack_editor";
 import { StackHealth, troubleOf } from "../parts/stack_health";
+import { StackRollback } from "../parts/stack_rollback";
 import { Table } from "../parts/table";
 import { useRights } from "../rights";
 import { goTo, hrefOf } from "../route";
 import { ServiceTable } from "./services";
-
-const EXAMPLE = `services:
-  web:
-    image: nginx
-    ports:
-      - "8080:80"
-    deploy:
-      replicas: 2
-`;
 
 export function Stacks(): JSX.Element {
   const cluster = useCluster();
@@ -58,8 +52,8 @@ export function Stacks(): JSX.Element {
             },
             {
               title: "Health",
-              value: (stack) => -troubleOf(stacks.get(stack.Name) ?? [], cluster),
-              cell: (stack) => <StackHealth rows={stacks.get(stack.Name) ?? []} />,
+              value: (stack) => -troubleOf(stack.Name, stacks.get(stack.Name) ?? [], cluster),
+              cell: (stack) => <StackHealth name={stack.Name} rows={stacks.get(stack.Name) ?? []} />,
             },
             { title: "Services", value: (stack) => stack.Services },
             { title: "Networks", value: (stack) => stack.Networks, isWide: true },
@@ -86,25 +80,39 @@ export function Stacks(): JSX.Element {
 export function Stack({ name }: { name: string }): JSX.Element {
   const { services } = useCluster();
   const rows = byName(services.values()).filter((row) => row.Stack === name);
+  const { may } = useRights();
+  const history = useHistory(may("view", name) ? name : undefined, rows);
+  const newest = history.data?.Deployments[0];
   const { data: all, error } = useLoaded(
     () => get<StackSummary[]>("/shoal/stacks", { filters: filters({ name: [name] }) }),
-    [name, rows.length],
+    [name, rows.length, newest?.Number, newest?.State],
   );
   const data = all?.find((stack) => stack.Name === name);
   const [isRemoving, setRemoving] = useState(false);
-  const mayDeploy = useRights().may("deploy", name);
+  const [rollback, setRollback] = useState<{ to?: number }>();
+  const mayDeploy = may("deploy", name);
   if (all !== undefined && data === undefined && !mayDeploy) return <Empty>There is no stack {name}.</Empty>;
   return (
     <>
       <header class="head">
         <h1>
-          {name} {rows.length > 0 && <StackHealth rows={rows} />}
+          {name} {rows.length > 0 && <StackHealth name={name} rows={rows} isDeploying={newest?.State === "running"} />}
         </h1>
         {data !== undefined && (
           <div class="buttons">
             <a class="button" href={hrefOf("stack-logs", name)}>
               Logs
             </a>
+            {mayDeploy && history.data?.Enabled === true && (
+              <button
+                type="button"
+                disabled={history.data.RollbackTo === 0}
+                title={history.data.RollbackTo === 0 ? "There is no good deployment to go back to." : undefined}
+                onClick={() => setRollback({})}
+              >
+                Roll back
+              </button>
+            )}
             {mayDeploy && (
               <button type="button" class="danger" onClick={() => setRemoving(true)}>
                 Remove
@@ -113,14 +121,40 @@ export function Stack({ name }: { name: string }): JSX.Element {
           </div>
         )}
       </header>
-      <ErrorText error={error} />
+      {rows.length > 0 && (
+        <div class="summary">
+          <RouteLinks stack={name} when={rows.map((row) => row.UpdatedAt).join()} />
+        </div>
+      )}
+      <ErrorText error={error || history.error} />
       {rows.length > 0 && <ServiceTable rows={rows} />}
-      {all !== undefined && mayDeploy && <Editor name={name} deployed={data?.Source} isNew={data === undefined} />}
+      {data !== undefined && history.data !== undefined && (
+        <Deployments history={history.data} onRollback={mayDeploy ? (to) => setRollback({ to }) : undefined} />
+      )}
+      {all !== undefined && mayDeploy && (
+        <StackEditor
+          name={name}
+          deployed={data?.Source}
+          isNew={data === undefined}
+          history={history.data}
+          onDeployed={history.reload}
+        />
+      )}
       {data?.Source !== undefined && !mayDeploy && (
         <section>
           <h2>Compose file</h2>
           <pre class="panel">{data.Source}</pre>
         </section>
+      )}
+      {rollback !== undefined && (
+        <StackRollback
+          stack={name}
+          {...rollback}
+          onClose={() => {
+            setRollback(undefined);
+            history.reload();
+          }}
+        />
       )}
       {isRemoving && (
         <ChangeDialog
@@ -140,97 +174,5 @@ export function Stack({ name }: { name: string }): JSX.Element {
         </ChangeDialog>
       )}
     </>
-  );
-}
-
-interface StackPlan {
-  Parts: StackPart[];
-  Plan: Plan;
-  Notes: string[];
-}
-
-function Notes({ notes }: { notes: string[] }): JSX.Element | null {
-  return notes.length === 0 ? null : <p class="note">{notes.join("\n")}</p>;
-}
-
-function Editor(props: {
-  name: string;
-  deployed: string | undefined;
-  isNew: boolean;
-}): JSX.Element {
-  const { name, deployed, isNew } = props;
-  const [source, setSource] = useState(deployed ?? (isNew ? EXAMPLE : ""));
-  const [plan, setPlan] = useState<StackPlan>();
-  const [done, setDone] = useState<string[]>(); // the notes of the last deployment
-  const [error, setError] = useState("");
-  const [isBusy, setBusy] = useState(false);
-
-  async function ask(dryRun: boolean): Promise<void> {
-    setBusy(true);
-    setError("");
-    try {
-      const answer = await deployStack<StackPlan>(name, source, dryRun);
-      setPlan(dryRun ? answer : undefined);
-      setDone(dryRun ? undefined : answer.Notes);
-    } catch (problem) {
-      setError(messageOf(problem));
-      setPlan(undefined);
-    }
-    setBusy(false);
-  }
-
-  const changed = plan?.Parts.filter((part) => part.Action !== "keep") ?? [];
-  return (
-    <section>
-      <h2>Compose file</h2>
-      {deployed === undefined && !isNew && (
-        <p>Another client deployed this stack, and kept its file. What you deploy here replaces it.</p>
-      )}
-      <CodeEditor
-        label="Compose file"
-        initial={source}
-        onChange={(text) => {
-          setSource(text);
-          setPlan(undefined);
-          setDone(undefined);
-        }}
-      />
-      {done !== undefined && (
-        <div class="outcome" role="status">
-          <p>Deployed.</p>
-          <Notes notes={done} />
-        </div>
-      )}
-      <ErrorText error={error} />
-      {plan !== undefined && (
-        <div class="outcome">
-          <Notes notes={plan.Notes} />
-          {changed.length === 0 && <p>Nothing differs from what is deployed.</p>}
-          <ul class="plan">
-            {changed.map((part) => (
-              <li key={`${part.Kind}${part.Name}`}>
-                <b>{part.Action}</b> {part.Kind} {part.Name}
-                {part.Changed !== undefined && <small> {part.Changed.join("; ")}</small>}
-              </li>
-            ))}
-          </ul>
-          {changed.length > 0 && <PlanSteps plan={plan.Plan} />}
-        </div>
-      )}
-      <div class="buttons">
-        <button type="button" disabled={isBusy || source.trim() === ""} onClick={() => void ask(true)}>
-          Show the plan
-        </button>
-        <button
-          type="button"
-          class="main"
-          disabled={isBusy || changed.length === 0}
-          onClick={() => void ask(false)}
-        >
-          Deploy
-        </button>
-        {isBusy && <small class="check">Waiting for the cluster …</small>}
-      </div>
-    </section>
   );
 }

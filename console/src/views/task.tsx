@@ -5,7 +5,7 @@ import { useCluster } from "../cluster";
 import { get } from "../daemon/api";
 import type { Health, Task as TaskObject, TaskUsage } from "../daemon/types";
 import { Ago, ErrorText, Facts, State } from "../parts/basics";
-import { bytes, cpus, span } from "../parts/format";
+import { bytes, cpus, portText, span } from "../parts/format";
 import { useLoaded, useTicks } from "../parts/load";
 import { LogView } from "../parts/log_view";
 import { errorOf, nodeOf, stateOf, taskName } from "../parts/tasks";
@@ -49,7 +49,7 @@ export function Task({ name: id }: { name: string }): JSX.Element {
             ["Node", node === "" ? "none yet" : <a href={hrefOf("nodes", node)}>{node}</a>],
             ["Image", task.Spec.ContainerSpec?.Image],
             ["Addresses", addresses.join("\n")],
-            ["Host ports", ports?.Ports?.map((p) => `${p.PublishedPort}:${p.TargetPort}/${p.Protocol}`).join(", ")],
+            ["Host ports", ports?.Ports?.map(portText).join(", ")],
             ["Created", <Ago at={task.CreatedAt} />],
             ["Exit code", hasEnded ? container?.ExitCode : undefined],
             ["ID", <code>{task.ID}</code>],

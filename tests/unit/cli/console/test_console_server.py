@@ -9,10 +9,10 @@ from aiohttp import web
 
 from cli.console.channels import OPEN_MAX
 from cli.console.server import ConsoleServer
-from cli.console.stack_files import deploy, spec_of
+from cli.console.stack_files import deploy, plan, spec_of
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError, HttpError
+from cli.daemon.errors import ApiError, CliError, HttpError
 
 NAME = "<script>alert(1)</script>"
 
@@ -241,7 +241,42 @@ async def test_a_lost_connection_during_a_deployment_is_reported(monkeypatch):
     monkeypatch.setattr(Client, "get", lose)
     source = "services: {web: {image: web}}"
     with pytest.raises(CliError, match="see whether the stack has changed"):
-        await deploy(Client("unix:///none"), "shop", source, dry_run=False)
+        await deploy(Client("unix:///none"), "shop", source, "", None)
+
+
+@pytest.mark.parametrize(
+    ("history", "after"),
+    [
+        (None, None),  # a daemon before 0.4.0
+        ({"Enabled": False}, None),
+        ({"Enabled": True}, 0),
+        ({"Enabled": True, "Deployments": [{"Number": 7}, {"Number": 6}]}, 7),
+    ],
+)
+async def test_a_deployment_follows_its_plan_if_the_cluster_stores_them(
+    monkeypatch, history, after
+):
+    def get(_, path, **__):
+        if history is None or not path.endswith("/deployments"):
+            raise ApiError(404, "not found")
+        return history
+
+    posted = []
+    monkeypatch.setattr("cli.console.stack_files.pin_all", lambda *_: None)
+    monkeypatch.setattr(Client, "get", get)
+    monkeypatch.setattr(
+        Client, "post", lambda _, *sent, **query: posted.append((*sent, query)) or {}
+    )
+    client, source = Client("unix:///none"), "services: {web: {image: web}}"
+    assert (await plan(client, "shop", source))["After"] == after
+    await deploy(client, "shop", source, "why", after)
+    path = "/shoal/stacks/shop" + ("" if after is None else "/deployments")
+    assert [(one[0], one[2]) for one in posted] == [(path, {"dryRun": True}), (path, {})]
+    body = posted[1][1]
+    if after is not None:
+        assert (body["After"], body["Message"]) == (after, "why")
+        body = body["Stack"]
+    assert [service["Name"] for service in body["Services"]] == ["shop_web"]
 
 
 def test_a_tcp_address_with_tls_becomes_an_https_url():

@@ -1,0 +1,33 @@
+// Reads the deployments of a stack, and rolls it back.
+
+import { ApiError, get, post } from "./api";
+import type { History } from "./types";
+
+const pathOf = (stack: string): string => `/shoal/stacks/${encodeURIComponent(stack)}`;
+
+/** Return the deployments of a stack, with the progress of the one that runs. */
+export async function loadHistory(stack: string): Promise<History> {
+  let found: Partial<History> = {};
+  try {
+    found = await get<Partial<History>>(`${pathOf(stack)}/deployments`);
+  } catch (error) {
+    if (!(error instanceof ApiError && error.status === 404)) throw error; // releases before 0.4.0 store none
+  }
+  return {
+    Deployments: found.Deployments ?? [],
+    Changes: found.Changes ?? [],
+    RollbackTo: found.RollbackTo ?? 0,
+    Enabled: found.Enabled ?? false,
+  };
+}
+
+export interface Rollback {
+  To: number;
+  /** The last deployment that the user has seen. The daemon refuses the rollback if there is a later one. */
+  After: number;
+  /** Makes a repetition harmless. */
+  RequestID: string;
+}
+
+export const rollBack = <T>(stack: string, rollback: Rollback, dryRun?: boolean): Promise<T> =>
+  post<T>(`${pathOf(stack)}/rollback`, rollback, { dryRun });

@@ -1,0 +1,66 @@
+// The dialog that rolls a stack back to an earlier deployment.
+
+import type { JSX } from "preact";
+import { useState } from "preact/hooks";
+import { loadHistory, rollBack } from "../daemon/deployments";
+import type { History, Plan, StackPart } from "../daemon/types";
+import { Ago, ErrorText } from "./basics";
+import { ChangeDialog, Dialog } from "./change";
+import { useLoaded } from "./load";
+import { StackParts } from "./stack_parts";
+
+interface Props {
+  stack: string;
+  /** The number of a deployment. Without it, the last good one before. */
+  to?: number;
+  onClose(): void;
+}
+
+export function StackRollback(props: Props): JSX.Element | null {
+  // Loaded once, so that the plan and the rollback itself are about the same deployments.
+  const { data, error } = useLoaded(() => loadHistory(props.stack), []);
+  if (data !== undefined) return <LoadedRollback {...props} history={data} />;
+  return error === "" ? null : (
+    <Dialog title="The deployments cannot be read" onClose={props.onClose}>
+      <ErrorText error={error} />
+    </Dialog>
+  );
+}
+
+function LoadedRollback({ stack, to, history, onClose }: Props & { history: History }): JSX.Element {
+  const [request] = useState({
+    To: to ?? history.RollbackTo,
+    After: history.Deployments[0]?.Number ?? 0,
+    RequestID: crypto.randomUUID(),
+  });
+  const [parts, setParts] = useState<StackPart[]>([]);
+  const target = history.Deployments.find((one) => one.Number === request.To);
+  async function plan(): Promise<Plan> {
+    const answer = await rollBack<{ Parts?: StackPart[]; Plan: Plan }>(stack, request, true);
+    setParts(answer.Parts ?? []);
+    return answer.Plan;
+  }
+  return (
+    <ChangeDialog
+      title={`Roll ${stack} back${target === undefined ? "" : ` to deployment ${target.Number}`}`}
+      action="Roll back"
+      plan={plan}
+      apply={() => rollBack(stack, request)}
+      onClose={onClose}
+    >
+      {target !== undefined && (
+        <p class="long">
+          <bdi>{target.Message}</bdi>{" "}
+          <small>
+            deployed <Ago at={target.CreatedAt} />
+          </small>
+        </p>
+      )}
+      <p class="note">
+        Data does not go back: volumes and databases stay as they are, also what a migration has changed. One-time
+        services do not run.
+      </p>
+      <StackParts parts={parts} />
+    </ChangeDialog>
+  );
+}
