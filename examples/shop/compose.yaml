@@ -1,4 +1,5 @@
-# A small shop: nginx, an app, PostgreSQL and Redis. README.md says how to deploy it.
+# A small shop: nginx, an app with a migration and a worker, PostgreSQL and Redis.
+# README.md says how to deploy it.
 services:
   web:
     image: nginx:1.28-alpine
@@ -21,18 +22,36 @@ services:
         order: start-first
         failure_action: rollback
 
+  # Runs once in each deployment. If it fails, the app and the worker keep their old code.
+  migrate:
+    <<: &code
+      build: app
+      environment:
+        SHOP_RELEASE: ${SHOP_RELEASE:-1}
+        PGHOST: db
+        PGUSER: shop
+        PGPASSWORD_FILE: /run/secrets/db_password
+        REDIS_HOST: redis
+        REDIS_PASSWORD_FILE: /run/secrets/redis_password
+      user: nobody
+      secrets: [db_password, redis_password]
+    command: python migrate.py
+    restart: "no"
+    depends_on:
+      db: {condition: service_healthy}
+    networks: [back]
+
+  worker:
+    <<: *code
+    command: python worker.py
+    depends_on:
+      migrate: {condition: service_completed_successfully}
+    networks: [back]
+
   app:
-    build: app
-    image: ${SHOP_IMAGE:-}  # only for `docker stack deploy`, which does not build
-    environment:
-      SHOP_RELEASE: ${SHOP_RELEASE:-1}
-      PGHOST: db
-      PGUSER: shop
-      PGPASSWORD_FILE: /run/secrets/db_password
-      REDIS_HOST: redis
-      REDIS_PASSWORD_FILE: /run/secrets/redis_password
-    user: nobody
-    secrets: [db_password, redis_password]
+    <<: *code
+    depends_on:
+      migrate: {condition: service_completed_successfully}
     networks: [front, back]
     healthcheck:
       test: wget -q -O /dev/null http://127.0.0.1:8000/

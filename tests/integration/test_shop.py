@@ -34,7 +34,7 @@ def shop(request: pytest.FixtureRequest, lab: Cluster, tmp_path: Path) -> Iterat
     yield shop
     if request.session.testsfailed:
         shop.shoal("stack", "ps", "--no-trunc", shop.name, codes=(0, 1))
-        for service in ("app", "db", "redis"):
+        for service in ("migrate", "worker", "app", "db", "redis"):
             shop.shoal("service", "logs", "--tail", "10", shop.service(service), codes=(0, 1))
     for machine in lab.machines:  # a failed test may have left it off, cut or drained
         machine.start_daemon()
@@ -71,6 +71,11 @@ def check_orders(shop: Shop, customers: Customers, lost: Set[int] = frozenset())
     stored = stored_orders(shop, customers)
     assert acknowledged - stored == lost
     assert acknowledged <= {int(id) for id in customers.get(shop.via, "/to-ship")}
+    wait_until(
+        lambda: stored <= {int(id) for id in customers.get(shop.via, "/confirmed")},
+        "the worker has confirmed the orders",
+        60,
+    )
 
 
 def stored_orders(shop: Shop, customers: Customers) -> set[int]:

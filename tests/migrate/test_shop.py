@@ -13,27 +13,29 @@ import yaml
 from lab import stand_ins
 from lab.cluster import Cluster
 from tests.support.beside_docker import Both, has_routing_mesh
-from tests.support.shop import COMPOSE_FILE, REPLICAS, Customers, item
+from tests.support.shop import BUILT, COMPOSE_FILE, REPLICAS, Customers, for_docker, item
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3000)]
 
 
 def compose_file(directory: Path) -> Path:
     """Write the shop's file as this lab's Docker can run it."""
-    tree, source = yaml.safe_load(COMPOSE_FILE.read_text()), COMPOSE_FILE.parent
+    tree, app = for_docker("python:3.13"), COMPOSE_FILE.parent / "app"
     services = tree["services"]
-    del services["app"]["build"]  # `docker stack deploy` does not build
-    services["app"] |= {"image": "python:3.13", "command": "python /shop.py"}
-    services["app"]["configs"] = [{"source": "app", "target": "/shop.py"}]
-    tree["configs"]["app"] = {"file": "app/shop.py"}
-    for config in tree["configs"].values():
-        config["file"] = str(source / config["file"])
-    for name in REPLICAS:  # Docker 20.10 has no start_interval
-        check = services[name]["healthcheck"]
-        del check["start_interval"]
-        check["interval"] = "1s"
+    sources = {path.name: path for path in (*app.glob("*.py"), *app.glob("migrations/*"))}
+    tree["configs"] |= {name: {"file": str(path)} for name, path in sources.items()}
+    for name in BUILT:  # the sources are configs, so that no node needs a built image
+        services[name] = {"command": "python shop.py", "working_dir": "/app"} | services[name]
+        services[name]["configs"] = [
+            {"source": source, "target": f"/app/{path.relative_to(app)}"}
+            for source, path in sources.items()
+        ]
+    for service in services.values():
+        if check := service.get("healthcheck"):  # Docker 20.10 has no start_interval
+            del check["start_interval"]
+            check["interval"] = "1s"
         if not has_routing_mesh():
-            services[name].setdefault("deploy", {})["endpoint_mode"] = "dnsrr"
+            service.setdefault("deploy", {})["endpoint_mode"] = "dnsrr"
     if not has_routing_mesh():
         services["web"]["ports"] = [{"target": 80, "published": 8080, "mode": "host"}]
     services["backup"]["volumes"] = [f"{directory}:/backups"]

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import yaml
 from pyroute2 import netns
 
 from lab.api import patience, wait_until
@@ -20,8 +21,28 @@ from lab.namespaces import LabError
 PROJECT = Path(__file__).parents[2]
 COMPOSE_FILE = PROJECT / "examples/shop/compose.yaml"
 SHOAL = (sys.executable, "-m", "cli.main")
-REPLICAS = {"web": 2, "app": 3, "db": 1, "redis": 1}
+REPLICAS = {"web": 2, "app": 3, "worker": 1, "db": 1, "redis": 1}
 OPEN_MAX = 60  # orders without an answer
+BUILT = ("migrate", "worker", "app")
+
+
+def for_docker(image: str) -> dict[str, Any]:
+    """Return the compose file for `docker stack deploy`, with `image` in place of the build.
+
+    That command has no conditions in `depends_on`, so the migration is a job that is repeated until
+    the database answers.
+    """
+    tree: dict[str, Any] = yaml.safe_load(COMPOSE_FILE.read_text())
+    for name in BUILT:
+        service = tree["services"][name]
+        del service["build"], service["depends_on"]
+        service["image"] = image
+    del tree["services"]["migrate"]["restart"]
+    again = {"condition": "on-failure", "delay": "1s"}
+    tree["services"]["migrate"]["deploy"] = {"mode": "replicated-job", "restart_policy": again}
+    for config in tree["configs"].values():
+        config["file"] = str(COMPOSE_FILE.parent / config["file"])
+    return tree
 
 
 class Customers:
@@ -124,6 +145,7 @@ class Shop:
         self.port = port
         self.via = cluster.machines[0]
         self._program = program
+        self._file = COMPOSE_FILE if program == SHOAL else home / "docker.yaml"
         (home / "backups").mkdir()  # all lab machines see it, as if it were on a file server
         self._variables = {
             "PATH": os.environ["PATH"],
@@ -145,12 +167,13 @@ class Shop:
     ) -> None:
         """Deploy the compose file with these and the earlier variables, and wait for the result."""
         self._variables |= variables
-        if self._program != SHOAL and "SHOP_IMAGE" not in self._variables:
+        if not self._file.exists():
             self.shoal("build", "-t", "app", str(COMPOSE_FILE.parent / "app"))
-            self._variables["SHOP_IMAGE"] = self.shoal("image", "share", "app").strip()
+            image = self.shoal("image", "share", "app").strip()
+            self._file.write_text(yaml.safe_dump(for_docker(image)))
         # Docker's command would watch one service after the other for 5 seconds.
         wait = "--detach=true" if detach or self._program != SHOAL else "--detach=false"
-        options = "--resolve-image", "never", wait, "-c", str(COMPOSE_FILE)
+        options = "--resolve-image", "never", wait, "-c", str(self._file)
         more = (f"--compose-file={file}" for file in files)
         self.run("stack", "deploy", *options, *more, self.name)
         self.wait_converged()

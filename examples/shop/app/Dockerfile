@@ -1,3 +1,4 @@
 FROM python:3.13
-COPY --chmod=644 shop.py /app/
-CMD ["python", "/app/shop.py"]
+WORKDIR /app
+COPY --chmod=755 . .
+CMD ["python", "shop.py"]
