@@ -89,8 +89,11 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
 
 def shop() -> list[Path]:
     """Return the archives of all images of `examples/shop`. Raises LabError."""
-    cache = Path(os.environ.get("SHOAL_LAB_CACHE", "/var/cache/shoal-lab"))
-    return [cached(recipe(), cache) for recipe in (_nginx, _python, _postgres, _redis)]
+    return [cached(recipe(), cache_directory()) for recipe in (_nginx, _python, _postgres, _redis)]
+
+
+def cache_directory() -> Path:
+    return Path(os.environ.get("SHOAL_LAB_CACHE", "/var/cache/shoal-lab"))
 
 
 def cached(recipe: Recipe, cache: Path) -> Path:
