@@ -109,7 +109,7 @@ class Gitea(Project):
     app = "web"
     killed = ("web",)
     migration_error = "password authentication failed"
-    crash_error = "Unknown cache adapter"
+    crash_error = "flag provided but not defined"
 
     def set_version(self, version: int) -> None:
         self.edit("app.ini", r"version \d", f"version {version}")
@@ -127,7 +127,7 @@ class Gitea(Project):
         self.edit("app.ini", "wrong password", "right password")
 
     def break_start(self) -> None:
-        self.edit("app.ini", r"\[queue\]", "[cache]\nADAPTER = reddis\n[queue]")
+        self.edit("compose.yaml", "  web:\n", "  web:\n    command: gitea web --prot 3000\n")
 
 
 def gitea_image() -> Path:
