@@ -23,6 +23,7 @@ LEFT_OUT = {
     r"swarm join": "needs a machine behind NAT: test_node_add.py",
     r"-H (tcp|unix:///tmp)": "needs the TLS listener or the tunnel of the step before",
     r"certificate (enable|renew)": "would ask Let's Encrypt: test_certificates.py has pebble",
+    r"< dump\.sql": "needs a database: test_real_deployments.py gives input to a command",
     r"exec -it": "needs a terminal",
 }
 
@@ -53,6 +54,11 @@ BEFORE = {
     "builds": {
         "shoal build --secret": "ssh-agent -a $SSH_AUTH_SOCK >/dev/null 2>&1",
         "shoal build --platform": r"printf 'FROM scratch\nCOPY new.txt /' >Dockerfile",
+    },
+    "deployments": {
+        "shoal stack deploy": "echo '#!/bin/sh' >python;"
+        " echo COPY --chmod=755 python /bin/ >>Dockerfile",
+        "shoal stack rollback": "echo LABEL version=2 >>Dockerfile; shoal stack deploy shop",
     },
     "logs": {"shoal logs": f"shoal run --name CONTAINER web:1 true; {_CREATE} web web:1"},
     "placement": {
