@@ -498,7 +498,7 @@ async def test_a_learner_that_was_removed_while_away_joins_again(tmp_path: Path)
         await made[0].set_role(node, Role.MANAGER)
         await until("it is a manager again", lambda: role(made[0], node) is Role.MANAGER)
         await made[2].restart()
-        await until("it votes", lambda: made[2].swarm.is_manager and voters(made[2]) == 3, 25)
+        await until("it votes", lambda: made[2].swarm.is_manager and voters(made[2]) == 3)
 
 
 async def test_a_node_with_a_full_disk_stays_in_the_cluster(

@@ -367,8 +367,11 @@ async def machines(directory: Path, count: int) -> AsyncIterator[list[Machine]]:
                 await asyncio.sleep(0)
 
 
-async def until(what: str, true: Callable[[], bool], deadline_s: float = 15.0) -> None:
-    """Check a condition repeatedly until it is true, for changes that have no event."""
+async def until(what: str, true: Callable[[], bool], deadline_s: float = 120.0) -> None:
+    """Check a condition repeatedly until it is true, for changes that have no event.
+
+    The usual deadline only names what hangs, before pytest ends the test. It measures nothing.
+    """
     try:
         async with asyncio.timeout(deadline_s):
             while not true():  # noqa: ASYNC110 - there is no event

@@ -2,8 +2,10 @@
 
 import contextlib
 import zlib
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from concurrent.futures import Executor, Future
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -20,6 +22,8 @@ from manager.raft.wal import (
 )
 from tests.support.raft_disk import Kept
 from tests.support.raft_world import member
+
+_T = TypeVar("_T")
 
 SMALL = 8192  # size of a log segment in bytes
 CONFIGURATION = Configuration((member("m1"),))
@@ -95,12 +99,39 @@ async def opened(
         await disk.close()
 
 
+class _Inline(Executor):
+    def submit(self, function, /, *args):
+        done = Future()
+        try:
+            done.set_result(function(*args))
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            done.set_exception(error)
+        return done
+
+
+class _InlineDisk(FileDisk):
+    """Works in the caller's thread.
+
+    Tests open a log once for each of its bytes, and would mostly wait for threads to start and end.
+    """
+
+    async def _run(self, thread: Executor, function: Callable[[], _T]) -> _T:
+        return await super()._run(_Inline(), function)
+
+    async def close(self) -> None:
+        self._close()
+
+
 async def reopened(directory: Path, keyring: Keyring | None = None) -> PersistedState:
     """Open the Raft log again, and return its content. Read the whole snapshot, too."""
-    async with opened(directory, keyring=keyring) as (disk, stored):
+    disk = _InlineDisk(directory, "m1", keyring=keyring, segment_bytes=SMALL)
+    try:
+        stored = await disk.load()
         if stored.snapshot:
             await state_in(disk, stored.snapshot)
         return stored
+    finally:
+        await disk.close()
 
 
 def segments(directory: Path) -> list[Path]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -173,6 +174,18 @@ async def test_a_service_without_an_active_task_refuses_connections(
     assert await ask(netns, "10.0.1.2", 80, 5) == {"web.11": 5}
 
 
+async def finish_requests(replica: Replica) -> None:
+    """Wait until a replica has no open connection. A node grants a stopping task time for that."""
+    table = Path(f"/proc/{replica.server.process.pid}/net/tcp")
+
+    def states() -> set[str]:
+        return {line.split()[3] for line in table.read_text().splitlines()[1:]}
+
+    async with asyncio.timeout(DEADLINE_S):
+        while states() & {"01", "03"}:  # noqa: ASYNC110 - ESTABLISHED, SYN_RECV; there is no event
+            await asyncio.sleep(0.005)
+
+
 async def test_no_connection_fails_while_all_tasks_are_replaced(
     make_lab: MakeLab,
 ) -> None:
@@ -187,7 +200,7 @@ async def test_no_connection_fails_while_all_tasks_are_replaced(
     )
     for number, replica in enumerate(list(web.replicas), 20):
         await web.activate(replica, False)
-        await asyncio.sleep(0.2)  # the dispatcher also gives open requests 0.2 seconds
+        await finish_requests(replica)
         await web.drop(replica)
         await web.add(replica.node, f"10.0.1.{number}")
     for answers in await work:
