@@ -10,9 +10,12 @@ MAKEFLAGS += --no-print-directory
 # After `su` without a dash, root lacks these directories.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-# The two halves of `make test`.
-LAB_TESTS := tests/integration tests/compat tests/upgrade/test_documented_order.py
+# `make test` runs the first two, and `make test-rest` the others.
 OTHER_TESTS := tests/kernel tests/sim tests/unit
+MAIN_TESTS := tests/integration/test_main_job.py
+LAB_TESTS := tests/integration tests/compat $(addprefix --ignore=,$(MAIN_TESTS))
+UPGRADE_TESTS := tests/upgrade/test_documented_order.py
+PYTEST := $(BIN)/pytest -q -rsfE --durations=15
 
 # Keep compiled modules, even if the environment says otherwise. The tests start hundreds of daemons and
 # commands, and each of them would compile all modules again.
@@ -57,14 +60,19 @@ check: lint ## lint, unit and simulation tests: no root needed
 packages: ## install the Debian packages that the tests need (root)
 	@./tests/support/packages.sh
 
-# Lab tests mostly wait and the others mostly compute, so both halves run at the same time. The output of the
-# second half is held back until the first has ended.
+# One part runs after the other, also after a failure. Lab machines have the timers of real ones, so on an overloaded
+# computer they would lose their leader, or take each other for lost.
 .PHONY: test
-test: ## run all tests that can run on this machine, and say which ones cannot (root)
+test: ## lint, unit, simulation and kernel tests, and the main job on a lab; says what cannot run here (root)
 	@./tests/support/packages.sh base
 	@$(MAKE) --jobs lint test-programs conda-programs
-	@log=$$(mktemp); trap 'rm -f $$log' EXIT; \
-		$(MAKE) --jobs --keep-going lab-tests other-tests LOG=$$log; status=$$?; cat $$log; exit $$status
+	@$(MAKE) --jobs=1 --keep-going other-tests main-tests
+
+.PHONY: test-rest
+test-rest: ## the other tests that CI runs: containers, clusters, Docker's clients and an upgrade (root)
+	@./tests/support/packages.sh base
+	@$(MAKE) --jobs test-programs conda-programs
+	@$(MAKE) --jobs=1 --keep-going lab-tests upgrade-in-order
 
 # Only one apt-get can run at a time, so all that may call it is in this target.
 .PHONY: test-programs
@@ -77,15 +85,25 @@ conda-programs: setup
 	@./tests/support/traefik.sh
 	@./tests/support/newest_docker.sh
 
-# The files start in the order of tests/integration/conftest.py, the longest first. In the order of xdist, one
-# worker would still be busy long after the others.
-.PHONY: lab-tests
-lab-tests:
-	$(BIN)/pytest -q -rsfE -n 4 --dist loadfile --no-loadscope-reorder $(LAB_TESTS)
-
 .PHONY: other-tests
 other-tests:
-	@{ set -x; $(BIN)/pytest -q -rsfE -n auto --dist worksteal $(OTHER_TESTS); } >$(LOG) 2>&1
+	$(PYTEST) -n auto --dist worksteal $(OTHER_TESTS)
+
+.PHONY: main-tests
+main-tests:
+	$(PYTEST) $(MAIN_TESTS)
+
+# A lab keeps about one core busy. The files start in the order of tests/integration/conftest.py, the longest first. In
+# the order of xdist, one worker would still be busy long after the others.
+LAB_WORKERS := auto
+.PHONY: lab-tests
+lab-tests:
+	$(PYTEST) -n $(LAB_WORKERS) --maxprocesses 4 --dist loadfile --no-loadscope-reorder $(LAB_TESTS)
+
+# It runs alone, because each daemon has to be back within the time that docs/upgrading.md names.
+.PHONY: upgrade-in-order
+upgrade-in-order:
+	$(PYTEST) $(UPGRADE_TESTS)
 
 RUNTIMES := runc crun
 ENGINE_TESTS := $(wildcard tests/integration/test_engine_*.py)
@@ -94,7 +112,7 @@ ENGINE_TESTS := $(wildcard tests/integration/test_engine_*.py)
 runtime-test: packages setup ## run the tests of containers with runc and with crun; or one: make runtime-test RUNTIMES=crun (root)
 	for runtime in $(RUNTIMES); do SHOAL_TEST_RUNTIME=$$runtime $(BIN)/pytest -q -rsfE $(ENGINE_TESTS) || exit; done
 
-TESTS := $(OTHER_TESTS) $(LAB_TESTS)
+TESTS := $(OTHER_TESTS) tests/integration tests/compat $(UPGRADE_TESTS)
 
 .PHONY: coverage
 coverage: setup ## show which lines and branches the tests reach, also in daemons; or some: make coverage TESTS=FILE (root)

@@ -30,9 +30,7 @@ LONG = (
     "test_chaos.py",
     "test_cluster_formation.py",
     "test_docker_cli.py",
-    "test_documented_order.py",
     "test_shop.py",
-    "test_main_job.py",
     "test_recovery.py",
     "test_changing_machines.py",
     "test_console.py",
@@ -45,6 +43,7 @@ LONG = (
     "test_migrate.py",
     "test_api_socket.py",
     "test_delivery_recipes.py",
+    "test_volume_move.py",
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
 SHORT = ("test_engine_", "test_oci_")

@@ -12,5 +12,5 @@ KINDS: dict[str, Any] = {
     "services": commands.Kind(command_lines.service),
     "projects": projects,
 }
-# KIND.jsonl has a case and Docker's answer on each line. `make test` needs no dockerd for these.
+# KIND.jsonl has a case and Docker's answer on each line. Their tests need no dockerd.
 RECORDED = Path(__file__).parents[2] / "data/compare"
