@@ -100,9 +100,12 @@ class Table:
 
     maps: dict[str, dict[bytes, Data]] = field(default_factory=dict)
     chains: dict[str, int] = field(default_factory=dict)
+    # chain -> the request that has added it
+    added: dict[str, Message] = field(default_factory=dict)
 
     def copy(self) -> "Table":
-        return Table({name: dict(items) for name, items in self.maps.items()}, dict(self.chains))
+        maps = {name: dict(items) for name, items in self.maps.items()}
+        return Table(maps, dict(self.chains), dict(self.added))
 
 
 class FakeKernel:
@@ -342,7 +345,9 @@ class FakeChannel:
 
     def _dump_table(self, message: Message) -> list[Message]:
         if message.kind == _NFTABLES | 4:
-            return []  # no other program has nftables chains here
+            # Without a family, the daemon looks for chains of other programs. There are none.
+            chains = (one for table in self._in.tables.values() for one in table.added.values())
+            return [one for one in chains if one.body[0] == message.body[0]]
         values = parse(message.body, 4)
         table = self._in.tables.get(_table(message, values))
         if message.kind == _NFTABLES | 7:
@@ -350,6 +355,8 @@ class FakeChannel:
             return [Message(message.kind, 0, b"")] * count
         if table is None:
             raise NetlinkError(errno.ENOENT)
+        if message.kind == _NFTABLES | 10:
+            return [Message(0, 0, bytes(4) + attributes({2: one.encode()})) for one in table.maps]
         assert message.kind == _NFTABLES | 13, message
         items = table.maps[_text(values[2])]
         parts = [(1, {1: {1: key}, 2: _encoded(data)}) for key, data in items.items()]
@@ -533,6 +540,18 @@ def _edit(tables: dict[str, Table], message: Message) -> None:
             del tables[name]
         case 3:
             table.chains.setdefault(_text(values[3]), 0)
+            table.added[_text(values[3])] = message
+        case 5:
+            chain = _text(values[3])
+            if any(chain in items.values() for items in table.maps.values()):
+                raise NetlinkError(errno.EBUSY)
+            del table.chains[chain], table.added[chain]
+        case 8:
+            table.chains = dict.fromkeys(table.chains, 0)
+        case 11:
+            del table.maps[_text(values[2])]
+        case 14 if 3 not in values:
+            table.maps[_text(values[2])].clear()
         case 6:
             if _text(values[2]) not in table.chains:
                 raise NetlinkError(errno.ENOENT)

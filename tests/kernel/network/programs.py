@@ -12,9 +12,11 @@ import struct
 import sys
 import threading
 import time
+from collections import Counter
 from contextlib import ExitStack
 
 _AT_ONCE = 50  # maximum number of requests that are sent at the same time
+_FLOOD_MAX = 2_000_000  # connections
 
 
 def say(line: str) -> None:
@@ -63,6 +65,27 @@ def ask(address: str, port: int, count: int) -> list[list[str]]:
                 found.append(sock.recv(1024).decode().split())
         except OSError as error:
             found.append([f"!{type(error).__name__}", ""])
+    return found
+
+
+def sink(port: int) -> None:
+    """Accept connections and close them, as fast as possible."""
+    with socket.create_server(("", port), backlog=4096) as listener:
+        say("ready")
+        while True:
+            listener.accept()[0].close()
+
+
+def flood(address: str, port: int) -> dict[str, int]:
+    """Open connections until the input ends, and count them by their result."""
+    found: Counter[str] = Counter()
+    say("ready")
+    while found.total() < _FLOOD_MAX and not select.select([sys.stdin], [], [], 0)[0]:
+        for _ in range(100):
+            with socket.socket() as sock:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                sock.settimeout(10)
+                found[errno.errorcode.get(sock.connect_ex((address, port)), "connected")] += 1
     return found
 
 
@@ -225,6 +248,10 @@ def main(words: list[str]) -> None:
             serve(name, int(port))
         case ["ask", address, port, count]:
             say(json.dumps(ask(address, int(port), int(count))))
+        case ["sink", port]:
+            sink(int(port))
+        case ["flood", address, port]:
+            say(json.dumps(flood(address, int(port))))
         case ["connect", address, port]:
             connect(address, int(port))
         case ["peer", address, port]:

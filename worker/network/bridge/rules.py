@@ -33,14 +33,13 @@ class BridgeRule(NamedTuple):
 
 
 def ruleset(table: str, bridges: Sequence[BridgeRule], own: Sequence[str]) -> list[Message]:
-    """Return the netlink messages that create the whole nftables table.
+    """Return the netlink messages that fill the whole nftables table.
 
     `table` and the subnets of `bridges` have the same IP version. `own`: the interface of the
     node's own network, and the VXLAN for published ports. Containers on users' bridges reach the
     containers behind these two interfaces only through published ports.
     """
     return [
-        *nft.fresh_table(table),
         *(nft.add_map(table, name, [(nft.IFNAME, 16)], [(nft.VERDICT, 16)]) for name in _MAPS),
         *(() if isinstance(table, nft.Ip6) else _guard(table, bridges)),
         *_no_forgery(table, bridges),

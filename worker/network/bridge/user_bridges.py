@@ -19,7 +19,7 @@ from worker.network.drift import Drift, KernelFact, compare
 from worker.network.host_settings import HostSettings
 from worker.network.loadbalancer import nft_maps
 from worker.network.local.spec import BRIDGE, MACVLAN, LocalNetwork
-from worker.network.netlink import nft, rtnl
+from worker.network.netlink import nft, nft_reload, rtnl
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import GONE, Channel, NetlinkError
 from worker.network.sandbox.sandbox import Endpoint
@@ -246,7 +246,7 @@ class Bridges:
     def _load(self) -> None:
         for family, table in enumerate(self._tables):
             if rules := self._ruleset(family):
-                nft.transaction(self._filter, rules)
+                nft_reload.load(self._filter, table, rules)
             else:
                 nft.remove_table(self._filter, table)
 

@@ -32,7 +32,7 @@ from worker.network.loadbalancer.nft_maps import (
     address_key,
     registers,
 )
-from worker.network.netlink import nft
+from worker.network.netlink import nft, nft_reload
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import Channel, NetlinkError
 from worker.network.stale_flows import Stale, StaleFlows
@@ -45,7 +45,8 @@ _EVERYWHERE: Narrow = {}
 
 _REPLY = b"\x01"
 _MARK_BASE = 0x10000
-_BEFORE_IPTABLES = 1  # the first chain that redirects a connection wins; Docker may have the port
+# Before iptables: the first chain that redirects a connection wins, and Docker may have the port.
+_REDIRECTING = nft.DSTNAT - 1
 _PORT_KEY = ((nft.PROTOCOL, 1), (nft.SERVICE, 2))
 _LOOPBACK = {False: ip_network("127.0.0.0/8"), True: ip_network("::1/128")}
 
@@ -101,7 +102,7 @@ def ruleset(
     zones: bool = True,
     sources: Sequence[IPv4Network] = (),
 ) -> list[Message]:
-    """Return netlink messages that create the nftables table, without published ports and nodes.
+    """Return netlink messages that fill the nftables table, without published ports and nodes.
 
     `vxlan`: the UDP port of the overlays; 0 outside a cluster, and for IPv6. `narrow`: ports that
     answer only at some addresses. `pool`: the address range of all nodes' subnets. `zones`: whether
@@ -109,8 +110,8 @@ def ruleset(
     """
     table, shape = names.table, names.shape
     address = shape.backend[0]
+    entering = [*_pass_by(names, narrow), *_enter(names)]
     return [
-        *nft.fresh_table(table),
         *nft_maps.maps(table, shape),
         nft.add_map(table, "nodes", [(nft.ETHER_ADDR, 6)], [(nft.MARK, 4)]),
         nft.add_map(table, "vteps", [address], [(nft.MARK, 4)]),
@@ -126,12 +127,8 @@ def ruleset(
         *guards.wrong_addresses(names, subnets),
         *(guards.overlay_port(names, vxlan, sources) if vxlan else ()),
         *_steer(names),
-        nft.add_base_chain(table, "pre", "nat", nft.PREROUTING, nft.DSTNAT - _BEFORE_IPTABLES),
-        *_pass_by(names, "pre", narrow),
-        *_enter(names, "pre"),
-        nft.add_base_chain(table, "out", "nat", nft.OUTPUT, nft.OUTNAT - _BEFORE_IPTABLES),
-        *_pass_by(names, "out", narrow),
-        *_enter(names, "out"),
+        *nft_maps.redirecting_chains(table, "pre", nft.PREROUTING, _REDIRECTING, entering),
+        *nft_maps.redirecting_chains(table, "out", nft.OUTPUT, _REDIRECTING, entering),
         nft.add_base_chain(table, "inp", "filter", nft.INPUT, nft.FILTER),
         *(
             nft.add_rule(table, "inp", *nft.incoming(link), nft.verdict(nft.DROP))
@@ -176,7 +173,7 @@ def _steer(names: Names) -> list[Message]:
     ]
 
 
-def _pass_by(names: Names, chain: str, narrow: Narrow) -> list[Message]:
+def _pass_by(names: Names, narrow: Narrow) -> list[list[bytes]]:
     """Return rules for published ports that answer only at some of the node's addresses.
 
     These rules exclude packets to the node's other addresses from the redirection.
@@ -186,26 +183,25 @@ def _pass_by(names: Names, chain: str, narrow: Narrow) -> list[Message]:
     for port, texts in sorted(narrow.items()):
         ranges = [one for one in map(ip_network, texts) if one.version == version]
         elsewhere = [part for one in ranges for part in nft.to_subnet(one, unequal=True)]
-        this = [*nft.to_port(*port), *elsewhere, nft.verdict(nft.ACCEPT)]
-        found.append(nft.add_rule(names.table, chain, *this))
+        found.append([*nft.to_port(*port), *elsewhere, nft.verdict(nft.ACCEPT)])
     return found
 
 
-def _enter(names: Names, chain: str) -> list[Message]:
+def _enter(names: Names) -> list[list[bytes]]:
     """Return rules that redirect requests to published ports.
 
     Ports that are published for a single container come first, then ports of services.
     """
-    table, shape = names.table, names.shape
+    shape = names.shape
     destination = nft.ip6_destination(0) if shape.ipv6 else nft.ip_destination(0)
     after = registers(shape.backend[:1])
     by_address = [destination, nft.protocol(after), nft.port(after + 1)]
     refuse = [destination, nft.compare(0, IPv6Address(1).packed), nft.verdict(nft.ACCEPT)]
     return [
-        *([] if names.loopback else [nft.add_rule(table, chain, *refuse)]),
-        nft.add_rule(table, chain, *by_address, nft.lookup("hpa", 0, 0), shape.target),
-        nft.add_rule(table, chain, *nft.local(), shape.load, nft.lookup("hp", 0, 0), shape.target),
-        nft.add_rule(table, chain, *nft.local(), *nft_maps.choose(shape)),
+        *([] if names.loopback else [refuse]),
+        [*by_address, nft.lookup("hpa", 0, 0), shape.target],
+        [*nft.local(), shape.load, nft.lookup("hp", 0, 0), shape.target],
+        [*nft.local(), *nft_maps.choose(shape)],
     ]
 
 
@@ -326,7 +322,7 @@ class NatTable:
         vxlan: int | None = None,
         pool: Range | None = None,
     ) -> None:
-        """Replace the whole nftables table in the kernel by a new one.
+        """Replace the whole content of the nftables table in the kernel.
 
         Inside a block of `in_one_step`, only store the arguments. If the table is not needed,
         remove it.
@@ -359,12 +355,12 @@ class NatTable:
             *(one for name, keys in self._sets.items() for one in self._add_keys(name, keys)),
         ]
         try:
-            nft.transaction(self._channel, [*self._ruleset(), *rest])
+            nft_reload.load(self._channel, table, [*self._ruleset(), *rest])
         except NetlinkError as error:
             if error.errno != errno.EOPNOTSUPP or not self._has_zones:
                 raise
             self._has_zones = False
-            nft.transaction(self._channel, [*self._ruleset(), *rest])
+            nft_reload.load(self._channel, table, [*self._ruleset(), *rest])
             log.warning(
                 "this kernel has no conntrack zones (CONFIG_NF_CONNTRACK_ZONES): a client with "
                 "connections from one port to two nodes may get no answer from one of them"

@@ -200,6 +200,22 @@ def choose(shape: TableLayout) -> list[bytes]:
     ]
 
 
+def redirecting_chains(
+    table: str, name: str, hook: int, priority: int, rules: Sequence[Sequence[bytes]]
+) -> list[Message]:
+    """Return a base chain of type nat with `rules`, and a copy that comes a little later.
+
+    A packet looks up three maps, and a commit can fall between two of them. Then the packet finds
+    no backend at the index that it has drawn. Its connection would stay without one for ever, and
+    be refused. But the kernel tries the next chain, where the packet sees only the new state.
+    """
+    found = []
+    for one, place in ((name, priority), (f"{name}-again", priority + 1)):
+        found.append(nft.add_base_chain(table, one, "nat", hook, place))
+        found += (nft.add_rule(table, one, *rule) for rule in rules)
+    return found
+
+
 def reject(shape: TableLayout, condition: Sequence[bytes] = ()) -> list[bytes]:
     """Return the code of a rule that refuses packets to groups without backends.
 

@@ -37,7 +37,8 @@ _NEWCHAIN, _NEWRULE = _NFTABLES | 3, _NFTABLES | 6
 _NEWSET, _NEWSETELEM, _DELSETELEM = _NFTABLES | 9, _NFTABLES | 12, _NFTABLES | 14
 _GETSETELEM, _GETRULE = _NFTABLES | 13, _NFTABLES | 7
 NEW_GENERATION, _GETGEN = _NFTABLES | 15, _NFTABLES | 16
-_GETCHAIN = _NFTABLES | 4
+_GETCHAIN, _DELCHAIN, _DELRULE = _NFTABLES | 4, _NFTABLES | 5, _NFTABLES | 8
+_GETSET, _DELSET = _NFTABLES | 10, _NFTABLES | 11
 _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
 _IPV4, _NETDEV, _IPV6 = 2, 5, 10
 
@@ -126,8 +127,36 @@ def remove_table(channel: Channel, table: str) -> None:
 
 
 def fresh_table(table: str) -> list[Message]:
-    """Return netlink messages that create an empty table, in place of an existing one."""
+    """Return netlink messages that create an empty table, in place of an existing one.
+
+    A packet can miss the rules of both tables: see `nft_reload.py`.
+    """
     return [add_table(table), delete_table(table), add_table(table)]
+
+
+def wake_table(table: str) -> Message:
+    """Like `add_table`, but also clear the flags of an existing table, such as `dormant`."""
+    return _message(_NEWTABLE, NLM_F_CREATE, {1: text(table), 2: be32(0)}, family(table))
+
+
+def flush_table(table: str) -> Message:
+    """Return the netlink message for `flush table ip TABLE`, which deletes only the rules."""
+    return _message(_DELRULE, 0, {1: text(table)}, family(table))
+
+
+def delete_chain(table: str, chain: str) -> Message:
+    """Return the netlink message for `delete chain ip TABLE CHAIN`."""
+    return _message(_DELCHAIN, 0, {1: text(table), 3: text(chain)}, family(table))
+
+
+def delete_set(table: str, name: str) -> Message:
+    """Return the netlink message for `delete set ip TABLE NAME`, or `delete map`."""
+    return _message(_DELSET, 0, {1: text(table), 2: text(name)}, family(table))
+
+
+def flush_set(table: str, name: str) -> Message:
+    """Return the netlink message for `flush set ip TABLE NAME`, or `flush map`."""
+    return _message(_DELSETELEM, 0, {1: text(table), 2: text(name)}, family(table))
 
 
 def add_chain(table: str, chain: str) -> Message:
@@ -328,6 +357,54 @@ def get_rules(table: str) -> Message:
 def is_rule(request: Message) -> bool:
     """Whether `request` adds a rule."""
     return request.kind == _NEWRULE
+
+
+def is_chain(request: Message) -> bool:
+    """Whether `request` adds a chain."""
+    return request.kind == _NEWCHAIN
+
+
+def is_set(request: Message) -> bool:
+    """Whether `request` adds a map or set."""
+    return request.kind == _NEWSET
+
+
+def is_elements(request: Message) -> bool:
+    """Whether `request` adds elements to a map or set."""
+    return request.kind == _NEWSETELEM
+
+
+def get_sets(table: str) -> Message:
+    """Return the request for the maps and sets of a table, for `Channel.dump`."""
+    return _message(_GETSET, 0, {1: text(table)}, family(table))
+
+
+@reader
+def set_name(message: Message) -> str:
+    """Return the name of the map or set that a request or answer is about."""
+    return untext(parse(message.body, 4)[2])
+
+
+def get_chains(table: str) -> Message:
+    """Return the request for the chains of all tables of this table's family."""
+    return _message(_GETCHAIN, 0, {}, family(table))
+
+
+class Chain(NamedTuple):
+    """A chain without its rules. `base`: its type, policy, hook, priority and device, encoded."""
+
+    table: str
+    name: str
+    base: tuple[bytes, ...]
+
+
+@reader
+def parse_chain(message: Message) -> Chain:
+    """Decode a chain that the kernel lists, or that a request adds."""
+    values = parse(message.body, 4)
+    hook = parse(values.get(4, b""))
+    base = values.get(7), values.get(5), hook.get(1), hook.get(2), hook.get(3)
+    return Chain(untext(values[1]), untext(values[3]), tuple(filter(None, base)))
 
 
 def generation(channel: Channel) -> int:

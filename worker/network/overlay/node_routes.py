@@ -20,7 +20,7 @@ from typing import NamedTuple
 from worker.network.drift import KernelFact
 from worker.network.ingress.nat_table import mac_key, mark, mesh_mac
 from worker.network.ipam import Address, Range
-from worker.network.netlink import nft, rtnl
+from worker.network.netlink import nft, nft_reload, rtnl
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import GONE, Channel, NetlinkError
 
@@ -172,7 +172,7 @@ def write_nodes(channel: Channel, table: nft.Netdev, link: str) -> bool:
     5.16, or without CONFIG_NETFILTER_EGRESS.
     """
     try:
-        nft.transaction(channel, _writing(table, link))
+        nft_reload.load(channel, table, _writing(table, link))
     except NetlinkError as error:
         if error.errno not in {errno.EOPNOTSUPP, errno.ENOENT}:
             raise
@@ -181,13 +181,12 @@ def write_nodes(channel: Channel, table: nft.Netdev, link: str) -> bool:
 
 
 def _writing(table: nft.Netdev, link: str) -> list[Message]:
-    """Return the netlink messages that create the nftables table for `write_nodes`.
+    """Return the netlink messages that fill the nftables table for `write_nodes`.
 
     The table changes only frames to the MAC address that stands for all nodes (`ANY`). Packets to
     tasks are not changed, because they already have the MAC address of the task's node.
     """
     return [
-        *nft.fresh_table(table),
         nft.add_base_chain(table, "out", "filter", nft.EGRESS, nft.FILTER, link),
         nft.add_rule(
             table,

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from worker.network.drift import Drift, compare
 from worker.network.loadbalancer import nft_maps
-from worker.network.netlink import nft
+from worker.network.netlink import nft, nft_reload
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import GONE, NETFILTER, ROUTE, NetlinkError
 from worker.network.sandbox import isolation
@@ -97,9 +97,10 @@ def _replace(namespace: Namespace, table: str, content: Sequence[Message]) -> No
     may_exist = namespace.isolating_rules.get(table, None if namespace.is_adopted else 0) != 0
     if content or may_exist:
         with namespace.channel(NETFILTER) as channel:
-            if content:
-                empty = nft.fresh_table(table) if may_exist else [nft.add_table(table)]
-                nft.transaction(channel, [*empty, *content])
+            if not may_exist:
+                nft.transaction(channel, [nft.add_table(table), *content])
+            elif content:
+                nft_reload.load(channel, table, content)
             elif channel.dump(nft.get_rules(table)):
                 nft.remove_table(channel, table)
     namespace.isolating_rules[table] = nft_maps.rules(content)

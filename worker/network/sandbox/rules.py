@@ -58,9 +58,10 @@ def balancing(shape: TableLayout, subnets: tuple[Range, ...]) -> Sequence[Messag
     udp = nft.protocol(0), nft.compare(0, b"\x11")
     translated = nft.ct_bit(nft.CT_STATUS, nft.STATUS_DNAT)
     return [
-        nft.add_base_chain(table, "out", "nat", nft.OUTPUT, nft.OUTNAT),
         *nft_maps.maps(table, shape),
-        nft.add_rule(table, "out", *nft_maps.choose(shape)),
+        *nft_maps.redirecting_chains(
+            table, "out", nft.OUTPUT, nft.OUTNAT, [nft_maps.choose(shape)]
+        ),
         nft.add_set(table, "gone", shape.key),
         nft.add_base_chain(table, "flt", "filter", nft.OUTPUT, nft.FILTER),
         nft.add_rule(table, "flt", *nft.ct_bit(nft.CT_STATE, nft.STATE_NEW, unset=True), _ACCEPT),

@@ -30,7 +30,7 @@ from worker.network.ipam import Address, Range
 from worker.network.loadbalancer import nft_maps
 from worker.network.loadbalancer.nft_maps import BY_ADDRESS, BY_ADDRESS6, Groups, TableLayout
 from worker.network.model import Sandbox, SandboxSpec
-from worker.network.netlink import conntrack, nft, rtnl
+from worker.network.netlink import conntrack, nft, nft_reload, rtnl
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import GONE, NETFILTER, ROUTE, Channel
 from worker.network.netns import NamespaceHelper
@@ -435,16 +435,10 @@ class Namespace:
             self.udp, self.tcp = netns.udp_and_tcp(RESOLVER)
 
     def load(self, groups: Groups, endpoints: Sequence[Endpoint]) -> None:
-        """Replace Shoal's nftables tables in the sandbox, in one transaction."""
+        """Replace Shoal's nftables tables in the sandbox."""
         assert self.udp is not None
         assert self.tcp is not None
-        # Replace tables only if they exist: after the removal of a table, the kernel takes 10 ms
-        # longer to close the netlink connection.
-        make = (lambda table: [nft.add_table(table)]) if self._new else nft.fresh_table
-        requests = make(TABLE)
-        if BY_ADDRESS6 in self._layouts:
-            requests += make(TABLE6)
-        requests += redirects(self.udp.getsockname()[1], self.tcp.getsockname()[1])
+        requests = redirects(self.udp.getsockname()[1], self.tcp.getsockname()[1])
         subnets = tuple(subnet for endpoint in endpoints for subnet in endpoint.overlay_subnets)
         for shape in self._layouts:
             requests += balancing(shape, subnets)
@@ -455,8 +449,14 @@ class Namespace:
         for shape, counts, ready in self._own(steps(groups.everything())):
             wanted[shape] = counts
             requests += [*nft_maps.chains(table_of(shape), shape, counts), *ready]
+        tables = (TABLE, TABLE6) if BY_ADDRESS6 in self._layouts else (TABLE,)
         with self.channel(NETFILTER) as channel:
-            nft.transaction(channel, requests)
+            if self._new:  # there is nothing to read or to delete, which saves time
+                nft.transaction(channel, [*map(nft.add_table, tables), *requests])
+            else:
+                for table in tables:
+                    own = [one for one in requests if one.body[0] == nft.family(table)]
+                    nft_reload.load(channel, table, own)
         self.earlier = Earlier(set() if self._new else None)
         self._chains, self._subnets, self._new = wanted, subnets, False
         self._ways_back = ways
