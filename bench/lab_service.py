@@ -20,6 +20,7 @@ from lab.scenario import PORT, SERVICE, Scenario
 from lab.vm_machine import VirtualMachine
 
 NETWORK = "bench"
+_NEIGHBOUR = "neighbour"
 POLL_S = 0.25
 _SAMPLES = 10  # readings of the CPU time for each poll
 PUBLISHED = {"Ports": [{"Protocol": "tcp", "PublishedPort": PORT, "TargetPort": 80}]}
@@ -54,6 +55,7 @@ class LabService:
         self._deadline_s = deadline_s
         self._machine = story.manager
         self._version = 1
+        self._others: list[str] = []
         self._daemons = daemons
         self.cost = Cost(0, 0, 0)  # of the last create or update
 
@@ -69,6 +71,20 @@ class LabService:
         }
         return self._timed(lambda: self._machine.api.post("/services/create", spec))
 
+    def add_neighbour(self) -> None:
+        """Start another service on the network, as a stack has its database."""
+        container = {"Image": images.web_name(1), "Healthcheck": {"Test": ["NONE"]}}
+        template = {"ContainerSpec": container, "Networks": [{"Target": NETWORK}]}
+        api = self._machine.api
+        api.post("/services/create", {"Name": _NEIGHBOUR, "TaskTemplate": template})
+        self._others.append(_NEIGHBOUR)
+
+        def runs() -> bool:
+            tasks = api.get("/tasks", filters={"service": [_NEIGHBOUR]})
+            return any(task["Status"]["State"] == "running" for task in tasks)
+
+        wait_until(runs, "the other service runs", self._deadline_s, POLL_S)
+
     def update(self) -> float:
         """Change to the other version of the image. Return the seconds until all new tasks run."""
         api = self._machine.api
@@ -79,7 +95,8 @@ class LabService:
         return self._timed(lambda: api.post(f"/services/{SERVICE}/update", spec, version=version))
 
     def remove(self) -> None:
-        self._story.manager.api.delete(f"/services/{SERVICE}")
+        for name in (SERVICE, *self._others):
+            self._story.manager.api.delete(f"/services/{name}")
         machines = self._story.cluster.machines
 
         def gone() -> bool:
@@ -116,7 +133,8 @@ class LabService:
 
     def _may_be_done(self) -> bool:
         """Whether it is worth listing the tasks, which costs much more."""
-        [service] = self._machine.api.get("/services", status=True)
+        services = self._machine.api.get("/services", status=True)
+        [service] = (one for one in services if one["Spec"]["Name"] == SERVICE)
         is_updating = (service.get("UpdateStatus") or {}).get("State") == "updating"
         return not is_updating and service["ServiceStatus"]["RunningTasks"] >= self._replicas
 

@@ -3,7 +3,8 @@
 Needs root. Each peer runs on three machines of the same kind, and is found by PATH. `docker` needs
 `dockerd`, and gets the same calls through the same API. `nomad` does less (see `bench/nomad.py`).
 The peers' services get no requests: Nomad has no load balancer, and that of Swarm needs IPVS, which
-not every kernel has. Shoal's update with requests is compared with their update without.
+not every kernel has. Shoal's update with requests is compared with their update without. Nomad's
+tasks have no network to share, so its one update also stands for that beside another service.
 
 Exits with 1 if a request failed, or if a peer could not be measured.
 """
@@ -54,6 +55,8 @@ START_KERNEL = Goal("… CPU time of the kernel for it, per core", "s", 0.5)
 # Even daemons that needed no user CPU time would take this long.
 START_FLOOR = Goal("… and of the shim and the containers", "s", 0.6)
 UPDATE_KERNEL = Goal("… CPU time of the kernel for it, per core", "s", 1)
+BESIDE = Goal("… beside another service on its network", "s", 5)
+BESIDE_SLOWER = Goal("… compared with the same alone", "x", 1.1)
 BUSY_UPDATE = Goal("… with a port, and requests before and meanwhile", "s", 5)
 SLOWER = Goal("… compared with the same without requests", "x", 1.1)
 FAILED = Goal("… requests that failed", "", 1)
@@ -69,6 +72,8 @@ GOALS = (
     START_FLOOR,
     UPDATE,
     UPDATE_KERNEL,
+    BESIDE,
+    BESIDE_SLOWER,
     BUSY_UPDATE,
     SLOWER,
     FAILED,
@@ -103,7 +108,9 @@ def main() -> int:
         except (LabError, DaemonEnded) as error:  # the other columns are still worth printing
             print(f"cannot measure {peer}: {error}", file=sys.stderr)
         else:
-            columns[f"{peer.capitalize()} {version}"] = found | {BUSY_UPDATE: found[UPDATE]}
+            columns[f"{peer.capitalize()} {version}"] = (
+                dict.fromkeys((BESIDE, BUSY_UPDATE), found[UPDATE]) | found
+            )
     _show(columns)
     return 1 if figures.get(FAILED) or len(columns) <= len(args.peer) else 0
 
@@ -135,7 +142,8 @@ def _show(columns: dict[str, Figures]) -> None:
     for goal in (goal for goal in GOALS if goal in own):
         line = f"{goal.what:<50}{f'< {goal.most:g} {goal.unit}':>9}{_text(goal, own):>14}"
         for _, peer in peers:
-            ahead = f" ({peer[goal] / own[goal]:4.1f} times)" if goal in peer else ""
+            is_compared = goal in peer and goal.unit != "x"
+            ahead = f" ({peer[goal] / own[goal]:4.1f} times)" if is_compared else ""
             line += f"{_text(goal, peer) + ahead:>24}"
         print(line.rstrip())
 
@@ -165,7 +173,7 @@ def _measure(cluster: Cluster, runs: int) -> tuple[str, Figures]:
         figures = {
             NEW_MEMORY: statistics.mean(map(memory, cluster.machines)),
             **_medians([_start(story) for _ in range(runs)]),
-            **_medians([_update(story) for _ in range(runs)]),
+            **_updates(story, runs),
             **(_updates_with_requests(story, runs) if type(cluster) is Cluster else {}),
             CONTAINER: _median(STARTS, lambda: _start_container(first)) * 1000,
             MEMORY: statistics.mean(map(memory, cluster.machines)),
@@ -212,6 +220,21 @@ def _update(story: Scenario, **more: object) -> Figures:
     figures = {UPDATE: service.update(), UPDATE_KERNEL: service.cost.kernel / _CORES}
     service.remove()
     return figures
+
+
+def _updates(story: Scenario, runs: int) -> Figures:
+    """Update the service alone and beside another in turns, so that both meet the same noise."""
+    figures = _medians([_update(story) | {BESIDE: _update_beside(story)} for _ in range(runs)])
+    return figures | {BESIDE_SLOWER: figures[BESIDE] / figures[UPDATE]}
+
+
+def _update_beside(story: Scenario) -> float:
+    service = LabService(story, 20)
+    service.add_neighbour()
+    service.create()
+    seconds = service.update()
+    service.remove()
+    return seconds
 
 
 def _updates_with_requests(story: Scenario, runs: int) -> Figures:

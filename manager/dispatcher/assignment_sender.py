@@ -2,12 +2,15 @@
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from functools import cache, partial
 
 import msgspec
 
+from common.model.service import Service
 from common.model.task import Task
 from common.protocol.dispatcher import (
+    Applied,
     EncodedAssign,
     Heartbeat,
     Refused,
@@ -20,6 +23,7 @@ from manager.dispatcher.endpoint_entries import Topics
 from manager.dispatcher.secret_provider import Ask, Providers
 from manager.dispatcher.session import Connection
 from manager.dispatcher.shared import Shared
+from manager.dispatcher.task_lists import ListedByDns, Proxies, is_for_traefik
 
 log = logging.getLogger("manager.dispatcher.dispatcher")  # one `part` in the log for all of it
 
@@ -27,6 +31,7 @@ COALESCE_S = 0.002  # seconds to wait for further commits, so that their changes
 SETS_MAX = 64  # maximum number of agents that get their complete assignments at the same time
 # An agent that needs its complete assignments twice within this many seconds is disconnected.
 RESYNC_S = 1.0
+_EARLIER_PROXIES = "those of the last leader"
 
 
 class AssignmentSender:
@@ -38,6 +43,7 @@ class AssignmentSender:
         self._notice_s = notice_s
         self.providers = Providers(ask_driver, self._provide)
         self.numbers = AssignmentNumbers()
+        self.listed = ListedByDns()
         self.resynced: dict[str, float] = {}
         self.changed_tasks: dict[str, Task] = {}  # tasks that changed since the last flush
         # Connections that wait to send complete assignments.
@@ -97,35 +103,46 @@ class AssignmentSender:
         changed, self.changed_tasks = self.changed_tasks, {}
         for task in changed.values():
             self._shared.relay.observe(task)
-        alike: dict[tuple[Topics, float, str], list[str]] = {}
+        alike: dict[tuple[Topics, Proxies, float], list[str]] = {}
         for hold in flush.holds:
-            key = hold.topics, self._drain_of(hold), self._polled_service(hold)
+            key = hold.topics, hold.proxies, self._drain_of(hold)
             alike.setdefault(key, []).append(hold.task_id)
-        for (topics, drain_s, polled), tasks in alike.items():
-            self._shared.barrier.begin(
-                tasks, self._unconfirmed(topics), loop_time(), drain_s, polled
-            )
+        unconfirmed = cache(self._unconfirmed)
+        for (topics, proxies, drain_s), tasks in alike.items():
+            polled = proxies.service_id if proxies.networks else ""
+            wait_s = partial(self._notice_or, drain_s, proxies)
+            self._shared.barrier.begin(tasks, unconfirmed(topics), loop_time(), wait_s, polled)
             self._shared.timers.set()
         for node_id in self._shared.leaving.new():
-            waits = self._unconfirmed(self._shared.assignments.topics(node_id))
-            self._shared.barrier.begin([node_id], waits, loop_time(), self._drain_s)
+            waits = unconfirmed(self._shared.assignments.topics(node_id))
+            self._shared.barrier.begin([node_id], waits, loop_time(), lambda: self._drain_s)
             self._shared.timers.set()
         return set(flush.increments)
 
     def _drain_of(self, hold: Hold) -> float:
         """Return the seconds that a task continues after the nodes have confirmed."""
-        if hold.needs_notice:
-            return self._notice_s
         node_id = self._shared.assignments.node_of(hold.task_id)
         connection = self._shared.connections.by_node.get(node_id)
         # A client that has just got the task's address from DNS has no connection yet.
-        is_seen = connection is not None and connection.drains and not hold.is_found_by_dns
+        is_seen = connection is not None and connection.drains and not hold.proxies.is_dnsrr
         return 0 if is_seen else self._drain_s
 
-    def _polled_service(self, hold: Hold) -> str:
-        """Return the id of the task's service if its stop waits for polls of proxies, else ""."""
-        task = self._shared.assignments.task(hold.task_id) if hold.needs_notice else None
-        return task.service_id if task and self._shared.barrier.is_polled(task.service_id) else ""
+    def _notice_or(self, drain_s: float, proxies: Proxies) -> float:
+        """Return the seconds that proxies need if one may have the task, else `drain_s`."""
+        if not proxies.networks:
+            return drain_s
+        topics = self._shared.assignments.topics
+        nodes = (id for id in self._shared.liveness.alive() if topics(id) & proxies.networks)
+        is_listed = proxies.are_assumed or self.listed.on_any(nodes, proxies.service_id)
+        return self._notice_s if is_listed else drain_s
+
+    def expect_polls(self, services: Iterable[Service]) -> None:
+        """Make a new leader wait for the proxies that have polled the old one.
+
+        It does not know them, so it waits as for a proxy that has just polled for the last time.
+        """
+        for service in filter(is_for_traefik, services):
+            self.polled(service.id, _EARLIER_PROXIES)
 
     def polled(self, service_id: str, proxy: str) -> None:
         """Record that `proxy` has just got the list of the service's tasks from the API."""
@@ -178,8 +195,10 @@ class AssignmentSender:
                 self.mismatches += 1
                 self.resync(connection)
 
-    def on_applied(self, node_id: str, sequence: int) -> None:
+    def on_applied(self, node_id: str, applied: Applied) -> None:
+        sequence = applied.sequence
         if self.numbers.apply(node_id, sequence):
+            self.listed.take(node_id, applied.listed)
             is_last = sequence == self.numbers.last(node_id)
             if is_last and self._shared.pace.applied(node_id, loop_time()) and self._is_waiting:
                 self._shared.dirty.set()

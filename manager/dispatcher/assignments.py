@@ -34,6 +34,7 @@ from manager.dispatcher.driver_secrets import Provisions, SecretRequest, needs_f
 from manager.dispatcher.endpoint_entries import EVERYWHERE, NO_TOPICS, Topics
 from manager.dispatcher.endpoint_table import Deltas, Group, Table, change_for, delta_topics
 from manager.dispatcher.route_table import RouteTable
+from manager.dispatcher.task_lists import Proxies, possible_proxies
 from manager.dispatcher.volume_fence import VolumeFence
 from manager.specs import pull_credentials
 
@@ -51,10 +52,7 @@ class Hold(msgspec.Struct, frozen=True):
 
     task_id: str
     topics: Topics
-    # True: proxies in other containers may keep a list of the service's tasks. They need time to
-    # get a new list without this task.
-    needs_notice: bool
-    is_found_by_dns: bool = False  # whether the service has the endpoint mode dnsrr
+    proxies: Proxies
 
 
 class Flush(msgspec.Struct, frozen=True):
@@ -368,44 +366,30 @@ class Assignments:
     def _take_holds(self) -> tuple[Hold, ...]:
         """Return the tasks whose stop has to wait from now on."""
         holds, self._new_holds = self._new_holds, {}
-        needs_notice: dict[str, bool] = {}  # service id -> result of `_needs_notice`
+        proxies = cache(self._proxies)
+        found = []
         for id in holds:
             task = self._tasks[id]
-            if task.service_id not in needs_notice:
-                needs_notice[task.service_id] = self._needs_notice(task)
-        return tuple(
-            Hold(
-                id,
-                self._table.topics(_owner(Task, id)),
-                needs_notice[self._tasks[id].service_id],
-                self._is_dnsrr(self._tasks[id].service_id),
-            )
-            for id in holds
-        )
+            networks = frozenset(one.network_id for one in task.networks_attachments)
+            topics = self._table.topics(_owner(Task, id))
+            found.append(Hold(id, topics, proxies(task.service_id, networks)))
+        return tuple(found)
 
-    def _is_dnsrr(self, service_id: str) -> bool:
+    def _proxies(self, service_id: str, networks: frozenset[str]) -> Proxies:
+        """Return who may keep a list of the service's tasks on these networks."""
+        containers = {item.network_id for item in self._containers.values()}
+        neighbours = {
+            id: [self._services[other] for other in self._users_of(id) - {service_id}]
+            for id in networks
+        }
+        is_served = any(map(self._serves, self.tasks_of_service(service_id)))
         service = self._services.get(service_id)
-        endpoint = service.spec.endpoint_spec if service is not None else None
-        return endpoint is not None and endpoint.mode == "dnsrr"
+        return possible_proxies(service, neighbours, containers, is_served=is_served)
 
-    def _needs_notice(self, task: Task) -> bool:
-        """Whether proxies may keep a list of the service's tasks, and need time to notice the stop.
-
-        This is false if nothing else uses the networks of `task`, or if no task of the service can
-        receive requests.
-        """
-        return any(map(self._serves, self.tasks_of_service(task.service_id))) and any(
-            self._has_others(attachment.network_id, task.service_id)
-            for attachment in task.networks_attachments
-        )
-
-    def _has_others(self, network_id: str, service_id: str) -> bool:
-        """Whether another service, or a container that is not a task, also uses the network."""
+    def _users_of(self, network_id: str) -> set[str]:
+        """Return the ids of the services that use a network."""
         name = self._network_names.get(network_id, "")
-        services = {*self._network_users.get(network_id, ()), *self._network_users.get(name, ())}
-        return bool(services - {service_id}) or any(
-            item.network_id == network_id for item in self._containers.values()
-        )
+        return {*self._network_users.get(network_id, ()), *self._network_users.get(name, ())}
 
     def _serves(self, task: Task) -> bool:
         """Whether the task can receive requests."""

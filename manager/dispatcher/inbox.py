@@ -69,7 +69,7 @@ class Inbox:
             case Heartbeat():
                 self._sender.on_heartbeat(connection, message)
             case Applied():
-                self._sender.on_applied(node_id, message.sequence)
+                self._sender.on_applied(node_id, message)
             case StatusReport():
                 if refused := self._shared.intake.take(node_id, connection.session_id, message):
                     log.warning(

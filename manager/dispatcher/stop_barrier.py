@@ -18,14 +18,14 @@ polls, and so knows from when on the proxy can know of a stop.
 
 import heapq
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 # Maximum number of seconds to wait until a node confirms that it sends a task no more requests.
 # While a node's daemon is blocked, its kernel may continue to send requests. The confirmation of a
 # node that is down is not needed.
 DEADLINE_S = 10.0
 # In seconds. Replaces `DRAIN_S` if proxies choose tasks themselves, from DNS or the API's list of
-# tasks. Many proxies update their list once a second. Docker waits for 2 seconds, too.
+# tasks (`task_lists.py`). Many proxies update their list once a second. Docker waits as long.
 NOTICE_S = 2.0
 # A proxy that has not polled for this many seconds counts as gone. Traefik's default period is 15.
 POLL_S = 20.0
@@ -34,7 +34,9 @@ POLL_S = 20.0
 class _Batch:
     """Tasks whose stop waits for confirmations of the same nodes."""
 
-    def __init__(self, tasks: Iterable[str], nodes: Iterable[str], drain_s: float) -> None:
+    def __init__(
+        self, tasks: Iterable[str], nodes: Iterable[str], drain_s: Callable[[], float]
+    ) -> None:
         self.tasks = tuple(tasks)
         self.drain_s = drain_s
         self.nodes = dict.fromkeys(nodes)
@@ -67,11 +69,12 @@ class StopBarrier:
         tasks: Iterable[str],
         sequences: Mapping[str, int],
         now: float,
-        drain_s: float,
+        drain_s: Callable[[], float],
         service_id: str = "",
     ) -> None:
-        """Delay the stop of `tasks`: first wait for the confirmations, then `drain_s` seconds more.
+        """Delay the stop of `tasks`: wait for the confirmations, then `drain_s()` seconds more.
 
+        `drain_s` is called only then, because the confirmations tell whether proxies need time.
         `sequences` maps the id of each node to the number of the assignment that it must confirm.
         With `service_id`, also wait for the next poll of each proxy that polls this service.
         """
@@ -90,10 +93,6 @@ class StopBarrier:
         self._stop_waiting(service_id, proxy, now)
         self._polls.setdefault(service_id, {})[proxy] = []
         self._polled_at[service_id, proxy] = now
-
-    def is_polled(self, service_id: str) -> bool:
-        """Whether a proxy polls for the tasks of the service."""
-        return service_id in self._polls
 
     def applied(self, node_id: str, sequence: int, now: float) -> None:
         """Record that the node's kernel has all changes of the assignments up to `sequence`."""
@@ -153,7 +152,7 @@ class StopBarrier:
     def _drain_if_ready(self, batch: _Batch, now: float) -> None:
         if not (batch.nodes or batch.proxies or batch.draining):
             batch.draining = True
-            self._push(now + batch.drain_s, batch)
+            self._push(now + batch.drain_s(), batch)
 
     def _push(self, at: float, batch: _Batch) -> None:
         self._order += 1

@@ -9,6 +9,7 @@ from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster, DispatcherConfig
 from common.model.node import Node, NodeState
 from common.model.secret import Secret
+from common.model.service import Service
 from common.model.task import SECOND, Task
 from common.model.volume import ClusterVolume
 from common.protocol.dispatcher import (
@@ -64,6 +65,7 @@ class StoreFollower:
                 self._shared.down_since[node.id] = now - max(since, 0.0)
             else:
                 self._shared.liveness.expect(node.id, listening, starting=node.id in starting)
+        self._sender.expect_polls(view.find(Service))
         self._sender.flush()
         self._shared.serving.set()
 
@@ -152,6 +154,7 @@ class StoreFollower:
         self._shared.admission.forget(node_id)
         self._shared.twins.forget(node_id)
         self._sender.numbers.forget(node_id)
+        self._sender.listed.forget(node_id)
         for memory in (
             self._shared.connections.limits,
             self._sender.resynced,

@@ -255,6 +255,7 @@ class FakeNetworks:
         self.joined: tuple[str, int] | None = None
         self.error: ShoalError | None = None
         self.applied = 0
+        self.asked_for: tuple[str, ...] | None = ()  # the result of `listed`
         self.news = asyncio.Event()  # set when the machine has new networks, or has removed some
         self.attachments = Attachments(
             table=Table(), specs=tuple, node_id=str, rng=rng, lost=_nobody
@@ -295,6 +296,9 @@ class FakeNetworks:
 
     def digest(self) -> str:
         return digest(self.items.values())
+
+    def listed(self) -> tuple[str, ...] | None:
+        return self.asked_for
 
     def active(self, task_id: str) -> bool:
         """Whether the endpoint table lets this node send requests to the task."""

@@ -94,6 +94,8 @@ class Networks(Protocol):
 
     def digest(self) -> str: ...
 
+    def listed(self) -> tuple[str, ...] | None: ...
+
     async def moved(self, timeout_s: float) -> None: ...
 
 
@@ -398,6 +400,9 @@ class Agent:
 
     def digests(self) -> tuple[str, str]:
         return self._networks.digest(), self._tasks.digest
+
+    def listed(self) -> tuple[str, ...] | None:
+        return self._networks.listed()
 
     def log_sender(
         self, request: LogRequest, send: Callable[[LogChunk | LogEnd], Awaitable[None]]

@@ -31,3 +31,18 @@ async def test_each_node_reaches_a_service_by_address_virtual_ip_and_name(
         assert await resolve(netns, "tasks.web") == (0, addresses)
         assert await resolve(netns, "web.12", how="tcp") == (0, ["10.0.1.12"])
     assert {name for name, _ in await run(netns, "ask-udp", "10.0.1.2", "80", "120")} == names
+
+
+async def test_a_node_knows_whose_tasks_its_dns_has_listed(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    [node] = lab.nodes
+    web = Service(lab, "web", "10.0.1.2")
+    await lab.put(NETWORK, web.entry)
+    netns = (await web.add(node, "10.0.1.10")).sandbox.netns
+    await resolve(netns, "web")
+    assert node.networks.listed() == ()
+    await resolve(netns, "tasks.web.blue")
+    assert node.networks.listed() == (web.entry.service_id,)
+    await lab.restart(node)
+    assert node.networks.listed() is None

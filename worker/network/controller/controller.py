@@ -168,6 +168,8 @@ class NetworkController:
         self._watch.note_ports()
         for name, record in state.records.items():
             state.resolvers.serve(record, state.machine.sandboxes.namespaces.get(name))
+        if state.resolvers.served:
+            state.resolvers.listed.note_missed(asyncio.get_running_loop().time())
 
     @property
     def pool(self) -> str:
@@ -251,6 +253,10 @@ class NetworkController:
     async def apply(self, change: NetworkChange) -> None:
         """Apply a change of the endpoint table to the kernel, the load balancers and DNS."""
         await self._operations.run_in_turn(self._cluster.apply(change))
+
+    def listed(self) -> tuple[str, ...] | None:
+        """Return the ids of the services whose tasks DNS has listed lately; None if unknown."""
+        return self._state.resolvers.listed.recent(asyncio.get_running_loop().time())
 
     async def check_paths(self, check: PathCheck) -> PathReport:
         """Use the cluster's MTU, try the paths to some nodes, and return the results."""

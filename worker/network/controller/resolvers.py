@@ -6,6 +6,7 @@ import random
 from pathlib import Path
 
 from worker.network.dns.forwarder import Forwarder, SandboxSockets
+from worker.network.dns.listed import ListedServices
 from worker.network.dns.resolver import Resolver
 from worker.network.dns.upstream import Upstream
 from worker.network.endpoint_table import Table
@@ -35,6 +36,7 @@ class Resolvers:
         self._rng = rng
         self._sockets = SandboxSockets()
         self.served: dict[str, Resolver] = {}
+        self.listed = ListedServices()
 
     def serve(self, record: SandboxRecord, namespace: Namespace | None) -> None:
         """Start the sandbox's DNS resolver, and register the sandbox's names.
@@ -51,7 +53,7 @@ class Resolvers:
             routed6=any(endpoint.gateway6 for endpoint in record.legs),
         )
         resolver = Resolver(
-            table=Directory(self._table, self._here, links(record)),
+            table=Directory(self._table, self._here, links(record), self._note_listed),
             scopes=scopes(record, self._bridge),
             upstream=forwarder,
             servers=record.spec.dns_servers,
@@ -59,6 +61,9 @@ class Resolvers:
         )
         resolver.start(namespace.udp, namespace.tcp)
         self.served[record.spec.id] = resolver
+
+    def _note_listed(self, service_id: str) -> None:
+        self.listed.note(service_id, asyncio.get_running_loop().time())
 
     def show(self, record: SandboxRecord) -> None:
         """Register the sandbox's current names, so that other containers can resolve them."""

@@ -4,7 +4,7 @@ Use `LocalNetworks` on the event loop, except `add` and `drop`, which wait for t
 `bridge/user_bridges.py` creates the networks' bridges.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address, ip_interface, ip_network
 from itertools import chain, product
 
@@ -235,15 +235,21 @@ class Directory:
     """Resolves DNS names for one sandbox: those of the cluster, of this node, and of `--link`."""
 
     def __init__(
-        self, cluster: Table, here: LocalNetworks, links: Mapping[tuple[str, str], set[str]]
+        self,
+        cluster: Table,
+        here: LocalNetworks,
+        links: Mapping[tuple[str, str], set[str]],
+        on_listed: Callable[[str], None],
     ) -> None:
         """Combine the DNS names of the cluster and of this node with those of `--link`.
 
-        `links`: (network id, name in lower case) -> ids of linked containers.
+        `links`: (network id, name in lower case) -> ids of linked containers. `on_listed` gets the
+        id of each service whose tasks are looked up.
         """
         self._cluster = cluster
         self._here = here
         self._links = links
+        self._on_listed = on_listed
 
     def network(self, network_id: str) -> OverlayNetwork | None:
         return self._cluster.network(network_id) or self._here.as_overlay(network_id)
@@ -264,6 +270,7 @@ class Directory:
         return self._cluster.service(service_id)
 
     def active(self, network_id: str, service_id: str) -> list[str]:
+        self._on_listed(service_id)
         return self._table(network_id).active(network_id, service_id)
 
 

@@ -291,7 +291,7 @@ def test_a_stop_waits_for_proxies_only_if_they_can_use_another_task(
 ) -> None:
     observe(assignments, service("a"), service("a", name="proxy"), one := task(1, 1, "a"), *others)
     assignments.observe(replace(one, desired_state=S.SHUTDOWN), removed=False)
-    assert [hold.needs_notice for hold in assignments.flush().holds] == [needs_notice]
+    assert [bool(hold.proxies.networks) for hold in assignments.flush().holds] == [needs_notice]
 
 
 @pytest.mark.parametrize("alone_on", ["a", "b"])
@@ -304,7 +304,7 @@ def test_a_stop_waits_for_proxies_only_if_another_service_is_on_the_network(
         assignments, service(alone_on), proxy, one := task(1, 1, alone_on), task(2, 2, alone_on)
     )
     assignments.observe(replace(one, desired_state=S.SHUTDOWN), removed=False)
-    assert [hold.needs_notice for hold in assignments.flush().holds] == [alone_on == "a"]
+    assert [bool(hold.proxies.networks) for hold in assignments.flush().holds] == [alone_on == "a"]
 
 
 @pytest.mark.parametrize("mode", ["vip", "dnsrr"])
@@ -313,7 +313,7 @@ def test_a_hold_says_whether_clients_find_the_task_by_dns(assignments: Assignmen
     web = replace(web, spec=replace(web.spec, endpoint_spec=EndpointSpec(mode=mode)))
     observe(assignments, web, one := task(1, 1, "a"))
     assignments.observe(replace(one, desired_state=S.SHUTDOWN), removed=False)
-    assert [hold.is_found_by_dns for hold in assignments.flush().holds] == [mode == "dnsrr"]
+    assert [hold.proxies.is_dnsrr for hold in assignments.flush().holds] == [mode == "dnsrr"]
 
 
 def test_a_task_without_networks_stops_without_waiting_for_proxies(
@@ -325,7 +325,7 @@ def test_a_task_without_networks_stops_without_waiting_for_proxies(
     """
     observe(assignments, service(ports=True), one := task(1, 1), task(2, 2))
     assignments.observe(replace(one, desired_state=S.SHUTDOWN), removed=False)
-    assert [hold.needs_notice for hold in assignments.flush().holds] == [False]
+    assert [bool(hold.proxies.networks) for hold in assignments.flush().holds] == [False]
 
 
 @pytest.mark.parametrize(

@@ -294,7 +294,7 @@ def test_changing_networks_keeps_the_endpoints_on_unchanged_networks(world: Worl
 
 def answer(world: World, of: SandboxRecord, name: str, kind: int = message.A) -> list[str] | None:
     bridge = api_view.network_id("me", "bridge")
-    directory = Directory(world.table, world.here, links(of))
+    directory = Directory(world.table, world.here, links(of), lambda _: None)
     found = names.resolve(directory, scopes(of, bridge), name, kind, random.Random(1))
     if found is None:
         return None
