@@ -83,6 +83,7 @@ test-programs: packages
 .PHONY: conda-programs
 conda-programs: setup
 	@./tests/support/traefik.sh
+	@./tests/support/gitea.sh
 	@./tests/support/newest_docker.sh
 
 .PHONY: other-tests

@@ -100,7 +100,10 @@ def _file_options(command: F) -> F:
 
 
 _build_option = click.option(
-    "--build", "build_all", is_flag=True, help="Also build services that have build: and image:."
+    "--build",
+    "build_all",
+    is_flag=True,
+    help="Also build services whose image: is one of a registry.",
 )
 
 
@@ -199,12 +202,21 @@ def _show_new_notes(notes: list[str], earlier: dict[str, Any] | None) -> list[st
     """Print the notes that the last deployment did not have. Return the digests of all."""
     digests = {note: f"{zlib.crc32(note.encode(errors='replace')):08x}" for note in notes}
     last = next(iter(earlier["Deployments"]), None) if earlier is not None else None
-    new = [note for note in notes if last is None or digests[note] not in last["Notes"]]
+    new = [
+        note
+        for note in notes
+        if last is None or digests[note] not in last["Notes"] or _is_urgent(note)
+    ]
     _show_notes(new)
     if last is not None and (same := len(notes) - len(new)):
         text = f"{fmt.counted(same, 'note')} as in deployment {last['Number']}"
         click.echo(f"Note: {text}; --verbose shows them", err=True)
     return list(digests.values())[:_NOTES_MAX]
+
+
+def _is_urgent(note: str) -> bool:
+    """Whether the note says that this deployment may run other code or values than expected."""
+    return "is not built" in note or "is not set" in note
 
 
 def _show_notes(notes: list[str]) -> None:

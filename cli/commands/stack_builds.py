@@ -250,7 +250,12 @@ def _follow(objects: Iterator[dict[str, Any]], log: BuildLog) -> str:
                 built.append(id)
             yield item
 
-    log.follow(output())
+    def show_all(messages: Iterator[dict[str, Any]]) -> None:
+        from cli.commands.build import show  # imported here, as it takes long
+
+        show(messages, quiet=False, built=[])
+
+    log.follow(output(), show_all)
     for id in built:
         if result and id.startswith(result):
             return id

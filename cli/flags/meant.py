@@ -28,7 +28,7 @@ _COMPOSE = {
     "scale": "service scale {stack}_SERVICE=REPLICAS",
     "pull": "stack deploy -f {file} {stack}",
     "create": "stack deploy -f {file} {stack}",
-    "run": "run --rm IMAGE COMMAND",
+    "run": "stack run {stack} SERVICE [COMMAND…]",
     "push": "push IMAGE",
     "images": "image ls",
     "volumes": "volume ls",

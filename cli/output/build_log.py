@@ -4,12 +4,14 @@ import re
 import shutil
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Self
 
 import click
 
 from cli.output.safe_terminal import draw, printable
+
+Messages = Iterator[dict[str, Any]]
 
 _LINES_MAX = 100  # of a failed step; enough for a traceback and what the tool prints after it
 _LINE_MAX = 2000  # characters; a progress bar may never end its line
@@ -40,12 +42,10 @@ class BuildLog:
     def __exit__(self, *_: object) -> None:
         self._end_live_line()
 
-    def follow(self, objects: Iterator[dict[str, Any]]) -> None:
-        """Read the daemon's messages until they end."""
+    def follow(self, objects: Messages, show: Callable[[Messages], object]) -> None:
+        """Read the daemon's messages until they end. `show` prints all of them, if that is wanted."""
         if self._verbose:
-            from cli.commands.build import show  # imported here, as it takes long
-
-            show(objects, quiet=False, built=[])
+            show(objects)
             return
         for item in objects:
             if text := str(item.get("stream") or ""):

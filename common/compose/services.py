@@ -85,6 +85,11 @@ def service(
     # Nodes always pull missing images, so these values need no action.
     if section.text("pull_policy") not in ("", "missing", "if_not_present"):
         section.note("pull_policy", f"is left out: {_PULLED}")
+    host = section.text("hostname")
+    aliases = {alias for one in networks for alias in one.get("Aliases", ())}
+    if aliases and host and "{{" not in host and host not in aliases:
+        why = f"other services do not find it as {host}; add that under networks: aliases:"
+        section.note("hostname", why)
     deploy = section.section("deploy")
     mode = _mode(deploy, section)
     spec = {

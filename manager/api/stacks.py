@@ -27,6 +27,7 @@ from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackPart, StackSpec
+from common.model.stack_run import is_run
 from common.spec_diff import described
 from manager.api import networks, services, validate
 from manager.api.list_filters import Filters, Test, select
@@ -351,7 +352,7 @@ def remove_part(tx: Tx, part: Part) -> None:
 def _check_unused(view: View, part: Network | Secret | Config) -> None:
     """Raise Conflict if a service or volume uses `part`, which is to be removed.
 
-    Services that are being removed do not count.
+    Services that are being removed do not count, nor do one-off commands.
     """
     if isinstance(part, Network):
         found = view.find(Service, network=part.id)
@@ -359,7 +360,11 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
         found = secret_versions.users_of(view, part)
     if isinstance(part, Secret):
         found += route_checks.users_of(view, part)
-    users = [f"service {service.spec.name}" for service in found if not service.pending_delete]
+    users = [
+        f"service {service.spec.name}"
+        for service in found
+        if not (service.pending_delete or is_run(service))
+    ]
     if isinstance(part, Secret):
         volumes = cluster_volumes.volumes_with(view, part.spec.name)
         users += [f"volume {name}" for name in volumes]

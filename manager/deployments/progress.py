@@ -62,14 +62,16 @@ def of_step(view: View, step: Step, now: dt.datetime) -> Progress:
         return Progress(f"waits for {', '.join(step.awaits)}")
     if service.spec.mode.is_job and not step.is_one_time:
         return Progress(_of_idle_job(service), is_ready=True)
-    return of_service(view, service, now)
+    return of_service(view, service, now, since=step.applied_at)
 
 
 def _rolled_back(view: View, service: Service, since: dt.datetime) -> Progress:
     tasks = view.find(Task, service_id=service.id)
     task = _troubled([t for t in tasks if t.created_at >= since and _is_old(view, service, t)])
     why = f": {ending(task)}" if task is not None else ""
-    return Progress("rolled back", failure=f"its update was rolled back{why}", task=task)
+    return Progress(
+        "rolled back", failure=f"its update has failed, and ends with a rollback{why}", task=task
+    )
 
 
 def _of_idle_job(service: Service) -> str:
@@ -80,9 +82,21 @@ def _of_idle_job(service: Service) -> str:
     return "scheduled" if is_scheduled else "is not run"
 
 
-def of_service(view: View, service: Service, now: dt.datetime) -> Progress:
-    """Return whether `service` runs as its spec says, or has done its job."""
+def of_service(
+    view: View, service: Service, now: dt.datetime, since: dt.datetime | None = None
+) -> Progress:
+    """Return whether `service` runs as its spec says, or has done its job.
+
+    Tasks that were closed and replaced before `since` are history.
+    """
     everything = view.find(Task, service_id=service.id)
+    if since is not None:
+        last = {key_of(task): task.id for task in everything}
+        everything = [
+            task
+            for task in everything
+            if is_active(task) or task.updated_at >= since or last[key_of(task)] == task.id
+        ]
     if (status := service.job_status) is not None:
         tasks = [task for task in everything if task.job_iteration == status.job_iteration]
         found = _of_job(view, service, tasks)
@@ -171,7 +185,7 @@ def _may_give_up(task: Task) -> bool:
 def ending(task: Task) -> str:
     """Return why `task` has ended, or why it waits."""
     if task.status.err or task.status.state is not TaskState.COMPLETE:
-        return task.status.err or task.status.message
+        return task.status.err or task.status.message or f"task {task.status.state.value}"
     return "its command ended with exit code 0, but has to keep running"
 
 

@@ -92,7 +92,10 @@ def waits(view: View, service: Service) -> Waits:
             else:
                 tasks.append(reason)
         elif not _is_up_to_date(view, found):
-            updates.append(f"the update of service {dep.name}")
+            # First tasks that are still waiting should not start on what is being replaced.
+            own = view.find(Task, service_id=service.id)
+            is_new = bool(own) and all(task.waits_for for task in own)
+            (tasks if is_new else updates).append(f"the update of service {dep.name}")
     if not tasks and not updates:
         return NOTHING
     return Waits(_text(tasks), _text([*tasks, *updates]), holds_spec)

@@ -13,6 +13,7 @@ Seen = dict[str, Any]
 
 # The pattern for what differs, and that for the note which names it. \1 is the service.
 NAMED = (
+    (r"name \S+-(\w+)-hostname", r"services\.\1\.hostname: other services"),
     (r"files \w+", r"shoal\.volumes: home"),
     (r"name \S+-(\w+)-container-name", r"services\.\1\.container_name: is left out"),
     (r"began (\w+)", r"services\.\1\.depends_on\.db\.restart: is left out"),

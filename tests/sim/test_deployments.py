@@ -1,0 +1,261 @@
+"""Deploys a web application again and again, with failures and changes of leader.
+
+Each image names its version, so that the tasks show which code runs.
+"""
+
+import asyncio
+import os
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from common.errors import Conflict, Invalid
+from common.ids import Ids
+from common.model.deployment import Deployment, DeploymentRequest, RollbackRequest
+from common.model.extension_labels import DEPENDS_ON
+from common.model.secret import Secret, SecretSpec
+from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
+from common.model.stack import StackSpec
+from common.model.task import ContainerSpec, FileTarget, SecretReference, Task, TaskState
+from manager.allocator.allocator import Allocator
+from manager.deployments import history
+from manager.deployments.deployer import Deployer
+from manager.diagnosis.deployment_problems import deployment_problems
+from manager.orchestrator.garbage_collector import GarbageCollector
+from tests.support import build
+from tests.support.fake_agents import FakeAgents, Leader, image_of, running, until
+from tests.support.memory_proposer import LoopClock, memory_store
+from tests.unit.manager.api.conftest import World
+
+SEEDS = int(os.environ.get("DEPLOYMENT_SEEDS", "6"))
+
+
+class Agents(FakeAgents):
+    def _place(self, view, task):
+        return "" if task.waits_for else super()._place(view, task)
+
+
+class NoRoutes:
+    def forget(self, id):
+        pass
+
+
+def service(name, version, needs="", replicas=1):
+    key = SecretReference(secret_id="", secret_name="s_key", file=FileTarget(name="key"))
+    container = ContainerSpec(image=f"{name}:{version}", secrets=(key,) * (name != "db"))
+    return build.service(
+        f"s_{name}",
+        replicas=replicas,
+        labels={DEPENDS_ON: needs} if needs else {},
+        update=UpdateConfig(order="start-first"),
+        container_spec=container,
+    ).spec
+
+
+def stack(version, db=1, web="web"):
+    services = (
+        service("db", db),
+        service("migrate", version, "db:healthy"),
+        service(web, version, "migrate:completed", 2),
+    )
+    key = SecretSpec(name="s_key", data=f"key {version}".encode())
+    return StackSpec(name="s", services=services, secrets=(key,))
+
+
+class Cluster(World):
+    def __init__(self):
+        super().__init__(memory_store())
+        self.agents, self.deployments = Agents(self.store), self.api.deployments
+        self.leader = Leader(
+            self.store,
+            Ids(random.Random(2)),
+            lambda: [Allocator(), Deployer(self.deployments, NoRoutes()), GarbageCollector()],
+        )
+        self.migrated = set()  # versions whose migration has completed
+        self.too_early = []
+        self.runs = set()  # ids of the tasks of migrations
+
+    async def watch(self):
+        async for event in self.store.events():
+            if isinstance(task := event.object, Task):
+                name, version = image_of(task).split(":")
+                if name == "migrate" and task.status.state.has_node:
+                    self.runs.add(task.id)
+                if name == "migrate" and task.status.state is TaskState.COMPLETE:
+                    self.migrated.add(version)
+                if name == "web" and task.node_id and version not in self.migrated:
+                    self.too_early.append(task.name)
+
+    async def start(self, spec, **more):
+        return (await self.deployments.deploy(DeploymentRequest(stack=spec, **more))).deployment
+
+    async def ended(self, number):
+        def has_ended(view):
+            return all(one.state != "running" for one in view.all(Deployment))
+
+        async with asyncio.timeout(300):
+            await until(self.store, has_ended)
+        return await self.deployments.get("s", number)
+
+    async def deploy(self, spec, **more):
+        return await self.ended((await self.start(spec, **more)).number)
+
+    async def roll_back(self, to=0):
+        started = await self.deployments.roll_back("s", RollbackRequest(to=to))
+        return await self.ended(started.deployment.number)
+
+    def tasks(self, name="web"):
+        found = running(self.store.view().find(Task))
+        return [task for task in found if image_of(task).startswith(f"{name}:")]
+
+    def serving(self, name="web"):
+        return sorted(map(image_of, self.tasks(name)))
+
+    def problems(self):
+        return [one.text for one in deployment_problems(self.store.view(), LoopClock().now())]
+
+    async def crash(self):
+        task = self.tasks()[0]
+        await self.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
+        await asyncio.sleep(30)
+
+    async def change_web(self, **fields):
+        web = self.api.services.get("s_web")
+        await self.api.services.update(web.id, web.version.index, replace(web.spec, **fields))
+        await asyncio.sleep(30)
+
+    async def scale(self, count):
+        await self.change_web(mode=ServiceMode(replicated=ReplicatedService(replicas=count)))
+
+
+@pytest.fixture
+async def cluster():
+    found = Cluster()
+    await found.put(build.cluster(), *(build.node(name) for name in ("n1", "n2", "n3")))
+    found.leader.start()
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(found.agents.run()), group.create_task(found.watch())]
+        yield found
+        for task in tasks:
+            task.cancel()
+    await found.leader.kill()
+    await found.store.close()
+    assert found.too_early == []
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+async def test_the_outcome_is_true_whatever_fails_and_whoever_leads(cluster, seed):
+    rng, good, db = random.Random(seed), 1, 1
+    assert (await cluster.deploy(stack(1))).state == "succeeded"
+    for version in range(2, 15):
+        broken, goes_back = rng.choice(["", "", "migrate", "web"]), rng.random() < 0.4
+        cluster.agents.fails[f"{broken}:{version}"] = TaskState.FAILED
+        cluster.agents.works_s = rng.choice([0.01, 1, 40])
+        db += rng.random() < 0.3
+        runs = len(cluster.runs)
+        begun = await cluster.start(stack(version, db), rollback_on_failure=goes_back)
+        for _ in range(rng.randrange(3)):
+            await asyncio.sleep(rng.random() * 4)
+            await cluster.leader.kill()
+            cluster.leader.start()
+        ended = await cluster.ended(begun.number)
+        assert ended.state == ("failed" if broken else "succeeded"), ended.error
+        good = good if broken else version
+        assert cluster.serving() == [f"web:{good}"] * 2
+        if broken:
+            failed = cluster.store.view().get(Task, ended.failed_task)
+            assert goes_back or image_of(failed) == f"{broken}:{version}"
+            assert bool(ended.rolled_back_by) is goes_back
+            assert cluster.problems() == [f"deployment {ended.number} has failed"] * (not goes_back)
+        if broken == "migrate" or not broken:
+            await cluster.crash()
+            assert cluster.serving() == [f"web:{good}"] * 2
+        if broken and not goes_back and rng.random() < 0.5:
+            assert (await cluster.roll_back()).state == "succeeded"
+            assert cluster.serving() == [f"web:{good}"] * 2
+            assert cluster.problems() == []
+            [key] = cluster.store.view().find(Secret, name="s_key")
+            assert key.spec.data == f"key {good}".encode()
+        assert len(cluster.runs) == runs + 1
+        assert cluster.store.view().count(Deployment) <= history.KEPT + 1
+
+
+async def test_after_a_failed_migration_the_old_code_scales_restarts_and_stays(cluster):
+    await cluster.deploy(stack(1))
+    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    await cluster.deploy(stack(2, web="app"))
+    for count in (3, 0, 2):
+        await cluster.scale(count)
+        assert cluster.serving() == ["web:1"] * count
+    before, template = cluster.tasks(), cluster.api.services.get("s_web").spec.task_template
+    await cluster.change_web(task_template=replace(template, force_update=1))
+    assert cluster.serving() == ["web:1"] * 2
+    assert {task.id for task in before}.isdisjoint(task.id for task in cluster.tasks())
+    before = cluster.tasks()
+    await cluster.roll_back()
+    assert cluster.tasks() == before
+    del cluster.agents.fails["migrate:2"]
+    await cluster.deploy(stack(2, web="app"))
+    assert (cluster.serving(), cluster.serving("app")) == ([], ["app:2"] * 2)
+
+
+async def test_the_same_file_repeats_only_a_failed_migration(cluster):
+    cluster.agents.fails["migrate:1"] = TaskState.FAILED
+    assert (await cluster.deploy(stack(1))).state == "failed"
+    cluster.agents.fails.clear()
+    for _ in range(2):
+        ended = await cluster.deploy(stack(1))
+        assert (ended.number, ended.state, len(cluster.runs)) == (2, "succeeded", 2)
+
+
+async def test_of_two_deployments_only_one_succeeds(cluster):
+    await cluster.deploy(stack(1))
+    second = await cluster.start(stack(2), after=1, request_id="a")
+    assert (await cluster.start(stack(2), after=1, request_id="a")).number == second.number
+    with pytest.raises(Conflict, match="deployment 2 of stack s was made since"):
+        await cluster.start(stack(3), after=1)
+    assert (await cluster.deploy(stack(3), after=2)).state == "succeeded"
+    assert (await cluster.ended(2)).state == "overtaken"
+    cluster.agents.works_s = 100
+    fourth = await cluster.start(stack(4))
+    await cluster.change_web(update_config=UpdateConfig(parallelism=2))
+    assert (await cluster.ended(fourth.number)).error == "service s_web was changed meanwhile"
+
+
+async def test_rollbacks_go_further_back_and_the_history_shows_changes_by_hand(cluster):
+    for version in (1, 2, 3):
+        await cluster.deploy(stack(version))
+    assert [(await cluster.roll_back()).rollback_to for _ in range(2)] == [2, 1]
+    with pytest.raises(Invalid, match="no earlier deployment that succeeded"):
+        await cluster.roll_back()
+    assert (await cluster.deployments.history("s")).changes == ()
+    await cluster.scale(3)
+    [change] = (await cluster.deployments.history("s")).changes
+    assert (change.name, change.changed) == ("s_web", ("Replicas: 2 → 3",))
+    await cluster.api.stacks.remove("s")
+    await asyncio.sleep(200)
+    assert [cluster.store.view().count(kind) for kind in (Deployment, Secret, Service)] == [0] * 3
+
+
+async def test_without_deployments_a_failed_migration_holds_only_the_new_spec(cluster):
+    """That is how earlier clients deploy, and how `service update` works."""
+
+    def with_job(version):
+        return cluster.deployments.prepared(stack(version))
+
+    for version in (1, 2, 3):
+        await cluster.api.stacks.deploy(with_job(version))
+        cluster.agents.fails[f"migrate:{version + 1}"] = TaskState.FAILED
+        await asyncio.sleep(60)
+        await cluster.crash()
+        assert cluster.serving() == ["web:1"] * 2
+
+
+async def test_the_first_deployment_of_an_existing_stack_can_be_rolled_back(cluster):
+    await cluster.api.stacks.deploy(cluster.deployments.prepared(stack(1)))
+    await asyncio.sleep(60)
+    cluster.agents.fails["web:2"] = TaskState.FAILED
+    ended = await cluster.deploy(stack(2), rollback_on_failure=True)
+    assert (ended.number, ended.state, ended.rolled_back_by) == (2, "failed", 3)
+    assert cluster.serving() == ["web:1"] * 2
