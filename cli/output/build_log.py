@@ -43,7 +43,7 @@ class BuildLog:
         self._end_live_line()
 
     def follow(self, objects: Messages, show: Callable[[Messages], object]) -> None:
-        """Read the daemon's messages until they end. `show` prints all of them, if that is wanted."""
+        """Read the daemon's messages until they end. With `verbose`, `show` prints them."""
         if self._verbose:
             show(objects)
             return

@@ -119,6 +119,7 @@ class Site:
         mounts = [f"{at}:{at}:ro" for at in sorted(paths) if Path(at).exists()]
         job = {
             "image": "busybox",
+            "pull_policy": "missing",  # or the recipe's Dockerfile would be built
             "volumes": [*mounts, f"{self.home}/shoal:/bin/shoal:ro"],
             "deploy": {"placement": {"constraints": ["node.role==worker"]}},
         }

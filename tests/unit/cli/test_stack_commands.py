@@ -32,7 +32,7 @@ def service(id: str, running: int, **update: str) -> tuple[dict[str, Any], list[
 
 
 class Cluster:
-    """Plays a daemon of release 0.3.0 that returns the next state of its services at each request."""
+    """Plays a daemon of 0.3.0 that returns the next state of its services at each request."""
 
     def __init__(self, *states: list[tuple[dict[str, Any], list[dict[str, Any]]]]) -> None:
         self._states = list(states)

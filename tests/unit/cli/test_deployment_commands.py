@@ -1,0 +1,83 @@
+"""Tests how the commands report the outcome that the leader has stored."""
+
+import pytest
+from click.testing import CliRunner
+
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, CliError
+from cli.main import shoal
+
+PATH = "/shoal/stacks/s/deployments"
+IMAGE = "Image: s_web@sha256:aaaaaaaaaaaa → s_web@sha256:bbbbbbbbbbbb"
+PART = {"Kind": "service", "Action": "update", "Name": "s_web", "Changed": [IMAGE]}
+
+
+def deployment(state, number=4, **more):
+    is_ready = state == "succeeded"
+    web = {"Name": "s_web", "Status": "converged" if is_ready else "waits for s_migrate"}
+    web |= {"IsReady": is_ready, "IsHeld": not is_ready, "IsChanged": True, "Before": 3}
+    found = {"Number": number, "State": state, "Error": "", "FailedTask": "", "Notes": []}
+    found |= {"RollbackTo": 0, "RolledBackBy": 0, "Services": [web | {"IsOneTime": False}]}
+    return found | more
+
+
+@pytest.fixture
+def deploy(tmp_path, monkeypatch):
+    """Return a function that deploys, and gets `answers` to its POST and then to its polls."""
+    (tmp_path / "compose.yaml").write_text("name: s\nservices: {web: {image: web}}")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("cli.output.deployment.POLL_S", 0)
+
+    def run(*answers):
+        left, posted = list(answers), []
+
+        def call(_, method, path, body=None, **__):
+            if (method, path) == ("GET", PATH):
+                return {"Enabled": True, "Deployments": [deployment("succeeded", 3)]}
+            if not path.startswith(PATH):
+                return []
+            posted.extend([body] if body else [])
+            if isinstance(answer := left.pop(0), Exception):
+                raise answer
+            return {"Deployment": answer, "Parts": [PART]} if body else answer
+
+        monkeypatch.setattr(Client, "call", call)
+        words = ["-H", "unix:///none", "stack", "deploy", "--resolve-image", "never"]
+        return CliRunner().invoke(shoal, words), posted
+
+    return run
+
+
+def test_a_change_of_leader_neither_repeats_nor_fails_a_deployment(deploy):
+    away = ApiError(503, "no leader")
+    said, posted = deploy(away, deployment("running"), away, OSError(), deployment("succeeded"))
+    assert said.exit_code == 0
+    assert said.stdout.splitlines() == [
+        "~ update service s_web (Image)",
+        "s_web: converged",
+        "Deployment 4 of s runs.",
+    ]
+    assert posted[0] == posted[1]
+    assert posted[0]["After"] == 3
+
+
+@pytest.mark.parametrize(
+    ("answers", "text"),
+    [
+        ([deployment("failed", Error="exit (3)")], "s_web: not deployed, still deployment 3"),
+        ([deployment("overtaken", Error="by 5")], "deployment 4 of s was overtaken: by 5"),
+        ([ApiError(404, "not found")], "stack s was removed during deployment 4"),
+        (
+            [deployment("failed", RolledBackBy=5), deployment("succeeded", 5, RollbackTo=3)],
+            "The stack runs deployment 3 again",
+        ),
+        (
+            [deployment("failed", RolledBackBy=5), deployment("failed", 5, RollbackTo=3)],
+            "Its rollback has not succeeded",
+        ),
+    ],
+)
+def test_each_other_outcome_is_an_error(deploy, answers, text):
+    said, _ = deploy(deployment("running"), *answers)
+    assert isinstance(said.exception, CliError)
+    assert text in str(said.exception)
