@@ -211,6 +211,7 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
 def _history(client: Client, stack: str) -> Shown:
     found = output.history_of(client, stack)
     if found is None or not found["Enabled"]:
+        client.get(f"/shoal/stacks/{stack}")  # the stacks of others look like missing ones
         raise CliError(NOT_STORED)
     return found
 

@@ -53,6 +53,7 @@ class Deployment(Object, frozen=True, kw_only=True):
     steps: tuple[Step, ...] = ()
     by: str = ""
     via: str = ""  # as in `Caller`
+    limited_to: tuple[str, ...] | None = None  # the stacks of the sender's role; None: an admin
     message: str = ""
     request_id: str = ""
     notes: tuple[str, ...] = ()

@@ -11,6 +11,7 @@ from common.errors import Forbidden, Hidden
 from common.model import routes
 from common.model.access import ALL_STACKS, Caller, ImageClaim
 from common.model.base import Object
+from common.model.deployment import Deployment
 from common.model.extension_labels import BACKUP_BY, BACKUP_OF, OPEN_TO, STACK
 from common.model.mounts import Mount
 from common.model.network import ON_EVERY_NODE, Network
@@ -194,6 +195,9 @@ class References:
         """
         caller = self._caller
         if ALL_STACKS in caller.stacks or any(_image(one) == image for one in self._own):
+            return False
+        earlier = (one for s in caller.stacks for one in self._before.find(Deployment, stack=s))
+        if any(image in one.images for one in earlier):  # as for a rollback
             return False
         if _IMAGE_ID.fullmatch(image):
             raise refusal(caller, f"name an image by its id, {image[:80]}", "write NAME:TAG")

@@ -1,8 +1,7 @@
 """Starts, lists and rolls back the deployments of stacks.
 
-A request is first rehearsed as a whole on a copy of the store, with the rights of its sender. So
-the leader can later write the held services without a sender, and an error in any of them is found
-before anything changes.
+A request is first rehearsed as a whole on a copy of the store, with the rights of its sender. So an
+error in a service that is written later is found before anything changes.
 """
 
 import datetime as dt
@@ -237,6 +236,7 @@ class Deployments:
             images=tuple(dict.fromkeys(map(contents.image_of, stack.services))),
             by=clipped(caller.name) if caller is not None else "",
             via=caller.via if caller is not None else "",
+            limited_to=None if caller is None or caller.is_admin else caller.stacks,
         )
 
     def _as_found(self, tx: Tx, name: str, now: dt.datetime) -> list[Deployment]:
@@ -318,12 +318,20 @@ def _judge(before: Tx, after: Tx) -> None:
 
 
 def _write_for(deployment: Deployment, tx: Tx, write: Callable[[Tx], None]) -> None:
-    """Make all changes of `write` or none, in the name of whoever has started `deployment`."""
+    """Make all changes of `write` or none, with the name and rights of the deployment's sender.
+
+    They are judged again, because a name in a stored spec can mean another object by now.
+    """
+    stacks = deployment.limited_to
     author = Caller(
-        name=deployment.by, via=deployment.via, role=AccessRole.ADMIN, stacks=(ALL_STACKS,)
+        name=deployment.by,
+        via=deployment.via,
+        role=AccessRole.ADMIN if stacks is None else AccessRole.DEPLOY,
+        stacks=(ALL_STACKS,) if stacks is None else stacks,
     )
     with acting_as(author):
-        write(_copy(tx))
+        write(trial := _copy(tx))
+        _judge(tx, trial)
         write(tx)
     record_changes(tx, author)
 

@@ -18,4 +18,12 @@ def put_run(tx: Tx, id: str, stack: str, config: RunConfig) -> None:
     spec = runs.run_spec(tx, service, config, id)
     validate.service(spec)  # before the label, which it refuses
     spec = replace(spec, labels=spec.labels | {RUN_OF: service.spec.name})
-    services.put_new(tx, id, spec, tx.now, pull_credentials.found(service, spec.task_template))
+    auth = pull_credentials.found(service, spec.task_template)
+    run = services.put_new(tx, id, spec, tx.now, auth)
+    # A new service gets the newest secrets and configs. After a failed deployment, these are not
+    # the ones that `service` has.
+    template, asked = run.spec.task_template, spec.task_template.container_spec
+    if template.container_spec is not None and asked is not None:
+        container = replace(template.container_spec, secrets=asked.secrets, configs=asked.configs)
+        template = replace(template, container_spec=container)
+        tx.put(replace(run, spec=replace(run.spec, task_template=template)))

@@ -57,6 +57,11 @@ def target(history: Sequence[Deployment], stack: str, number: int) -> Deployment
     """Return the deployment `number` for a rollback, or the last good one for 0. Raises Invalid."""
     found = next((one for one in history if one.number == number), None)
     if found := found if number else last_good(history):
+        if left := [step.name for step in found.steps if step.is_one_time and not step.is_ready]:
+            raise Invalid(
+                f"{left[0]} has not succeeded in deployment {found.number}, and a rollback would "
+                "not run it; deploy that version's files again instead"
+            )
         return found
     if not history:
         raise Invalid(f"stack {stack} has no deployments; `shoal stack deploy` stores them")

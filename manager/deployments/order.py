@@ -69,6 +69,8 @@ def awaits(
     """
     edges = _edges(specs)
     _add_shared_images(edges, specs, old, runs)
+    # A service that has left the stack serves until the last one is written.
+    is_complete = old.keys() <= edges.keys()
     nearest: dict[str, set[str]] = {}
     # What the tasks of a service that has not started wait for anyway (`shoal.depends_on`)
     gates: dict[str, set[str]] = {}
@@ -83,7 +85,7 @@ def awaits(
             if other not in started and other in declared[name]:
                 gates[name] |= {other} if is_awaited else gates[other]
     found = {
-        name: others if name in started or not others <= gates[name] else set()
+        name: set() if is_complete and name not in started and others <= gates[name] else others
         for name, others in nearest.items()
         if name in changed or name in runs
     }

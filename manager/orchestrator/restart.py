@@ -166,8 +166,12 @@ def _needs_successor(context: ServiceContext, task_plan: TaskPlan, slot: Slot, t
     """Whether `slot` needs a new task, because `task` has ended.
 
     During an update, a slot can have an old and a new task. Only the new task is replaced after its
-    end.
+    end. But beside the failing task of a paused start-first update, the old one is what serves.
     """
+    if context.before and defaults.update_rules(context.service.spec.update_config).start_first:
+        old = [t for t in slot.active if is_dirty(context.service, t, context.node(t.node_id))]
+        if [t.id for t in old] == [task.id]:
+            return True
     others = [
         other
         for other in slot.active

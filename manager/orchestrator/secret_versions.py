@@ -94,15 +94,20 @@ def succeed(
     Return these services as they were before the change. Jobs are not started again. Their next
     tasks get the new data. The services with the ids in `spared` keep `old`.
     """
-    users = [service for service in users_of(tx, old) if service.id not in spared]
+    # After a failed deployment, services can still have the version of an earlier one.
+    versions = tx.find(type(old), versions_of=old.spec.name)
+    earlier = [one for one in versions if one.id != new.id and tx.has(Deployment, file=one.id)]
+    ids = {one.id for one in (old, *earlier)}
+    found = {service.id: service for one in (old, *earlier) for service in users_of(tx, one)}
+    users = [service for service in found.values() if service.id not in spared]
     retire(tx, old)
     tx.put(new)
     cause = f"{type(new).__name__.lower()} {new.spec.name}, version {new.data_version}"
     for service in users:
         spec = _referring(
             service.spec,
-            lambda item: new.id if item.secret_id == old.id else item.secret_id,
-            lambda item: new.id if item.config_id == old.id else item.config_id,
+            lambda item: new.id if item.secret_id in ids else item.secret_id,
+            lambda item: new.id if item.config_id in ids else item.config_id,
         )
         changed = revisions.with_revision(service, spec, cause, now, revisions.author(tx))
         before = update.rollback_target(service, spec)

@@ -338,7 +338,8 @@ def test_a_shared_image_stays_while_it_is_named_and_then_goes(project: Project) 
     left = blobs_much_later()
     assert files <= left
     assert kept(project.via, unused).name not in left
-    project.via.api.delete(f"/services/{project.service}")
+    # Not only the service: the stack's deployments keep their images for rollbacks.
+    project.via.api.delete(f"/shoal/stacks/{project.service.removesuffix('_web')}")
     wait_until(
         lambda: (
             kept(project.via, built).name not in blobs_much_later()

@@ -12,17 +12,31 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid
 from common.ids import Ids
+from common.model.access import AccessRole, Caller
+from common.model.caller import acting_as
 from common.model.deployment import Deployment, DeploymentRequest, RollbackRequest
 from common.model.extension_labels import DEPENDS_ON
+from common.model.network import Network, NetworkSpec
 from common.model.secret import Secret, SecretSpec
 from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
 from common.model.stack import StackSpec
-from common.model.task import ContainerSpec, FileTarget, SecretReference, Task, TaskState
+from common.model.stack_run import RunConfig
+from common.model.task import (
+    ContainerSpec,
+    FileTarget,
+    NetworkAttachmentConfig,
+    SecretReference,
+    Task,
+    TaskState,
+)
+from common.version import VERSION
 from manager.allocator.allocator import Allocator
+from manager.api.runs import put_run
 from manager.deployments import history
 from manager.deployments.deployer import Deployer
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.orchestrator.garbage_collector import GarbageCollector
+from manager.orchestrator.secret_versions import references
 from tests.support import build
 from tests.support.fake_agents import FakeAgents, Leader, image_of, running, until
 from tests.support.memory_proposer import LoopClock, memory_store
@@ -115,8 +129,8 @@ class Cluster(World):
     def problems(self):
         return [one.text for one in deployment_problems(self.store.view(), LoopClock().now())]
 
-    async def crash(self):
-        task = self.tasks()[0]
+    async def crash(self, index=0):
+        task = self.tasks()[index]
         await self.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
         await asyncio.sleep(30)
 
@@ -168,9 +182,8 @@ async def test_the_outcome_is_true_whatever_fails_and_whoever_leads(cluster, see
             assert goes_back or image_of(failed) == f"{broken}:{version}"
             assert bool(ended.rolled_back_by) is goes_back
             assert cluster.problems() == [f"deployment {ended.number} has failed"] * (not goes_back)
-        if broken == "migrate" or not broken:
-            await cluster.crash()
-            assert cluster.serving() == [f"web:{good}"] * 2
+        await cluster.crash(rng.randrange(2))
+        assert cluster.serving() == [f"web:{good}"] * 2
         if broken and not goes_back and rng.random() < 0.5:
             assert (await cluster.roll_back()).state == "succeeded"
             assert cluster.serving() == [f"web:{good}"] * 2
@@ -259,3 +272,53 @@ async def test_the_first_deployment_of_an_existing_stack_can_be_rolled_back(clus
     ended = await cluster.deploy(stack(2), rollback_on_failure=True)
     assert (ended.number, ended.state, ended.rolled_back_by) == (2, "failed", 3)
     assert cluster.serving() == ["web:1"] * 2
+
+
+async def test_a_failed_migration_leaves_no_way_around_it_and_no_old_secret(cluster):
+    await cluster.deploy(stack(1))
+    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    for _ in range(2):
+        assert (await cluster.deploy(stack(2, web="app"))).state == "failed"
+        assert cluster.serving() == ["web:1"] * 2
+    with pytest.raises(Invalid, match="s_migrate has not succeeded in deployment 2"):
+        await cluster.roll_back(2)
+    node = build.node("n1")
+    engine = replace(node.description.engine, engine_version=VERSION)
+    await cluster.put(replace(node, description=replace(node.description, engine=engine)))
+    await cluster.store.update(lambda tx: put_run(tx, "r" * 25, "s", RunConfig(service="web")))
+    [run], web = (
+        references(cluster.api.services.get("r" * 25).spec),
+        cluster.api.services.get("s_web"),
+    )
+    assert references(web.spec) == {run}
+    renewed = await cluster.api.secrets.renew("s_key", SecretSpec(data=b"rotated"))
+    assert cluster.api.services.get("s_web").id in renewed.services
+
+
+async def test_a_held_service_cannot_reach_the_network_of_another_stack(cluster):
+    await cluster.api.stacks.deploy(StackSpec(name="bank", networks=(NetworkSpec(name="bank_db"),)))
+    [theirs] = cluster.store.view().find(Network, name="bank_db")
+    name, (db, migrate, web) = theirs.id[:6], stack(2).services
+    template = replace(web.task_template, networks=(NetworkAttachmentConfig(target=name),))
+    services = db, migrate, replace(web, task_template=template)
+    await cluster.deploy(stack(1))
+    with acting_as(Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("s",))):
+        await cluster.start(
+            replace(stack(2), services=services, networks=(NetworkSpec(name=name),))
+        )
+    [own] = cluster.store.view().find(Network, name=name)
+    await cluster.put(replace(own, pending_delete=True))
+    assert (await cluster.ended(2)).state == "failed"
+    assert cluster.store.view().find(Service, network=theirs.id) == []
+
+
+async def test_a_role_goes_back_to_an_image_that_another_stack_has_built_too(cluster):
+    def built(name, digit):
+        image = f"shoal.invalid/{name}_app@sha256:{digit * 64}"
+        return StackSpec(name=name, services=(build.service(f"{name}_app", image=image).spec,))
+
+    await cluster.api.stacks.deploy(built("other", "a"))
+    for digit in "ab":
+        await cluster.deploy(built("s", digit))
+    with acting_as(Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("s",))):
+        assert (await cluster.roll_back()).state == "succeeded"
