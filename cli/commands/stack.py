@@ -53,7 +53,7 @@ _NOTES_MAX = 200  # as many as a deployment stores
 
 @click.group(commands=LazyCommands("stack", {"run": "stack_run:run_in_stack"}))
 def stack() -> None:
-    """Deploy, show, roll back and remove stacks from compose files."""
+    """Deploy, show and remove stacks from compose files."""
 
 
 def _file_options(command: F) -> F:
@@ -195,7 +195,7 @@ def deploy(
 def _stored_deployments(client: Client, stack: str) -> dict[str, Any] | None:
     """Return the history of a stack, or None if not all managers can store deployments."""
     found = history_of(client, stack)
-    return found if found is not None and found["Enabled"] else None
+    return found if found is not None and found.get("Enabled") else None
 
 
 def _show_new_notes(notes: list[str], earlier: dict[str, Any] | None) -> list[str]:

@@ -209,6 +209,7 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
 
 
 def _history(client: Client, stack: str) -> Shown:
+    client.check_shoal()
     found = output.history_of(client, stack)
     if found is None or not found["Enabled"]:
         client.get(f"/shoal/stacks/{stack}")  # the stacks of others look like missing ones
@@ -258,9 +259,10 @@ def _show_one(deployment: Shown) -> None:
 def rollback(
     client: Client, /, to: int | None, message: str, dry_run: bool, name: str, **how: Any
 ) -> None:
-    """Deploy the specs, secrets and configs of an earlier deployment again.
+    """Go back to an earlier deployment of a stack.
 
-    Builds nothing, and runs no one-time service, such as a migration. Data does not go back.
+    Restores its specs, secrets and configs. Builds nothing, and runs no one-time service, such as a
+    migration. Data does not go back.
     """
     waiting, path = Waiting(**how), f"/shoal/stacks/{name}/rollback"
     request = {"To": to or 0, "Message": message}

@@ -218,6 +218,7 @@ class Deployments:
         first = [step.name for step in steps if not step.awaits]
         wish = Contents(stack=stack, parts=parts)
         deployment = deployment_steps.apply(tx, self._ids, deployment, wish, first, now)
+        self._stacks.write_source(tx, spec)
         parts = deployment_steps.with_stored_ids(tx, parts)
         changes = tuple(part for part in parts if part.action != "keep")
         deployment = tx.put(_with_contents(tx, deployment, Contents(stack=stack, parts=changes)))

@@ -154,10 +154,11 @@ class Stacks:
         parts += remove_others(Network, spec.networks)
         parts += remove_others(Secret, spec.secrets)
         parts += remove_others(Config, spec.configs)
+        self.write_source(tx, spec)
         return tuple(parts)
 
     def write_shared(self, tx: Tx, spec: StackSpec, spared: Collection[str] = ()) -> Parts:
-        """Write all of a stack but its services.
+        """Write the networks, secrets and configs of a stack.
 
         The services with the ids in `spared` keep their versions of secrets and configs.
         """
@@ -171,7 +172,6 @@ class Stacks:
             _put_file(tx, name, self._configs, each, spec.kept_configs, spared)
             for each in spec.configs
         ]
-        self._put_stack(tx, spec)
         return parts
 
     async def remove(self, name: str) -> Outcome:
@@ -237,7 +237,8 @@ class Stacks:
         conflicts.check_among_others(tx, *(service for service, _ in pairs))
         return [_part(service, "" if old else "create", old) for service, old in pairs]
 
-    def _put_stack(self, tx: Tx, spec: StackSpec) -> None:
+    def write_source(self, tx: Tx, spec: StackSpec) -> None:
+        """Write the compose file and the labels of a stack."""
         stored = Annotations(name=spec.name, labels=spec.labels)
         old = next(iter(tx.find(Stack, name=spec.name)), None)
         id = old.id if old is not None else self._ids.new()

@@ -96,7 +96,9 @@ def succeed(
     """
     # After a failed deployment, services can still have the version of an earlier one.
     versions = tx.find(type(old), versions_of=old.spec.name)
-    earlier = [one for one in versions if one.id != new.id and tx.has(Deployment, file=one.id)]
+    earlier: list[K] = [
+        one for one in versions if one.id != new.id and tx.has(Deployment, file=one.id)
+    ]
     ids = {one.id for one in (old, *earlier)}
     found = {service.id: service for one in (old, *earlier) for service in users_of(tx, one)}
     users = [service for service in found.values() if service.id not in spared]

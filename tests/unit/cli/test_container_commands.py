@@ -454,7 +454,8 @@ def test_completion_suggests_the_commands_of_a_group() -> None:
     assert "_SHOAL_COMPLETE=bash_complete" in invoke("completion", "bash").output
     found = BashComplete(shoal, {}, "shoal", "_SHOAL_COMPLETE").get_completions(["stack"], "")
     assert [item.value for item in found] == [
-        "config", "deploy", "logs", "ls", "plan", "ps", "rm", "services",
+        "config", "deploy", "history", "logs", "ls", "plan", "ps", "rm", "rollback", "run",
+        "services",
     ]  # fmt: skip
 
 
