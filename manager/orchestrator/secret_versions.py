@@ -95,12 +95,9 @@ def succeed(
     tasks get the new data. The services with the ids in `spared` keep `old`.
     """
     # After a failed deployment, services can still have the version of an earlier one.
-    versions = tx.find(type(old), versions_of=old.spec.name)
-    earlier: list[K] = [
-        one for one in versions if one.id != new.id and tx.has(Deployment, file=one.id)
-    ]
-    ids = {one.id for one in (old, *earlier)}
-    found = {service.id: service for one in (old, *earlier) for service in users_of(tx, one)}
+    versions: list[K] = tx.find(type(old), versions_of=old.spec.name)
+    ids = {one.id for one in versions if tx.has(Deployment, file=one.id)} - {new.id} | {old.id}
+    found = {user.id: user for one in versions if one.id in ids for user in users_of(tx, one)}
     users = [service for service in found.values() if service.id not in spared]
     retire(tx, old)
     tx.put(new)
