@@ -4,7 +4,8 @@
       VolumeRequest(action, name, …)  ──────►
                                       ◄──────  VolumeReply(copied_bytes), each second while copying
                                       ◄──────  VolumeReply(is_done) or VolumeReply(error)
-                                      ◄──────  VolumesChanged, whenever a volume comes or goes
+                                      ◄──────  VolumesChanged, whenever a volume comes or goes,
+                                               or gets another mark
 
 To move a volume, the leader asks the old node to `offer` it, and the new node to `fetch` it. The
 new node sends `GET /volumes/MOVE` to the old node's cluster listener, over mutual TLS.
@@ -15,7 +16,8 @@ import msgspec
 from common.model.node import VolumeInventory
 
 PROGRESS_S = 1.0  # seconds between two replies of a node that copies a volume
-INVENTORY_BYTES_MAX = 64 * 1024  # a node whose volumes have longer names in all reports none
+INVENTORY_BYTES_MAX = 64 * 1024  # of the inventory that leaders of release 0.3.0 store with a node
+MARKS_MAX = 200  # number of marks in one request
 
 # Describe the volume `name`, or all volumes with files only on this node, except anonymous volumes
 LIST = "list"
@@ -25,7 +27,41 @@ PLACE = "place"  # turn the checked copy into the volume `name`
 SET_ASIDE = "set-aside"  # rename the volume `name` to `new_name`
 SWAP = "swap"  # rename the volume `name` to `old_name`, and the volume `new_name` to `name`
 DISCARD = "discard"  # remove the unfinished copy, and stop offering the volume to other nodes
+MARK = "mark"  # write `marks` next to the files of their volumes; missing volumes are skipped
 CANCEL = "cancel"  # stop working on the request with this id
+
+
+class VolumeMark(msgspec.Struct, frozen=True, kw_only=True):
+    """What the cluster knows of one copy of a volume. Its node stores this next to the files.
+
+    So a node can protect the copy without a manager, and a restored cluster can tell newer files
+    from older ones. A mark stays with the files when their volume is renamed.
+    """
+
+    # True: a service counts on these files, and no prune may take them. The node sets this itself
+    # before a task first mounts the volume. Only the leader clears it, or sets the other fields.
+    is_kept: bool = False
+    volume: str = ""  # the name that the volume had when the leader wrote the mark
+    key: str = ""  # `VolumeRecord.key`; generations are comparable only under one key
+    node_id: str = ""  # the id that the node had then
+    generation: int = 0  # of these files
+    latest: int = 0  # the volume's generation at that time; if it is higher, the files are older
+
+
+class ReportedVolume(msgspec.Struct, frozen=True, kw_only=True):
+    """A named volume of a node."""
+
+    name: str
+    is_plain: bool = True  # False: it has options or a driver, so its files may be anywhere
+    stack: str = ""  # value of its label com.docker.stack.namespace
+    mark: VolumeMark | None = None
+
+
+class VolumeReport(msgspec.Struct, frozen=True, kw_only=True):
+    """All named volumes of a node in its hello; later, only those that are new or have changed."""
+
+    volumes: tuple[ReportedVolume, ...] = ()
+    removed: tuple[str, ...] = ()
 
 
 class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True, tag="volume"):
@@ -42,6 +78,7 @@ class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True, tag="volume"):
     address: str = ""  # HOST:PORT of the cluster listener of `peer`
     new_name: str = ""
     old_name: str = ""
+    marks: dict[str, VolumeMark] = {}  # by the name of the volume
 
 
 class LocalVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,6 +86,7 @@ class LocalVolume(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     size: int = -1  # size of the volume's files in bytes; -1: unknown
+    changed_at: float = 0.0  # newest modification time of its files, since 1970; 0: unknown
     obstacle: str = ""  # why the files cannot be copied to another node; "": they can be copied
     # Names of containers that use the volume, without those of tasks
     containers: tuple[str, ...] = ()
@@ -66,9 +104,13 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, tag="volume-is"):
 
 
 class VolumesChanged(msgspec.Struct, frozen=True, kw_only=True, tag="volumes-changed"):
-    """The node's volumes, if they differ from those in its hello or in its last such message."""
+    """A change of the node's volumes since its hello, or since its last such message.
+
+    It has `report` if the welcome had `takes_volume_reports`, and otherwise the whole `inventory`.
+    """
 
     inventory: VolumeInventory | None = None
+    report: VolumeReport | None = None
     # At the start of a session: the `move_id` of each copy that has not got its place yet
     copies: tuple[str, ...] = ()
 
