@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 
+from cli.commands import volume_moves
 from cli.commands.prune import volumes as prune
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
@@ -19,7 +20,6 @@ from cli.output.command import (
     show_each,
     template_option,
 )
-from cli.output.volume_move import show_move
 
 
 @click.group()
@@ -138,62 +138,6 @@ def remove(client: Client, force: bool, volumes: tuple[str, ...]) -> None:
 
 
 @volume.command()
-@click.option(
-    "--from",
-    "source",
-    metavar="NODE",
-    default="",
-    help="Node that has the volume; needed if several nodes have a volume of this name.",
-)
-@click.argument("name")
-@click.argument("node")
-@pass_client
-def move(client: Client, source: str, name: str, node: str) -> None:
-    """Move a volume, and the service that uses it, to a node.
-
-    The service's other volumes move, too. The service is stopped while the files are copied and
-    checked, and then starts on NODE, which is their home from then on. If anything fails before
-    that, or you press Ctrl-C, the service starts again on its old node. Repeat the command to try
-    again. The old node keeps its copy under another name until you remove it.
-    """
-    query: dict[str, object] = {"to": node, "from": source}
-    path = f"/shoal/volumes/{name}/move"
-    show_move(client.objects("POST", path, body=b"", query=query))
-
-
-@volume.command()
-@click.option(
-    "--version",
-    default="latest",
-    show_default=True,
-    help=(
-        "Version to restore, such as the id of a snapshot; the restore command gets it "
-        "as $SHOAL_BACKUP_VERSION."
-    ),
-)
-@click.option(
-    "--to",
-    metavar="NODE",
-    default="",
-    help="Node that gets the restored volumes and the service (default: their home). The home may "
-    "be down.",
-)
-@click.argument("service")
-@pass_client
-def restore(client: Client, version: str, to: str, service: str) -> None:
-    """Restore the volumes of a service from its backup.
-
-    The service is stopped, and its backup program fills new volumes. Then the service starts with
-    these. If anything fails, or you press Ctrl-C, the service starts again with its old volumes.
-    After a successful restore, the old volumes stay under other names until you remove them.
-
-    The label shoal.backup.by of the service contains the name of the job with the backup program.
-    """
-    query: dict[str, object] = {"version": version, "to": to}
-    show_move(client.objects("POST", f"/shoal/services/{service}/restore", body=b"", query=query))
-
-
-@volume.command()
 @output_option
 @quiet_option
 @pass_client
@@ -228,22 +172,6 @@ _which_home = click.option(
 )
 
 
-@volume.command("set-home")
-@_which_home
-@click.argument("name")
-@click.argument("node")
-@pass_client
-def set_home(client: Client, source: str, name: str, node: str) -> None:
-    """Let services use the copy of a volume that a node has.
-
-    This also applies to the other volumes of these services. Nothing is copied or deleted. Tasks
-    that have the volume on another node are replaced.
-    """
-    query: dict[str, object] = {"node": node, "from": source}
-    client.call("PUT", f"/shoal/volumes/{name}/home", query=query)
-    click.echo(name)
-
-
 @volume.command()
 @_which_home
 @click.argument("names", nargs=-1, required=True)
@@ -259,3 +187,6 @@ def forget(client: Client, source: str, names: tuple[str, ...]) -> None:
 
 
 volume.add_command(prune)
+volume.add_command(volume_moves.move)
+volume.add_command(volume_moves.restore)
+volume.add_command(volume_moves.set_home)

@@ -47,6 +47,7 @@ from node.api.system.metrics import MetricsRoutes
 from node.api.system.prune import PruneRoutes
 from node.api.system.system import SystemRoutes
 from node.api.system.unsupported import RefusedRoutes
+from node.api.volume_moves import VolumeMoveRoutes
 from node.api.volumes import VolumeRoutes
 from node.host.limits import API_BODY_LIMIT
 from node.listeners.leader_proxy import NOT_LEADER
@@ -81,6 +82,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         ShareRoutes(daemon),
         NetworkRoutes(daemon),
         VolumeRoutes(daemon),
+        VolumeMoveRoutes(daemon),
         SwarmRoutes(daemon),
         BackupRoutes(daemon),
         AccessRoutes(daemon),

@@ -1,13 +1,11 @@
 """Routes of /volumes: the volumes of this node and, on managers, those of the cluster."""
 
-import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
 
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.errors import Hidden, Invalid, NotFound
+from common.errors import Hidden, NotFound
 from common.model.base import Model, to_builtins
 from common.model.caller import restricted_caller
 from common.model.extension_labels import STACK
@@ -17,7 +15,6 @@ from node.api.cluster.services import leading_manager
 from node.api.server import api_versions, params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
-from node.api.server.streaming import json_objects
 from node.api.system.kept_volumes import kept_volumes
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.volumes.api_view import Shown
@@ -55,12 +52,7 @@ class VolumeRoutes:
             Route("PUT", "/volumes/{name}", self.update, on_leader=True),
             Route("DELETE", "/volumes/{name}", self.remove),
             Route("GET", "/shoal/volume-homes", self.homes, on_leader=True, stale=True),
-            Route("PUT", "/shoal/volumes/{name}/home", self.set_home, on_leader=True),
             Route("DELETE", "/shoal/volumes/{name}/home", self.forget_home, on_leader=True),
-            Route("POST", "/shoal/volumes/{name}/move", self.move, on_leader=True, endless=True),
-            Route(
-                "POST", "/shoal/services/{id}/restore", self.restore, on_leader=True, endless=True
-            ),
         ]
 
     async def index(self, request: web.Request) -> web.StreamResponse:
@@ -156,46 +148,11 @@ class VolumeRoutes:
         """List the nodes that have the local volumes of services."""
         return json_response(leading_manager(self._daemon).api.homes.list())
 
-    async def set_home(self, request: web.Request) -> web.StreamResponse:
-        """Let services use the volume that `node` has. `from` chooses among several homes."""
-        if not (node := request.query.get("node", "")):
-            raise Invalid("parameter node is missing: give the name or id of the volume's node")
-        name, source = request.match_info["name"], request.query.get("from", "")
-        await leading_manager(self._daemon).api.homes.set(name, node, source)
-        return web.Response(status=204)
-
     async def forget_home(self, request: web.Request) -> web.StreamResponse:
         """Let services start with a new, empty volume. `from` chooses among several homes."""
         name, source = request.match_info["name"], request.query.get("from", "")
         await leading_manager(self._daemon).api.homes.forget(name, source)
         return web.Response(status=204)
-
-    async def move(self, request: web.Request) -> web.StreamResponse:
-        """Move a local volume to the node `to`.
-
-        Without `from`, this finds the node that has the volume.
-
-        Sends the progress as JSON objects. If the client disconnects before the copy has been
-        checked, the move is cancelled.
-        """
-        if not (destination := request.query.get("to", "")):
-            raise Invalid("parameter to is missing: give the name or id of the new node")
-        moves = leading_manager(self._daemon).volume_moves
-        name, source = request.match_info["name"], request.query.get("from", "")
-        prepared = await moves.prepare(name, destination, source)
-        return await json_objects(request, _steps(moves.carry_out(prepared)))
-
-    async def restore(self, request: web.Request) -> web.StreamResponse:
-        """Restore the volumes of a service from its backup, at their home or on the node `to`.
-
-        Sends the progress as JSON objects.
-        """
-        restores = leading_manager(self._daemon).restores
-        version = request.query.get("version", "") or "latest"
-        prepared = await restores.prepare(
-            request.match_info["id"], version, request.query.get("to", "")
-        )
-        return await json_objects(request, _steps(restores.carry_out(prepared)))
 
     async def _remove(self, request: web.Request) -> web.StreamResponse:
         name, force = request.match_info["name"], params.flag(request, "force")
@@ -205,12 +162,6 @@ class VolumeRoutes:
             if not force:
                 raise NotFound(f"get {name}: no such volume") from None
         return web.Response(status=204)
-
-
-async def _steps(found: AsyncGenerator[Model, None]) -> AsyncIterator[dict[str, object]]:
-    async with contextlib.aclosing(found) as steps:
-        async for step in steps:
-            yield to_builtins(step)
 
 
 def _is_visible(volume: Shown) -> bool:
