@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import functools
 import random
-import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, cast
@@ -41,6 +40,7 @@ from node.membership.join_cluster import join_cluster
 from node.membership.member import AgentMembership, MembershipDeps
 from node.membership.swarm import Swarm
 from tests.support.inline import run_inline
+from tests.support.ports import free_port
 from worker.engine.events import EventBus
 
 
@@ -352,9 +352,7 @@ def certificates_without_child_processes() -> Iterator[None]:
 
 @contextlib.asynccontextmanager
 async def machines(directory: Path, count: int) -> AsyncIterator[list[Machine]]:
-    with socket.socket() as probe:  # find a free port, because several test runs may run at once
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     made = [Machine(number, port, directory, SystemClock()) for number in range(2, 2 + count)]
     with certificates_without_child_processes():
         try:

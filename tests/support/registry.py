@@ -8,7 +8,6 @@ import http.server
 import io
 import json
 import shutil
-import socket
 import ssl
 import subprocess
 import tarfile
@@ -23,6 +22,7 @@ from typing import Any
 
 from common.crypto.tls import public_client_context
 from tests.support.certificates import Authority
+from tests.support.ports import free_port
 
 BINARY = shutil.which("docker-registry")
 USER, PASSWORD = "someone", "secret"
@@ -150,9 +150,7 @@ def running(
     With `tokens`, the registry uses TLS, and clients need a token from this server.
     """
     assert BINARY is not None
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", port))
-        host = f"127.0.0.1:{probe.getsockname()[1]}"
+    host = f"127.0.0.1:{port or free_port()}"
     config: dict[str, Any] = {
         "version": 0.1,
         "log": {"level": "error", "accesslog": {"disabled": True}},

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import socket
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from common.errors import Invalid, Unavailable
+from tests.support.ports import free_port
 from worker.builder.git_source import Repository, check_out
 from worker.builder.request import ClientWithLogins
 
@@ -24,9 +24,7 @@ class Server:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.port: int = probe.getsockname()[1]
+        self.port = free_port()
         self._git("init", "--quiet", "--initial-branch=main")
         self.commits = [self._commit("1"), self._commit("2")]
         self._git("branch", "other", self.commits[0])

@@ -16,6 +16,7 @@ from common.errors import Forbidden, NotFound, Unavailable
 from common.model.image import RegistryAuth
 from tests.kernel.images.test_faulty_registries import FaultyRegistry, answer_path
 from tests.support.certificates import Authority
+from tests.support.ports import free_port
 from tests.support.registry import TestImage, layer
 from worker.images.image_service import Images
 from worker.images.registry import registry_client
@@ -93,7 +94,7 @@ def logins(server: FaultyRegistry) -> set[str]:
 
 
 async def test_a_blocked_store_is_named_in_place_of_the_registry(servers: Servers) -> None:
-    registry, store = await servers.add(), await servers.add()
+    registry, store = await servers.add(), await servers.add(port=free_port())
     registry.before = answer_path("/blobs/", redirect(f"http://{store.host}"))
     store.before = answer_path("/", lambda _: web.Response(status=403))
     with pytest.raises(Forbidden, match=f"redirects to {store.host}, which refuses with .* 403"):

@@ -464,10 +464,12 @@ async def test_other_dns_queries_go_to_the_dns_servers_of_the_machine(make_lab: 
     """If these do not answer, SERVFAIL is returned."""
     lab = await make_lab(1)
     (node,) = lab.nodes
+    # Tests that run in parallel expect that nothing answers at the usual address.
+    (node.directory / "resolv.conf").write_text("nameserver 127.53.7.2\nsearch example.test\n")
     box = await node.networks.open_sandbox(SandboxSpec(id="box"))
     assert "search example.test" in box.resolv_conf
     loop = asyncio.get_running_loop()
-    transport, _ = await loop.create_datagram_endpoint(FakeUpstream, ("127.53.0.1", 53))
+    transport, _ = await loop.create_datagram_endpoint(FakeUpstream, ("127.53.7.2", 53))
     try:
         assert await resolve(box.netns, "elsewhere.example") == (0, ["192.0.2.7"])
     finally:

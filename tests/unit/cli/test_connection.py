@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from cli.daemon.client import Client
 from cli.daemon.connection import Response, TcpConnection, UnixConnection, receive
 from cli.daemon.errors import CliError, HttpError
+from tests.support.ports import free_port
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -120,7 +121,7 @@ def test_a_header_cannot_add_another() -> None:
 
 
 def test_the_kernel_watches_a_tcp_connection_and_a_closed_port_names_the_access() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
+    with socket.create_server(("127.0.0.1", free_port())) as server:
         host = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         with Client(host).dial() as sock:
             assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)

@@ -17,6 +17,7 @@ from common.wire import rpc
 from common.wire.frames import MESSAGE_LIMIT, accept_frames
 from common.wire.message_stream import StreamClosed
 from manager.ca import certificates
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real_time
 
@@ -40,7 +41,7 @@ async def server(handler: Handler, role: str = "manager") -> AsyncIterator[str]:
     app.router.add_route("*", "/{path:.*}", handler)
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
     await runner.setup()
-    listening = socket.create_server(("127.0.0.1", 0))
+    listening = socket.create_server(("127.0.0.1", free_port()))
     context = tls.server_context(credentials("server", role))
     await web.SockSite(runner, listening, ssl_context=context).start()
     try:

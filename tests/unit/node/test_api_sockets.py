@@ -13,6 +13,7 @@ import pytest
 from common.errors import Conflict, Invalid
 from node.host.systemd import ask_for_time, feed_watchdog, machine_stops, tell_ready
 from node.listeners.api_sockets import open_sockets
+from tests.support.ports import free_port
 
 
 def test_only_root_and_a_group_can_use_the_api_socket(tmp_path: Path) -> None:
@@ -91,7 +92,7 @@ def test_the_socket_of_a_crashed_daemon_is_replaced_but_no_live_socket(tmp_path:
 
 
 def test_api_sockets_opened_before_a_failure_are_closed(tmp_path: Path) -> None:
-    with closing(socket.create_server(("127.0.0.1", 0))) as taken:
+    with closing(socket.create_server(("127.0.0.1", free_port()))) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(Invalid, match=f"port {port} is in use"):
             open_sockets((f"unix://{tmp_path}/a", f"tcp://127.0.0.1:{port}"), "")
@@ -117,8 +118,7 @@ def test_invalid_or_unprotected_api_hosts_are_refused(host: str, says: str) -> N
 
 
 def test_with_tls_the_api_can_listen_on_all_addresses() -> None:
-    with closing(socket.create_server(("127.0.0.1", 0))) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     (listening,) = open_sockets((f"tcp://0.0.0.0:{port}",), "", secure=True)
     with closing(listening):
         assert listening.getsockname() == ("0.0.0.0", port)

@@ -16,6 +16,7 @@ from node.membership.addresses.asked_addresses import (
     check_data_port,
 )
 from node.membership.addresses.requests import InitRequest, JoinRequest
+from tests.support.ports import free_port
 
 HERE = [Interface("eth0", ("192.0.2.5",), has_default_route=True)]
 DOCKERS_DEFAULT = "0.0.0.0:2377"  # the address that Docker's client sends by default
@@ -75,7 +76,7 @@ def test_the_error_about_a_used_port_names_the_program_and_the_option() -> None:
 
 def test_the_error_about_a_used_overlay_port_names_the_option() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
-        taken.bind(("127.0.0.1", 0))
+        taken.bind(("127.0.0.1", free_port()))
         port = taken.getsockname()[1]
         with pytest.raises(Invalid, match=f"UDP port {port} is in use by .* --data-path-port"):
             check_data_port(port)

@@ -30,6 +30,7 @@ from node.membership.member import ClusterMembership, MembershipDeps
 from node.membership.recover_cluster import force_new_cluster
 from node.membership.swarm import Swarm
 from tests.support.memory_proposer import LoopClock
+from tests.support.ports import free_port
 from tests.unit.manager.ca.test_authority import KEY, NOW, REQUEST, ROOT
 from tests.unit.node.test_identity_files import HELD, STATE
 from worker.network.netlink.connection import NetlinkError
@@ -131,8 +132,7 @@ async def test_a_failed_swarm_init_closes_its_socket_after_the_listener_has_ende
     monkeypatch.setattr(creation, "_create", create)
     monkeypatch.setattr(swarm, "end_membership", end_membership)
     monkeypatch.setattr(creation, "check_data_port", lambda _: None)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        listen = f"127.0.0.1:{free.getsockname()[1]}"
+    listen = f"127.0.0.1:{free_port()}"
     with pytest.raises(Unavailable, match="did not start in time"):
         await create_cluster(swarm, InitRequest(listen_addr=listen, advertise_addr="127.0.0.1"))
     assert was_open == [True]

@@ -3,7 +3,6 @@
 import asyncio
 import re
 import shutil
-import socket
 import subprocess
 from types import SimpleNamespace
 
@@ -18,6 +17,7 @@ from node.metrics.engine_metrics import network_metrics
 from node.metrics.prometheus_text import Metric, gauge, render
 from tests.support import build
 from tests.support.api_daemon import api_daemon
+from tests.support.ports import free_port
 from worker.network.drift import Counts, Drift
 
 
@@ -91,8 +91,7 @@ def test_differences_in_all_parts_of_the_network_state_are_reported(part):
 
 
 async def test_the_metrics_address_serves_only_the_metrics(daemon):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     async with serving(daemon, address), ClientSession(f"http://{address}") as client:
         answer = await client.get("/metrics")
         assert answer.status == 200

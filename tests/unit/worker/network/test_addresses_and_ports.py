@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, PortTaken, Unavailable
+from tests.support.ports import free_port
 from worker.network.endpoint_table import Remote
 from worker.network.ingress import nat_table, port_allocator
 from worker.network.ingress.port_allocator import Ports
@@ -46,12 +47,6 @@ def test_addresses_of_existing_sandboxes_are_not_given_out_again() -> None:
     assert str(ipam.take()) == "192.0.2.3"
 
 
-def free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
-
-
 def test_containers_can_publish_the_same_port_on_different_addresses() -> None:
     ports, number = Ports(random.Random(1)), free_port()
     one = HostPort(protocol="tcp", published=number, target=80, host_ip="127.0.0.1")
@@ -67,12 +62,11 @@ def test_containers_can_publish_the_same_port_on_different_addresses() -> None:
 
 
 def test_a_port_is_in_use_by_a_listener_but_not_by_closed_connections() -> None:
-    ports = Ports(random.Random(1))
+    ports, number = Ports(random.Random(1)), free_port()
     with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
-        listener.bind(("127.0.0.1", 0))
+        listener.bind(("127.0.0.1", number))
         listener.listen()
-        number = int(listener.getsockname()[1])
         # name of this process: python or pytest
         program = Path("/proc/self/comm").read_text().strip()
         assert f"address already in use by {program}" in ports.publish("tcp", number)
@@ -117,11 +111,11 @@ def test_a_process_cannot_bind_a_port_that_a_container_publishes() -> None:
 
 
 def test_a_container_gets_a_free_port_of_the_requested_range() -> None:
-    ports, number = Ports(random.Random(1)), free_port()
+    ports, number = Ports(random.Random(1)), free_port(10)
     ports.claim("a", HostPort(protocol="tcp", published=number, target=80))
     wanted = HostPort(protocol="tcp", published=number, last=number + 9, target=80)
     chosen = ports.claim("b", wanted)
-    assert number < chosen.published <= number + 9
+    assert chosen.published == number + 1
     assert chosen == replace(wanted, published=chosen.published, last=0)
     with pytest.raises(PortTaken, match="allocated to container a"):
         ports.claim("c", replace(wanted, last=number))

@@ -11,6 +11,7 @@ import pytest
 import uvloop
 
 from tests.support import dns_wire
+from tests.support.ports import free_port
 from worker.network.dns import upstream
 from worker.network.dns.message import A
 from worker.network.dns.upstream import Upstream
@@ -67,7 +68,7 @@ async def servers(
     """Run DNS servers at 127.0.0.1, 127.0.0.2 …, all on one port."""
     loop = asyncio.get_running_loop()
     made: list[Server] = []
-    port = 0
+    port = free_port()
     async with AsyncExitStack() as stack:
         for number, kind in enumerate(kinds, 1):
             transport, server = await loop.create_datagram_endpoint(
@@ -75,7 +76,6 @@ async def servers(
                 (f"127.0.0.{number}", port),
             )
             stack.callback(transport.close)
-            port = transport.get_extra_info("sockname")[1]
             made.append(server)
         names = [f"127.0.0.{number}" for number in range(1, len(kinds) + 1)]
         yield Upstream(lambda: names, random.Random(1), port=port), made
