@@ -48,16 +48,19 @@ class Progress:
     tasks: Sequence[Task] = ()
 
 
-def of_step(view: View, step: Step, now: dt.datetime) -> Progress:
+def of_step(view: View, step: Step, now: dt.datetime, *, has_ended: bool = False) -> Progress:
+    """`has_ended`: the deployment is over, so restarts and new secrets no longer overtake it."""
     service = next(iter(view.find(Service, name=step.name)), None)
     if (service.id if service is not None else "") != step.service_id:
         what = "removed" if step.service_id else "created"
         return Progress(what, overtaken=f"service {step.name} was {what} meanwhile")
-    if service is not None and (revision := revisions.present(service)).number != step.revision:
-        if revision.cause == revisions.FAILED_UPDATE and step.applied_at is not None:
-            return _rolled_back(view, service, step.applied_at)
-        by = f" by {revision.by}" if revision.by else ""
-        return Progress("changed", overtaken=f"service {step.name} was changed meanwhile{by}")
+    if service is not None:
+        since = revisions.since_last_change(service) if has_ended else [revisions.present(service)]
+        if all(one.number != step.revision for one in since):
+            if since[0].cause == revisions.FAILED_UPDATE and step.applied_at is not None:
+                return _rolled_back(view, service, step.applied_at)
+            by = f" by {since[0].by}" if since[0].by else ""
+            return Progress("changed", overtaken=f"service {step.name} was changed meanwhile{by}")
     if service is None or step.is_held:
         return Progress(f"waits for {', '.join(step.awaits)}")
     if service.spec.mode.is_job and not step.is_one_time:

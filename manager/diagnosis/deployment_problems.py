@@ -28,7 +28,8 @@ def deployment_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
 def _problems(
     view: View, latest: Deployment, good: Deployment | None, now: dt.datetime
 ) -> Iterator[Problem]:
-    steps = [(step, progress.of_step(view, step, now)) for step in latest.steps]
+    has_ended = latest.state != RUNNING
+    steps = [(one, progress.of_step(view, one, now, has_ended=has_ended)) for one in latest.steps]
     held = [step.name for step, one in steps if step.is_held and not one.overtaken]
     left = [f"{step.name}: {one.text}" for step, one in steps if not (one.is_ready or step.is_held)]
     own = [one for step, one in steps if step.is_changed]

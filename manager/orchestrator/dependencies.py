@@ -109,21 +109,20 @@ def _has_passed(view: View, service: Service, dependency: Service) -> bool:
     if not tasks:  # as after scaling to 0: a later run of the dependency is not for this spec
         revision, status = revisions.present(dependency), dependency.job_status
         changed_at = (status.last_execution if status is not None else None) or revision.at
-        is_later = revisions.present(service).at < changed_at
+        is_later = revisions.since_last_change(service)[0].at < changed_at
         return is_later and (revision.number > 1 or bool(status and status.job_iteration.index))
-    # A forced restart, and a move to another node, keep the spec.
-    forced = service.spec.task_template.force_update
+    # A forced restart, a move to another node, and a new version of a secret keep the code.
+    template = revisions.unversioned(service.spec.task_template)
+    wanted = replace(service, spec=replace(service.spec, task_template=template))
     return any(
-        not is_dirty(service, _as_forced(task, forced), view.get(Node, task.node_id))
+        not is_dirty(wanted, _unversioned(task), view.get(Node, task.node_id))
         for task in tasks
         if not task.waits_for
     )
 
 
-def _as_forced(task: Task, count: int) -> Task:
-    if task.spec.force_update == count and not task.leaving:
-        return task
-    return replace(task, spec=replace(task.spec, force_update=count), leaving=False)
+def _unversioned(task: Task) -> Task:
+    return replace(task, spec=revisions.unversioned(task.spec), leaving=False)
 
 
 def _has_way_back(view: View, service: Service) -> bool:

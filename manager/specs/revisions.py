@@ -19,6 +19,7 @@ from common.errors import Invalid
 from common.model.audit import clipped
 from common.model.caller import current_caller
 from common.model.service import Revision, Service, ServiceSpec
+from common.model.task import TaskSpec
 from manager.audit.pages import is_kept
 from manager.specs import extensions
 from manager.store.view import View
@@ -75,6 +76,33 @@ def history(service: Service) -> list[tuple[Revision, ServiceSpec]]:
     """Return the current revision and the earlier ones with their specs, newest first."""
     earlier = [(one, _unpack(one)) for one in service.revisions]
     return [(present(service), service.spec), *reversed(earlier)]
+
+
+def since_last_change(service: Service) -> list[Revision]:
+    """Return the revisions since the last change of `service`, oldest first.
+
+    Forced restarts, and new versions of secrets and configs, do not count as changes.
+    """
+    wanted, found = unversioned(service.spec.task_template), [present(service)]
+    for one in reversed(service.revisions):
+        spec = _unpack(one)
+        rest = replace(spec, task_template=service.spec.task_template, mode=service.spec.mode)
+        is_same = rest == service.spec and unversioned(spec.task_template) == wanted
+        if not is_same or found[0].cause == FAILED_UPDATE:
+            break
+        found.insert(0, one)
+    return found
+
+
+def unversioned(spec: TaskSpec) -> TaskSpec:
+    """Return `spec` without its count of forced restarts, and the ids of secrets and configs."""
+    if (container := spec.container_spec) is not None:
+        container = replace(
+            container,
+            secrets=tuple(replace(one, secret_id="") for one in container.secrets),
+            configs=tuple(replace(one, config_id="") for one in container.configs),
+        )
+    return replace(spec, container_spec=container, force_update=0)
 
 
 def spec_before(service: Service) -> ServiceSpec | None:

@@ -126,6 +126,10 @@ class Cluster(World):
     def serving(self, name="web"):
         return sorted(map(image_of, self.tasks(name)))
 
+    def secrets_in_use(self):
+        ids = (task.spec.container_spec.secrets[0].secret_id for task in self.tasks())
+        return [self.store.view().get(Secret, id).spec.data for id in ids]
+
     def problems(self):
         return [one.text for one in deployment_problems(self.store.view(), LoopClock().now())]
 
@@ -274,7 +278,7 @@ async def test_the_first_deployment_of_an_existing_stack_can_be_rolled_back(clus
     assert cluster.serving() == ["web:1"] * 2
 
 
-async def test_a_failed_migration_leaves_no_way_around_it_and_no_old_secret(cluster):
+async def test_a_failed_migration_leaves_no_way_around_it(cluster):
     await cluster.deploy(stack(1))
     cluster.agents.fails["migrate:2"] = TaskState.FAILED
     for _ in range(2):
@@ -291,8 +295,44 @@ async def test_a_failed_migration_leaves_no_way_around_it_and_no_old_secret(clus
         cluster.api.services.get("s_web"),
     )
     assert references(web.spec) == {run}
-    renewed = await cluster.api.secrets.renew("s_key", SecretSpec(data=b"rotated"))
-    assert cluster.api.services.get("s_web").id in renewed.services
+
+
+@pytest.mark.parametrize("replicas", [2, 0])
+async def test_after_a_failed_migration_tasks_get_a_new_secret_and_keep_their_code(
+    cluster, replicas
+):
+    await cluster.deploy(stack(1))
+    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    await cluster.deploy(stack(2))
+    for data in (b"rotated", b"rotated again"):
+        await cluster.scale(replicas)
+        await cluster.api.secrets.renew("s_key", SecretSpec(data=data))
+        await asyncio.sleep(60)
+        await cluster.scale(2)
+        assert cluster.secrets_in_use() == [data] * 2
+        await cluster.crash()
+        assert cluster.secrets_in_use() == [data] * 2
+        assert cluster.serving() == ["web:1"] * 2
+        assert cluster.problems() == ["deployment 2 has failed"]
+    assert len(cluster.runs) == 2
+
+
+async def test_a_new_secret_does_not_hide_an_update_that_was_rolled_back(cluster):
+    def alone(version):
+        web = replace(
+            service("web", version), update_config=UpdateConfig(failure_action="rollback")
+        )
+        return replace(stack(version), services=(web,))
+
+    cluster.migrated |= {"1", "2"}  # this stack has no migration
+    await cluster.deploy(alone(1))
+    cluster.agents.fails["web:2"] = TaskState.FAILED
+    await cluster.deploy(alone(2))
+    await asyncio.sleep(60)
+    await cluster.api.secrets.renew("s_key", SecretSpec(data=b"rotated"))
+    await asyncio.sleep(60)
+    assert cluster.secrets_in_use() == [b"rotated"]
+    assert cluster.problems() == ["deployment 2 has failed"]
 
 
 async def test_a_held_service_cannot_reach_the_network_of_another_stack(cluster):
