@@ -19,6 +19,7 @@ from worker.agent.api_sockets import ApiSockets
 from worker.agent.executor import EngineExecutor, has_path
 from worker.agent.image_peers import ImagePeerDirectory
 from worker.agent.task_secrets import TaskFiles
+from worker.engine.task_leftovers import release_volume
 from worker.images.registry.layer_fetcher import Peers
 from worker.proxy.node_proxy import NodeProxy
 from worker.task_needs import needs_of
@@ -110,6 +111,7 @@ def make_agent(
             worker.engine.references.containers_with_volume,
             worker.volume_offers,
             membership.ask_volume,
+            partial(release_volume, worker.engine, lambda: worker.task_needs()),
         ),
         boot_id=worker.boot_id,
         refresh_description=update_drivers,

@@ -27,6 +27,7 @@ PLACE = "place"  # turn the checked copy into the volume `name`
 SET_ASIDE = "set-aside"  # rename the volume `name` to `new_name`
 SWAP = "swap"  # rename the volume `name` to `old_name`, and the volume `new_name` to `name`
 DISCARD = "discard"  # remove the unfinished copy, and stop offering the volume to other nodes
+REMOVE = "remove"  # remove the volume `name`, and the containers of ended tasks that have it
 MARK = "mark"  # write `marks` next to the files of their volumes; missing volumes are skipped
 CANCEL = "cancel"  # stop working on the request with this id
 

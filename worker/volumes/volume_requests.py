@@ -23,6 +23,7 @@ from common.protocol.local_volumes import (
     OFFER,
     PLACE,
     PROGRESS_S,
+    REMOVE,
     SET_ASIDE,
     SWAP,
     LocalVolume,
@@ -47,6 +48,7 @@ ERROR_MAX = 10_000  # errors are cut to this number of characters; other nodes m
 
 Send = Callable[[VolumeReply], Awaitable[None]]
 ContainersOf = Callable[[str], Iterable[str]]
+Release = Callable[[str], Awaitable[None]]
 Open = Callable[[str, str, str], AbstractAsyncContextManager[aiohttp.ClientResponse]]
 
 _log = logging.getLogger(__name__)
@@ -56,14 +58,20 @@ class VolumeRequestHandler:
     """Carries out the leader's requests, which the agent's sessions receive."""
 
     def __init__(
-        self, volumes: Volumes, containers_of: ContainersOf, offers: VolumeOffers, open_volume: Open
+        self,
+        volumes: Volumes,
+        containers_of: ContainersOf,
+        offers: VolumeOffers,
+        open_volume: Open,
+        release: Release | None = None,
     ) -> None:
         """Prepare the handler.
 
         `containers_of` returns the names of the containers that use a volume, except those of
         tasks. `open_volume(node_id, address, move_id)` requests the files of a volume from another
-        node.
+        node. `release` removes the containers of ended tasks that have a volume.
         """
+        self._release = release
         self._volumes = volumes
         self._containers_of = containers_of
         self._offers = offers
@@ -128,6 +136,8 @@ class VolumeRequestHandler:
             case action if action == DISCARD:
                 self._offers.withdraw(request.move_id)
                 await run_in_thread_shielded(incoming.remove, self._volumes.root, request.move_id)
+            case action if action == REMOVE:
+                await self._remove(request, send)
             case _:
                 raise NotSupported(f"this node cannot {request.action} volumes; update it")
         return VolumeReply(request_id=request.request_id, is_done=True)
@@ -140,6 +150,23 @@ class VolumeRequestHandler:
         if reason := obstacle(volume):
             raise Conflict(f"volume {name} cannot be copied: {reason}")
         return volume
+
+    async def _remove(self, request: VolumeRequest, send: Send) -> None:
+        """Remove a volume if it exists. That can take long, so say regularly that it goes on."""
+
+        async def remove() -> None:
+            if self._release is not None:
+                await self._release(request.name)
+            if self._volumes.has(request.name):
+                await self._volumes.remove(request.name)
+
+        removing = asyncio.get_running_loop().create_task(remove())
+        try:
+            while not (await asyncio.wait((removing,), timeout=PROGRESS_S))[0]:
+                await send(VolumeReply(request_id=request.request_id))
+            await removing
+        finally:
+            await cancel_and_wait(removing)
 
     async def _fetch(self, request: VolumeRequest, send: Send) -> None:
         """Copy a volume from another node, and report the progress regularly."""
