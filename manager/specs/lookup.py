@@ -1,12 +1,12 @@
 """Finds an object by its id, its name, or the start of its id."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
 from common.errors import Conflict, Invalid, NotFound
 from common.model.base import Object
 from common.model.network import Network
-from common.model.node import Node
+from common.model.node import Node, NodeState, Role
 from common.model.service import Service
 from manager.store.view import View
 
@@ -16,6 +16,7 @@ PREFIX_MIN = 1
 # If there are at most this many objects, a wrong name is compared with all their names to suggest a
 # similar one. Each comparison takes about 20 µs.
 COMPARED_MAX = 500
+_MATCHES_SHOWN = 5
 
 
 def resolve(what: str, ref: str, objects: Iterable[O], names: Callable[[O], Iterable[str]]) -> O:
@@ -31,11 +32,29 @@ def resolve(what: str, ref: str, objects: Iterable[O], names: Callable[[O], Iter
         [item for item in known if len(ref) >= PREFIX_MIN and item.id.startswith(ref)],
     ):
         if len(found) > 1:
-            raise Invalid(f"{what} {ref} is ambiguous ({len(found)} matches); use the full id")
+            raise Invalid(f"{what} {ref} is ambiguous ({len(found)} matches){_ways(found)}")
         if found:
             return found[0]
     every = [name for item in known for name in names(item)] if len(known) <= COMPARED_MAX else []
     raise not_found(what, ref, every)
+
+
+def _ways(found: Sequence[Object]) -> str:
+    """Return how to tell the objects apart. Nodes are the only ones that can share a name."""
+    nodes = [each for each in found if isinstance(each, Node)]
+    if not nodes or len(nodes) > _MATCHES_SHOWN:
+        return "; use the full id"
+    states = ", ".join(f"{node.id} is {node.status.state.value}" for node in nodes)
+    text = f": {states}; write the id in its place"
+    down = [node.id for node in nodes if node.status.state is NodeState.DOWN]
+    if len(down) != len(nodes) - 1 or len({node.description.hostname for node in nodes}) > 1:
+        return text
+    managers = [n.id for n in nodes if n.id in down and Role.MANAGER in (n.role, n.spec.role)]
+    demote = f"shoal node demote {' '.join(managers)}; then: " if managers else ""
+    return (
+        f"{text}. If the machine has joined again, remove its old entry: {demote}"
+        f"shoal node rm {' '.join(down)}"
+    )
 
 
 def outdated(what: str, version: int) -> Conflict:

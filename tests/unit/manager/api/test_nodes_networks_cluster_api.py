@@ -160,6 +160,15 @@ async def test_nodes_can_be_filtered(
     assert [node.id for node in world.api.nodes.list(filters)] == ids
 
 
+@pytest.mark.parametrize("role", Role)
+async def test_the_error_for_a_machine_that_joined_again_has_its_ids(world: World, role) -> None:
+    old = build.node("box", id="n1", state=NodeState.DOWN, role=role)
+    await world.put(old, build.node("box", id="n2"))
+    with pytest.raises(Invalid, match=r"n1 is down, n2 is ready.*shoal node rm n1$") as caught:
+        world.api.nodes.get("box")
+    assert ("shoal node demote n1" in str(caught.value)) == (role is Role.MANAGER)
+
+
 async def test_an_ambiguous_node_name_or_id_is_refused(world: World) -> None:
     await world.put(build.node("box", id="n1"), build.node("box", id="n2"))
     with pytest.raises(Invalid, match="node box is ambiguous"):
