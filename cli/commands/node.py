@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import shlex
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
-from cli.daemon.errors import CliError
+from cli.daemon.errors import ApiError, CliError
 from cli.flags import types
 from cli.flags.types import DURATION
 from cli.output import format as fmt
@@ -22,8 +23,8 @@ from cli.output.command import (
     template_option,
 )
 from cli.output.drain import wait_drained
-from cli.output.local_volumes import show_staying
-from cli.output.plan import dry_run_option, show_plan
+from cli.output.local_volumes import note_staying, show_staying
+from cli.output.plan import dry_run_option, show_plan, warn_of
 from cli.output.pretty import pretty_node
 from cli.output.tasks import show_tasks, task_list_options
 from common.node_labels import slips
@@ -120,7 +121,7 @@ def update(
     if dry_run:
         _show_plan(client, found, spec, dry_run)
         return
-    client.post(f"/nodes/{found['ID']}/update", spec, version=found["Version"]["Index"])
+    _apply(client, found, spec, drains=availability == "drain")
     click.echo(ref)
 
 
@@ -136,16 +137,20 @@ def update(
 @click.argument("ref", metavar="NODE")
 @pass_client
 def drain(client: Client, wait: bool, timeout: int | None, dry_run: str | None, ref: str) -> None:
-    """Move the tasks of NODE to other nodes, and place none on it."""
+    """Move the tasks of NODE to other nodes, and place none on it.
+
+    Volumes stay on NODE. Warnings name the services that will wait for them, or start without them.
+    """
     found = _find(client, ref)
     spec = found["Spec"] | {"Availability": "drain"}
     if dry_run:
         _show_plan(client, found, spec, dry_run)
         return
-    client.post(f"/nodes/{found['ID']}/update", spec, version=found["Version"]["Index"])
+    waiting = _apply(client, found, spec, drains=True)
     click.echo(ref)
     if wait:
-        wait_drained(client, found["ID"], None if timeout is None else timeout / 1e9)
+        timeout_s = None if timeout is None else timeout / 1e9
+        wait_drained(client, found["ID"], timeout_s, waiting=waiting)
 
 
 @node.command()
@@ -153,7 +158,13 @@ def drain(client: Client, wait: bool, timeout: int | None, dry_run: str | None, 
 @pass_client
 def activate(client: Client, nodes: tuple[str, ...]) -> None:
     """Allow tasks on nodes again, for example after a drain."""
-    for_each(nodes, lambda ref: _change(client, ref, {"Availability": "active"}))
+
+    def activate_one(ref: str) -> None:
+        found = _find(client, ref)
+        spec = found["Spec"] | {"Availability": "active"}
+        client.post(f"/nodes/{found['ID']}/update", spec, version=found["Version"]["Index"])
+
+    for_each(nodes, activate_one)
 
 
 @node.command()
@@ -243,8 +254,28 @@ def _show_plan(client: Client, found: Node, spec: dict[str, Any], output: str) -
 def _change(client: Client, ref: str, fields: dict[str, str]) -> None:
     """Change these `fields` of the node's spec."""
     found = _find(client, ref)
-    spec = found["Spec"] | fields
-    client.post(f"/nodes/{found['ID']}/update", spec, version=found["Version"]["Index"])
+    _apply(client, found, found["Spec"] | fields)
+
+
+def _apply(client: Client, found: Node, spec: dict[str, Any], *, drains: bool = False) -> set[str]:
+    """Warn as a dry run would, then store the node's spec. Return the services that will wait."""
+    path, version = f"/nodes/{found['ID']}/update", found["Version"]["Index"]
+    waiting: set[str] = set()
+    try:
+        waiting = warn_of(client.post(path, spec, version=version, dryRun=True))
+    except ApiError as error:
+        if error.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            raise
+        # The change itself may still work, and may be urgent.
+        click.echo(f"Warning: the effect on tasks is unknown: {error}", err=True)
+    if drains:
+        name = _hostname(found) or found["ID"]
+        try:
+            note_staying(client, found["ID"], name)
+        except ApiError as error:
+            click.echo(f"Warning: the local volumes of {name} are unknown: {error}", err=True)
+    client.post(path, spec, version=version)
+    return waiting
 
 
 def _hostname(item: Node) -> str:

@@ -1,5 +1,6 @@
 """Implements `shoal swarm`, which creates, joins, changes and leaves a cluster."""
 
+import contextlib
 import sys
 from http import HTTPStatus
 from typing import Any
@@ -245,8 +246,15 @@ def join_token(client: Client, rotate: bool, quiet: bool, role: str) -> None:
 def leave(client: Client, force: bool) -> None:
     """Remove this node from its cluster.
 
-    The node's tasks are stopped, and other nodes replace them.
+    The node's tasks are stopped, and other nodes replace them. Its volumes stay on this machine,
+    and services that need them wait.
     """
+    from cli.output.local_volumes import warn_leaving
+
+    client.check_shoal()
+    with contextlib.suppress(ApiError):  # a node has to be able to leave a broken cluster
+        if client.get("/info")["Swarm"]["LocalNodeState"] != "inactive":
+            warn_leaving(client)
     client.post("/swarm/leave", force=force)
     click.echo("Node left the swarm.")
 

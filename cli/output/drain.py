@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from cli.daemon.client import Client
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from cli.daemon.answers import Task
 
 POLL_S = 0.2
-_GONE = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
+GONE = ("complete", "shutdown", "failed", "rejected", "remove", "orphaned")
 
 
 class DrainTimeout(CliError):
@@ -29,9 +29,11 @@ def wait_drained(
     timeout_s: float | None,
     clock: Callable[[], float] = time.monotonic,
     pause: Callable[[float], None] = time.sleep,
+    waiting: Iterable[str] = (),
 ) -> None:
     """Wait until no task is left on the node, and show the progress.
 
+    `waiting` has the services that will wait according to the plan, which may not show yet.
     Raises DrainTimeout, or another CliError.
     """
     show = LiveLine()
@@ -42,7 +44,10 @@ def wait_drained(
         if left is not None:
             most = max(most, len(left))
             if not left:
-                show.end(f"{most} of {most} tasks have left: drained")
+                names = sorted({*waiting, *_waiting(client, node_id)})
+                verb = "waits" if len(names) == 1 else "wait"
+                but = f", but {fmt.listed(names)} {verb}; see: shoal why" if names else ""
+                show.end(fmt.printable(f"{most} of {most} tasks have left: drained{but}"))
                 return
             show.line(f"{most - len(left)} of {most} tasks have left: {_what(left)}")
         if deadline is not None and clock() >= deadline:
@@ -67,7 +72,21 @@ def _left(client: Client, node_id: str, managers: ManagerWait) -> list[Task] | N
         managers.check(error)
         return None
     managers.answered()
-    return [task for task in tasks if task["Status"]["State"] not in _GONE]
+    return [task for task in tasks if task["Status"]["State"] not in GONE]
+
+
+def _waiting(client: Client, node_id: str) -> set[str]:
+    """Return the services that had tasks on the node, and have one that no other node takes."""
+    had = {task.get("ServiceID") for task in client.get("/tasks", filters={"node": [node_id]})}
+    wanted: list[Task] = client.get("/tasks", filters={"desired-state": ["running", "ready"]})
+    ids = {
+        task["ServiceID"]
+        for task in wanted
+        if task["Status"]["State"] == "pending" and task["Status"].get("Err")
+        if task["ServiceID"] in had
+    }
+    services = client.get("/services") if ids else ()
+    return {service["Spec"]["Name"] for service in services if service["ID"] in ids}
 
 
 def _what(left: list[Task]) -> str:

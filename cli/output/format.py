@@ -291,6 +291,11 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}" + ("" if count == 1 else "s")
 
 
+def listed(names: Sequence[str], most: int = 10) -> str:
+    """Return a text such as "a, b, c and 4 more"."""
+    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if names[most:] else "")
+
+
 def short(identifier: str) -> str:
     """Return the short form of an id for lists."""
     return identifier.removeprefix("sha256:")[:12]

@@ -1,11 +1,15 @@
-"""Shows the local volumes that stay on a drained node, and the commands that move them."""
+"""Shows the local volumes that stay on a node that is drained or leaves its cluster."""
 
+from http import HTTPStatus
 from typing import Any
 
 import click
 
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError
 from cli.output import format as fmt
 
+_SERVICE = "com.docker.swarm.service.name"
 _HEADINGS = ("VOLUME", "SIZE", "USED BY", "TO MOVE IT")
 
 
@@ -17,6 +21,71 @@ def show_staying(volumes: list[dict[str, Any]], node: str) -> None:
     click.echo(f"\nDraining moves no files. These local volumes stay on {node}:")
     rows = [_row(volume) for volume in volumes]
     fmt.show(_HEADINGS, rows, (), quiet=False, output="table", below=("TO MOVE IT", "USED BY"))
+
+
+def stored_copies(client: Client, **filters: str) -> list[dict[str, Any]] | None:
+    """Return the copies with files that the managers know of, without asking any node.
+
+    Return None if the leader's release is too old for that list.
+    """
+    wanted = {name: [value] for name, value in filters.items()}
+    try:
+        found = client.get("/shoal/volumes", filters=wanted)["Volumes"]
+    except ApiError as error:
+        if not is_too_old(error):
+            raise
+        return None
+    return [copy for copy in found if copy["State"] not in ("lost", "not created")]
+
+
+def is_too_old(error: ApiError) -> bool:
+    """Whether the daemon, or the leader to which it forwards, does not know the route."""
+    if error.status == HTTPStatus.CONFLICT:
+        return "has an earlier release" in str(error)
+    return error.status == HTTPStatus.NOT_FOUND and "page not found" in str(error)
+
+
+def note_staying(client: Client, node_id: str, node: str) -> None:
+    """Name the volumes of a node that is drained. Unlike `show_staying`, this measures nothing."""
+    found = stored_copies(client, node=node_id)
+    if found is None:
+        found = client.get(f"/shoal/nodes/{node_id}/volumes")
+    names = [
+        each["Name"] + (f" (of {fmt.listed(each['Services'], 3)})" if each["Services"] else "")
+        for each in sorted(found, key=lambda each: not each["Services"])
+        if each.get("State") != "mounted"
+    ]
+    if names:
+        text = f"draining moves no files. These volumes stay on {node}: {fmt.listed(names)}"
+        click.echo(
+            f"Note: {fmt.printable(text)}. To move one: shoal volume move VOLUME NODE", err=True
+        )
+
+
+def warn_leaving(client: Client) -> None:
+    """Warn of the volumes of services on this node, as far as the node knows them by itself."""
+    users: dict[str, set[str]] = {}
+    for container in client.get("/containers/json", all=True, filters={"label": [_SERVICE]}):
+        for mount in container.get("Mounts") or ():
+            users.setdefault(mount.get("Name", ""), set()).add(container["Labels"][_SERVICE])
+    needed = client.get("/volumes", filters={"dangling": ["false"]})["Volumes"] or ()
+    names = [
+        name + (f" (of {fmt.listed(sorted(users[name]), 3)})" if name in users else "")
+        for name in sorted(volume["Name"] for volume in needed if _is_plain(volume))
+    ]
+    if names:
+        click.echo(
+            f"Warning: the files of these volumes stay on this machine, and leave the cluster with "
+            f"it: {fmt.printable(fmt.listed(names))}. Services that need them will wait, or start "
+            "without them. On a manager, see: shoal why",
+            err=True,
+        )
+
+
+def _is_plain(volume: dict[str, Any]) -> bool:
+    """Whether the volume has a name, and its files are on this node."""
+    is_named = "com.docker.volume.anonymous" not in (volume.get("Labels") or ())
+    return is_named and volume["Driver"] == "local" and not volume.get("Options")
 
 
 def _row(volume: dict[str, Any]) -> tuple[str, ...]:

@@ -52,6 +52,26 @@ def show_plan(plan: dict[str, Any], output: str) -> None:
     click.echo(f"Plan, nothing is changed: {'; '.join(parts) or 'no task would change'}")
 
 
+def warn_of(plan: dict[str, Any]) -> set[str]:
+    """Warn of the tasks that will wait, or start without their files.
+
+    Return the services that will wait.
+    """
+    steps = [step for step in plan["Steps"] if step.get("Reason")]
+    lines = list(dict.fromkeys(f"{step['Service']}: {_outlook(step)}" for step in steps))
+    for line in lines[:STEPS_SHOWN]:
+        click.echo(f"Warning: {fmt.printable(line)}", err=True)
+    if len(lines) > STEPS_SHOWN:
+        click.echo(f"Warning: {len(lines) - STEPS_SHOWN} more; see: shoal why", err=True)
+    return {step["Service"] for step in steps if step["Action"] == "wait"}
+
+
+def _outlook(step: dict[str, Any]) -> str:
+    if step["Action"] == "wait":
+        return f"a task will not run: {step['Reason']}"
+    return f"its task on {step['ToNode']} {step['Reason']}"
+
+
 def _row(step: dict[str, Any]) -> tuple[str, ...]:
     slot = step["Slot"]
     name = f"{step['Service']}.{slot}" if slot else step["Service"]

@@ -3,8 +3,11 @@
 from typing import Any
 
 import pytest
+from click.testing import CliRunner, Result
 
+from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
+from cli.main import shoal
 from cli.output.drain import DrainTimeout, wait_drained
 
 
@@ -15,6 +18,8 @@ class _Node:
         self._left = list(left)
 
     def get(self, path: str, **query: Any) -> list[dict[str, Any]]:
+        if "desired-state" in query["filters"]:
+            return []
         assert (path, query["filters"]) == ("/tasks", {"node": ["n1"]})
         count = self._left.pop(0) if len(self._left) > 1 else self._left[0]
         gone = {"ID": "old", "DesiredState": "shutdown", "Status": {"State": "shutdown"}}
@@ -67,3 +72,85 @@ def test_drain_waits_at_most_a_minute_for_managers_to_answer(
         wait_drained(Silent(), "n1", None, clock=lambda: next(seconds), pause=lambda _: None)  # type: ignore[arg-type]
     with pytest.raises(DrainTimeout, match="no manager answers after 5 s"):
         wait_drained(Silent(), "n1", 5, clock=lambda: next(seconds), pause=lambda _: None)  # type: ignore[arg-type]
+
+
+WAITS = "waits for m3, which is drained and has its volume data"
+STEPS = [
+    {"Action": "move", "Service": "web", "ToNode": "m1"},
+    {"Action": "wait", "Service": "db", "ToNode": "", "Reason": WAITS},
+    {"Action": "move", "Service": "kv", "ToNode": "m2", "Reason": "starts without its files"},
+]
+COPIES = [{"Name": "data", "State": "home", "Services": ["db"]}]
+
+
+def run(patch: pytest.MonkeyPatch, *words: str, **other: Any) -> tuple[Result, list[str]]:
+    """Run a command against a daemon that answers as `other` says. Return its changes, too."""
+    task = {"ServiceID": "d", "Status": {"State": "shutdown"}}
+    answers = {
+        "m3": {"ID": "n3", "Version": {"Index": 1}, "Spec": {}, "Description": {"Hostname": "m3"}},
+        "update": {"Steps": STEPS},
+        "volumes": {"Volumes": COPIES},
+        "tasks": [task],
+        "wanted": [task | {"Status": {"State": "pending", "Err": WAITS}}],
+        "services": [{"ID": "d", "Spec": {"Name": "db"}}],
+        "info": {"Swarm": {"LocalNodeState": "active"}},
+    } | other
+    changes = []
+
+    def call(_: Client, method: str, path: str, *, query: Any, **__: Any) -> Any:
+        if method != "GET" and not query.get("dryRun"):
+            return changes.append(path)
+        is_wanted = "desired-state" in (query.get("filters") or ())
+        found = answers["wanted" if is_wanted else path.rpartition("/")[2]]
+        if isinstance(found, Exception):
+            raise found
+        return found
+
+    patch.setattr(Client, "call", call)
+    return CliRunner().invoke(shoal, ["-H", "unix:///none", *words]), changes
+
+
+@pytest.mark.parametrize("words", [["drain"], ["update", "--availability", "drain"]])
+def test_a_real_drain_warns_as_its_dry_run_does(monkeypatch: pytest.MonkeyPatch, words) -> None:
+    result, changes = run(monkeypatch, "node", *words, "m3")
+    assert (result.exit_code, result.stdout, changes) == (0, "m3\n", ["/nodes/n3/update"])
+    assert result.stderr.splitlines() == [
+        f"Warning: db: a task will not run: {WAITS}",
+        "Warning: kv: its task on m2 starts without its files",
+        "Note: draining moves no files. These volumes stay on m3: data (of db). To move one: "
+        "shoal volume move VOLUME NODE",
+    ]
+
+
+@pytest.mark.parametrize("unaware", [{"update": {"Steps": []}}, {"wanted": []}])
+def test_a_drain_does_not_end_with_drained_while_a_service_waits(
+    monkeypatch: pytest.MonkeyPatch, unaware: dict[str, Any]
+) -> None:
+    """The plan of a repeated drain is empty, and the scheduler may not have seen a new task yet."""
+    result, _ = run(monkeypatch, "node", "drain", "--wait", "m3", **unaware)
+    assert result.stdout.endswith("drained, but db waits; see: shoal why\n")
+
+
+def test_a_drain_works_without_its_plan(monkeypatch: pytest.MonkeyPatch) -> None:
+    result, changes = run(monkeypatch, "node", "drain", "m3", update=ApiError(503, "too slow"))
+    assert (result.exit_code, changes) == (0, ["/nodes/n3/update"])
+    assert "is unknown: too slow" in result.stderr
+
+
+def test_a_node_that_leaves_names_the_volumes_that_it_takes_along(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    container = {"Labels": {"com.docker.swarm.service.name": "db"}, "Mounts": [{"Name": "data"}]}
+    volumes = [
+        {"Name": "data", "Driver": "local"},
+        {"Name": "nfs", "Driver": "local", "Options": {"type": "nfs"}},
+    ]
+    result, changes = run(
+        monkeypatch, "swarm", "leave", json=[container], volumes={"Volumes": volumes}
+    )
+    assert "with it: data (of db). Services" in result.stderr
+    assert changes == ["/swarm/leave"]
+    result, changes = run(
+        monkeypatch, "swarm", "leave", json=[container], volumes=ApiError(503, "no manager")
+    )
+    assert (result.exit_code, changes) == (0, ["/swarm/leave"])
