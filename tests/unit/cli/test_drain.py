@@ -94,6 +94,7 @@ def run(patch: pytest.MonkeyPatch, *words: str, **other: Any) -> tuple[Result, l
         "wanted": [task | {"Status": {"State": "pending", "Err": WAITS}}],
         "services": [{"ID": "d", "Spec": {"Name": "db"}}],
         "info": {"Swarm": {"LocalNodeState": "active"}},
+        "version": {"Platform": {"Name": "Shoal"}},
     } | other
     changes = []
 
