@@ -5,10 +5,18 @@ import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 OPEN_MAX = (
     1000  # maximum number of open directories; directories that would need more are not measured
 )
+
+
+class Usage(NamedTuple):
+    """What `measure` has found."""
+
+    size: int  # in bytes
+    changed_at: float  # newest modification time of a file, since 1970; 0: there is no file
 
 
 def disk_usage(directory: Path, *, holes: bool = True) -> int:
@@ -17,13 +25,19 @@ def disk_usage(directory: Path, *, holes: bool = True) -> int:
     A file with several hard links counts once. If `holes` is false, the unallocated parts of sparse
     files do not count.
     """
-    total, seen = 0, set[tuple[int, int]]()
+    return measure(directory, holes=holes).size
+
+
+def measure(directory: Path, *, holes: bool = True) -> Usage:
+    """Return the size of `disk_usage`, and from the same walk the time of the last change."""
+    total, changed_at, seen = 0, 0.0, set[tuple[int, int]]()
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         for info in _files(directory):
+            changed_at = max(changed_at, info.st_mtime)
             if stat.S_ISREG(info.st_mode) and (info.st_dev, info.st_ino) not in seen:
                 seen.add((info.st_dev, info.st_ino))
                 total += info.st_size if holes else min(info.st_size, info.st_blocks * 512)
-    return total
+    return Usage(total, changed_at)
 
 
 def _files(top: Path) -> Iterator[os.stat_result]:

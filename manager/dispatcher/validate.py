@@ -22,7 +22,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 def hello(said: Hello) -> None:
     """Raise Invalid if an agent's hello message is too large, or has an invalid address."""
-    if len(_encoder.encode(said)) > HELLO_BYTES_MAX:
+    if len(_encoder.encode(msgspec.structs.replace(said, volume_report=None))) > HELLO_BYTES_MAX:
         raise Invalid(f"the node's description has more than {HELLO_BYTES_MAX} bytes")
     if not is_ipv4(said.address):
         raise Invalid(f"the node's address {said.address[:80]!r} is not an IPv4 address")

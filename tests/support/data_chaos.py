@@ -5,6 +5,7 @@ and its node has the newest files of each. No user here asks for anything else.
 """
 
 import asyncio
+import contextlib
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -42,7 +43,10 @@ class Disk:
         self._names = self._names.union(self.versions, *self._machine.engine.mounted.values())
         return VolumeInventory(plain=tuple(sorted(self._names)))
 
-    async def report(self, known: VolumeInventory | None, send) -> None:  # type: ignore[no-untyped-def]
+    def reporting(self) -> contextlib.nullcontext[None]:
+        return contextlib.nullcontext()
+
+    async def report(self, known: VolumeInventory | None, send, _) -> None:  # type: ignore[no-untyped-def]
         while True:
             await asyncio.sleep(1)
             if (now := self.inventory()) != known:

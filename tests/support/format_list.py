@@ -16,6 +16,7 @@ from common.model.audit import AuditRecord
 from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, ReadIndex, RenewRequest
 from common.protocol.dispatcher import EncodedAssign, FromAgent, ToAgent
 from common.protocol.endpoint_table import NetworkChange
+from common.protocol.local_volumes import VolumeMark
 from common.protocol.manager_notice import ManagerNotice, NoticeAnswer
 from common.protocol.usage_history import RouteTraffic, UsageSeries
 from manager.history.recorder import _Saved as SavedTimeline
@@ -137,6 +138,7 @@ FORMATS: Formats = {
     "containers/ID/container.log": Example(examples.log_file, examples.read_log_file),
     "containers/ID/forwarded.json": Mark,
     "volumes/NAME/volume.json": Volume,
+    "volumes/NAME/mark.json": VolumeMark,
     "csi/ID/volume.json": _Meta,
     "images/index.json": Index,
     "images/steps/KEY": Step,

@@ -305,6 +305,7 @@ class Agent:
         await self._refresh_description()
         self._described, self._manager = self._describe(), address
         session = Session(stream, self, self._tasks.reporter, self._tasks.reports, self._rng)
+        local, stack = self._local_volumes, contextlib.ExitStack()
         try:
             self._moved.clear()
             hello = Hello(
@@ -313,7 +314,8 @@ class Agent:
                 boot_id=self._boot_id,
                 listener=self._listener(),
                 digest=self._networks.digest(),
-                volumes=self._local_volumes.inventory() if self._local_volumes else None,
+                volumes=local.inventory() if local else None,
+                volume_report=stack.enter_context(local.reporting()) if local else None,
                 checks_paths=self._paths is not None,
                 drains=self._executor.drains,
             )
@@ -330,6 +332,7 @@ class Agent:
             self._remotes.failed(address, _now())
         finally:
             self._has_session = False
+            stack.close()
         return None
 
     # Methods that sessions call
@@ -425,10 +428,10 @@ class Agent:
         return ExecRunner(request, self._executor.exec, send)
 
     async def report_volumes(
-        self, hello: Hello, send: Callable[[VolumesChanged], Awaitable[None]]
+        self, hello: Hello, welcome: Welcome, send: Callable[[VolumesChanged], Awaitable[None]]
     ) -> None:
         if self._local_volumes is not None:
-            await self._local_volumes.report(hello.volumes, send)
+            await self._local_volumes.report(hello.volumes, send, welcome.takes_volume_reports)
 
     async def volume_request(
         self, request: VolumeRequest, send: Callable[[VolumeReply], Awaitable[None]]

@@ -278,8 +278,14 @@ class EngineExecutor:
             del self._proven[next(iter(self._proven))]
 
     async def _filled(self, task: Task) -> str:
-        """Give the task's container its secrets, configs and socket, and return its id."""
+        """Give the task's container its secrets, configs and socket, and return its id.
+
+        From now on, no prune takes its named volumes.
+        """
         container = self._must_find(task.id)
+        for point in self._engine.find(container).record.mounts:
+            if point.type == "volume" and not point.anonymous:
+                await self._engine.volumes.protect(point.name)
         if wanted(task):
             await self._engine.fill(container, self._files.contents(task, self._describe()))
         if container_config.container_spec(task).api_socket:

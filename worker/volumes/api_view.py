@@ -10,6 +10,7 @@ from common.docker.list_filters import check_names, has_label, name_matches, par
 from worker.volumes.damaged_record import Lost, warning
 
 LOCAL = "local"  # name of the built-in driver; all other drivers are plugins
+ANONYMOUS = "com.docker.volume.anonymous"
 _WARNING = "Warning"
 
 Filters = dict[str, list[str]]

@@ -21,7 +21,7 @@ class Traces(msgspec.Struct, frozen=True, kw_only=True):
 
     has_record: bool  # a corrupt record or its copy exists, perhaps renamed
     has_data: bool  # the directory `_data` itself contains files
-    has_others: bool  # next to `_data`, there are files that Shoal has not created
+    has_others: bool  # next to `_data`, there is a mark, or files that Shoal has not created
     has_mount: bool  # something is mounted in the volume's directory
     has_driver: bool  # the file with the id of a driver's mount exists
     is_used: bool  # a container uses the volume

@@ -5,6 +5,7 @@ volumes/NAME/mounted      the id of a driver's mount (`plugin_driver.py`)
 volumes/NAME/filling      exists while an image's files are copied into the empty volume
 volumes/NAME/pending      exists until the volume's container is created, and while both are removed
 volumes/NAME/volume.json  labels, options and driver; with a copy (`common/disk/stored.py`)
+volumes/NAME/mark.json    what the cluster knows of these files, if anything (`mark_file.py`)
 volumes/.N.removing       files that are being removed
 volumes/.MOVE.incoming    a volume that is being copied from another node (`incoming.py`)
 volumes/NAME/moved-by     the id of the `volume move` that brought the volume here, if any
@@ -340,7 +341,7 @@ def _records(directory: Path) -> bool:
 
 
 def _others(directory: Path) -> bool:
-    """Whether `directory` contains files that are not Shoal's."""
+    """Whether `directory` contains files that an unfinished creation does not leave."""
     ours = (RECORD, f".{RECORD}", _MOUNTED)
     return any(
         name not in (DATA, _PENDING, _FILLING, MOVED_BY) and not name.startswith(ours)

@@ -5,14 +5,14 @@ import contextlib
 import itertools
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 
 import aiohttp
 
 from common.asyncio_tasks import cancel_and_wait, run_in_own_thread, run_in_thread_shielded
-from common.disk.disk_usage import disk_usage
+from common.disk.disk_usage import Usage, measure
 from common.errors import Conflict, NotFound, NotSupported, ShoalError, describe
 from common.model.extension_labels import STACK
 from common.model.node import VolumeInventory
@@ -20,6 +20,7 @@ from common.protocol.local_volumes import (
     DISCARD,
     FETCH,
     LIST,
+    MARK,
     OFFER,
     PLACE,
     PROGRESS_S,
@@ -27,24 +28,27 @@ from common.protocol.local_volumes import (
     SET_ASIDE,
     SWAP,
     LocalVolume,
+    VolumeMark,
     VolumeReply,
+    VolumeReport,
     VolumeRequest,
     VolumesChanged,
     is_reportable,
 )
 from worker.volumes import incoming, options
-from worker.volumes.api_view import LOCAL, Volume
+from worker.volumes.api_view import ANONYMOUS, LOCAL, Volume
 from worker.volumes.damaged_record import warning
 from worker.volumes.directories import incoming_ids
 from worker.volumes.incoming import IncomingVolume
 from worker.volumes.offers import VolumeOffers
 from worker.volumes.transfer.items import PIECE
-from worker.volumes.volume_service import ANONYMOUS, Volumes
+from worker.volumes.volume_service import Volumes
 
 STEPS = 64  # number of blocks of a copy that are checked in one call in a thread
 SIZES_S = 10.0  # sizes that are not measured after this many seconds are reported as unknown
 REPORT_PAUSE_S = 0.1  # the leader writes each report to the Raft log
 ERROR_MAX = 10_000  # errors are cut to this number of characters; other nodes may send long ones
+_UNKNOWN = Usage(size=-1, changed_at=0.0)
 
 Send = Callable[[VolumeReply], Awaitable[None]]
 ContainersOf = Callable[[str], Iterable[str]]
@@ -88,25 +92,38 @@ class VolumeRequestHandler:
         )
         return found if is_reportable(found) else None
 
+    def reporting(self) -> AbstractContextManager[VolumeReport]:
+        """Give all named volumes for a hello. Within this context, `report` misses no change."""
+        return self._volumes.feed.session()
+
     async def report(
-        self, known: VolumeInventory | None, send: Callable[[VolumesChanged], Awaitable[None]]
+        self,
+        known: VolumeInventory | None,
+        send: Callable[[VolumesChanged], Awaitable[None]],
+        takes_reports: bool = False,
     ) -> None:
-        """Send each change of the inventory, until cancelled. The leader already has `known`.
+        """Send each change since the hello, which had the inventory `known`, until cancelled.
+
+        Without `takes_reports`, the leader gets the whole inventory each time. Raises Unavailable
+        if the leader needs a new hello.
 
         First name the copies that moves have left here, so that the leader can have them deleted.
         """
         copies: tuple[str, ...] = ()
         with contextlib.suppress(OSError):  # the next session tries again
             copies = await asyncio.to_thread(incoming_ids, self._volumes.root)
-        if copies:
+        if copies and takes_reports:
+            await send(VolumesChanged(report=VolumeReport(), copies=copies))
+        elif copies:
             await send(VolumesChanged(inventory=known, copies=copies))
         while True:
-            self._volumes.changed.clear()
-            if (found := self.inventory()) != known:
+            report = await self._volumes.feed.next()
+            if takes_reports:
+                await send(VolumesChanged(report=report))
+            elif (found := self.inventory()) != known:
                 known = found
                 await send(VolumesChanged(inventory=found))
-                await asyncio.sleep(REPORT_PAUSE_S)
-            await self._volumes.changed.wait()
+            await asyncio.sleep(REPORT_PAUSE_S)
 
     async def serve(self, request: VolumeRequest, send: Send) -> None:
         """Carry out `request`, and send the result, which may be an error."""
@@ -133,54 +150,50 @@ class VolumeRequestHandler:
                 await self._volumes.rename(request.name, request.new_name)
             case action if action == SWAP:
                 await self._volumes.swap(request.name, request.new_name, request.old_name)
+            case action if action == MARK:
+                await _with_progress(self._mark(request.marks), request, send)
             case action if action == DISCARD:
                 self._offers.withdraw(request.move_id)
                 await run_in_thread_shielded(incoming.remove, self._volumes.root, request.move_id)
             case action if action == REMOVE:
-                await self._remove(request, send)
+                await _with_progress(self._remove(request.name), request, send)
             case _:
                 raise NotSupported(f"this node cannot {request.action} volumes; update it")
         return VolumeReply(request_id=request.request_id, is_done=True)
 
     def _find(self, name: str) -> Volume:
         """Return the volume `name`. Raises NotFound, or Conflict if it cannot be copied."""
-        volume = next((each for each in self._volumes.records() if each.name == name), None)
+        volume = self._volumes.record(name)
         if volume is None:
             raise NotFound(f"volume {name} is not on this node")
         if reason := obstacle(volume):
             raise Conflict(f"volume {name} cannot be copied: {reason}")
         return volume
 
-    async def _remove(self, request: VolumeRequest, send: Send) -> None:
-        """Remove a volume if it exists. That can take long, so say regularly that it goes on."""
+    async def _remove(self, name: str) -> None:
+        """Remove a volume if it exists."""
+        if self._release is not None:
+            await self._release(name)
+        if self._volumes.has(name):
+            await self._volumes.remove(name)
 
-        async def remove() -> None:
-            if self._release is not None:
-                await self._release(request.name)
-            if self._volumes.has(request.name):
-                await self._volumes.remove(request.name)
-
-        removing = asyncio.get_running_loop().create_task(remove())
-        try:
-            while not (await asyncio.wait((removing,), timeout=PROGRESS_S))[0]:
-                await send(VolumeReply(request_id=request.request_id))
-            await removing
-        finally:
-            await cancel_and_wait(removing)
+    async def _mark(self, marks: dict[str, VolumeMark]) -> None:
+        """Write as many marks as possible. Raises ShoalError if the disk has refused one."""
+        failure = ""
+        for name, mark in marks.items():
+            try:
+                await self._volumes.set_mark(name, mark)
+            except OSError as error:
+                failure = failure or f"cannot write the mark of volume {name}: {describe(error)}"
+        if failure:
+            raise ShoalError(failure)
 
     async def _fetch(self, request: VolumeRequest, send: Send) -> None:
         """Copy a volume from another node, and report the progress regularly."""
         if self._volumes.has(request.name):
             raise Conflict(f"a volume {request.name} is on this node already; remove it first")
         copy = IncomingVolume(self._volumes.root, request.name, request.move_id)
-        receiving = asyncio.get_running_loop().create_task(self._receive(request, copy))
-        try:
-            while not (await asyncio.wait((receiving,), timeout=PROGRESS_S))[0]:
-                id, count = request.request_id, copy.bytes
-                await send(VolumeReply(request_id=id, copied_bytes=count))
-            await receiving
-        finally:
-            await cancel_and_wait(receiving)
+        await _with_progress(self._receive(request, copy), request, send, lambda: copy.bytes)
 
     async def _receive(self, request: VolumeRequest, copy: IncomingVolume) -> None:
         try:
@@ -207,17 +220,17 @@ class VolumeRequestHandler:
             raise
 
     async def _list(self, request: VolumeRequest) -> VolumeReply:
-        found = [
-            volume
-            for volume in self._volumes.records()
-            if (volume.name == request.name if request.name else _stays(volume))
-        ]
+        if request.name:
+            found = [volume] if (volume := self._volumes.record(request.name)) else []
+        else:
+            found = list(filter(_stays, self._volumes.records()))
         disk = await asyncio.to_thread(os.statvfs, self._volumes.root)
         sizes = await self._sizes(found)
         described = (
             LocalVolume(
                 name=volume.name,
-                size=sizes.get(volume.name, -1),
+                size=sizes.get(volume.name, _UNKNOWN).size,
+                changed_at=sizes.get(volume.name, _UNKNOWN).changed_at,
                 obstacle=obstacle(volume),
                 containers=tuple(self._containers_of(volume.name)),
             )
@@ -230,8 +243,8 @@ class VolumeRequestHandler:
             free_bytes=disk.f_bavail * disk.f_frsize,
         )
 
-    async def _sizes(self, volumes: list[Volume]) -> dict[str, int]:
-        """Return the size of each volume in bytes, by name.
+    async def _sizes(self, volumes: list[Volume]) -> dict[str, Usage]:
+        """Return the size and the last change of each volume, by name.
 
         Only plain directories are measured. Volumes that the disk cannot read are left out, and so
         are sizes that are not known after SIZES_S seconds in all.
@@ -242,10 +255,26 @@ class VolumeRequestHandler:
                 for volume in volumes:
                     if volume.plain:
                         path = self._volumes.path(volume.name)
-                        count = partial(disk_usage, path, holes=False)
+                        count = partial(measure, path, holes=False)
                         with contextlib.suppress(OSError):
                             sizes[volume.name] = await run_in_own_thread(count)
         return sizes
+
+
+async def _with_progress(
+    work: Coroutine[None, None, None],
+    request: VolumeRequest,
+    send: Send,
+    copied: Callable[[], int] = int,
+) -> None:
+    """Do `work`, and say regularly that it goes on, because the leader would give up otherwise."""
+    working = asyncio.get_running_loop().create_task(work)
+    try:
+        while not (await asyncio.wait((working,), timeout=PROGRESS_S))[0]:
+            await send(VolumeReply(request_id=request.request_id, copied_bytes=copied()))
+        await working
+    finally:
+        await cancel_and_wait(working)
 
 
 def _check_more(steps: Iterator[None]) -> bool:

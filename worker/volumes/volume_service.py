@@ -18,21 +18,32 @@ from common.clock import Clock
 from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.ids import Ids
+from common.protocol.local_volumes import VolumeMark
 from worker.background_tasks import BackgroundTasks
-from worker.volumes import mount, options
-from worker.volumes.api_view import LOCAL, Filters, Rows, Shown, Volume, passing, shown, warnings
+from worker.volumes import mark_file, mount, options
+from worker.volumes.api_view import (
+    ANONYMOUS,
+    LOCAL,
+    Filters,
+    Rows,
+    Shown,
+    Volume,
+    passing,
+    shown,
+    warnings,
+)
 from worker.volumes.damaged_record import Lost, warning
 from worker.volumes.directories import DATA, Directories
 from worker.volumes.disk_errors import disk_errors
 from worker.volumes.driver_registry import DriverRegistry
 from worker.volumes.mount_refs import Mounted, MountRefs, MountSource
+from worker.volumes.report_feed import ReportFeed, reported
 
 _NAME = re.compile(r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}\Z")
 # Some drivers accept options in the name of a volume, so these names may have more characters.
 _DRIVERS_NAME = re.compile(r"^(?!\.{1,2}\Z)[^/\x00-\x1f\x7f]+\Z")
 _NAME_MAX = 255  # maximum length of a name in bytes, because it is the name of a directory
 _FILLER = "filling"  # recorded as a volume's user while an image's files are copied into it
-ANONYMOUS = "com.docker.volume.anonymous"
 
 _log = logging.getLogger(__name__)
 
@@ -61,10 +72,12 @@ class Volumes:
         self._finishing = asyncio.Lock()
         self._clock = clock
         self._ids = ids
-        self._publish_event = publish
-        self.changed = asyncio.Event()  # set when a volume was created, renamed or removed
+        self._publish = publish
+        self.feed = ReportFeed()
         self._in_use = in_use
         self._volumes: dict[str, Volume] = {}
+        self._marks: dict[str, VolumeMark] = {}
+        self._unwritten: set[str] = set()  # names of volumes whose mark the disk has refused
         self._marked: set[str] = set()  # names of volumes that are removed with their container
         self._plugged = plugged or DriverRegistry((), ids, (), BackgroundTasks())
         self._holds = MountRefs(self._plugged.mounts)
@@ -73,9 +86,8 @@ class Volumes:
         # image's files are copied.
         self._busy: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    def _publish(self, kind: str, action: str, name: str, attributes: dict[str, str]) -> None:
-        self.changed.set()
-        self._publish_event(kind, action, name, attributes)
+    def _report(self, *names: str) -> None:
+        self.feed.put({n: reported(self._volumes.get(n), self._marks.get(n)) for n in names})
 
     async def open(self) -> None:
         """Load the volumes from disk, and unmount those that no container uses.
@@ -85,11 +97,17 @@ class Volumes:
         """
         # The engine does not change containers yet, so another thread can read them.
         self._volumes = await asyncio.to_thread(self._directories.load, self._in_use)
+        self._marks = await asyncio.to_thread(self._read_marks)
         for volume in [v for v in self._volumes.values() if v.lost is not Lost.UNREAD]:
             try:
                 await asyncio.to_thread(self._clean_up, volume)
             except OSError as error:  # the next start of the daemon tries again
                 _log.error("cannot clean up volume %s: %s", volume.name, error)
+        self._report(*self._volumes)
+
+    def _read_marks(self) -> dict[str, VolumeMark]:
+        marks = {name: mark_file.read(self.root / name) for name in self._volumes}
+        return {name: mark for name, mark in marks.items() if mark is not None}
 
     def _clean_up(self, volume: Volume) -> None:
         """Complete or undo what an earlier daemon left unfinished in the volume. Raises OSError.
@@ -110,10 +128,12 @@ class Volumes:
         elif volume.driver == LOCAL:
             self._directories.remove(name)
             del self._volumes[name]
+            self._marks.pop(name, None)
 
     def _is_abandoned(self, name: str) -> bool:
         """Whether the volume was only for a container that does not exist (any more)."""
-        return not self._in_use(name) and self._directories.is_marked(name)
+        is_needed = self._in_use(name) or self.is_kept(name)
+        return not is_needed and self._directories.is_marked(name)
 
     @contextlib.asynccontextmanager
     async def filling(self, name: str) -> AsyncIterator[None]:
@@ -168,11 +188,13 @@ class Volumes:
         """Return all volumes that match `filters`, including volumes of drivers, and warnings.
 
         There is a warning for each corrupt volume, and for each driver that cannot list volumes.
-        Those in `needed` are not dangling, even without a container.
+        Kept volumes and those in `needed` are not dangling, even without a container.
         """
         others, troubles = await self._plugged.volumes(self._volumes)
         found = passing(
-            [*self.list(), *others], filters, lambda name: name in needed or self._in_use(name)
+            [*self.list(), *others],
+            filters,
+            lambda name: name in needed or self.is_kept(name) or self._in_use(name),
         )
         return found, (*warnings(found), *troubles)
 
@@ -209,6 +231,10 @@ class Volumes:
         """Return the stored records of all volumes, sorted by name."""
         return tuple(self._volumes[name] for name in sorted(self._volumes))
 
+    def record(self, name: str) -> Volume | None:
+        """Return the stored record of a volume."""
+        return self._volumes.get(name)
+
     def has(self, name: str) -> bool:
         """Whether this node has a record of the volume.
 
@@ -224,6 +250,51 @@ class Volumes:
     def path(self, name: str) -> Path:
         """Return the path of the volume's files."""
         return self._directories.root / self._find(name).name / DATA
+
+    # --- what the cluster knows
+
+    def is_kept(self, name: str) -> bool:
+        """Whether a service counts on the volume, so that only `volume rm` may remove it."""
+        return name in self._marks and self._marks[name].is_kept
+
+    async def protect(self, name: str) -> None:
+        """Set `is_kept` in the mark of a plain volume, because a task is about to mount it.
+
+        If the disk refuses, this is only logged, and the next call tries again.
+        """
+        if not (name in self._volumes and self._volumes[name].plain):
+            return  # without waiting for the lock, which a driver may hold for long
+        async with self._busy.setdefault(name, asyncio.Lock()):
+            if name not in self._volumes:
+                return
+            mark = msgspec.structs.replace(self._marks.get(name, mark_file.KEPT), is_kept=True)
+            try:
+                await self._write_mark(name, mark)
+            except OSError as error:
+                _log.warning("cannot store that a service uses volume %s: %s", name, error)
+
+    async def set_mark(self, name: str, mark: VolumeMark) -> None:
+        """Store the leader's mark of a volume, unless the volume is missing. Raises OSError."""
+        async with self._busy.setdefault(name, asyncio.Lock()):
+            if name in self._volumes:
+                await self._write_mark(name, mark)
+
+    async def _write_mark(self, name: str, mark: VolumeMark) -> None:
+        """Store `mark`. After an OSError, only its `is_kept` counts, and only in this daemon.
+
+        So a full disk neither exposes a volume to a prune, nor keeps a prune from making room.
+        """
+        known = self._marks.get(name)
+        if mark == known and name not in self._unwritten:
+            return
+        self._unwritten.add(name)
+        self._marks[name] = msgspec.structs.replace(known or VolumeMark(), is_kept=mark.is_kept)
+        try:
+            await run_in_thread_shielded(mark_file.write, self.root / name, mark)
+            self._marks[name] = mark
+            self._unwritten.remove(name)
+        finally:
+            self._report(name)
 
     # --- what is mounted
 
@@ -418,6 +489,7 @@ class Volumes:
                 if driver != LOCAL and not pending:
                     await self._store(volume, pending, sync)
                 self._volumes[name] = volume
+                self._report(name)
                 self._publish("volume", "create", name, {"driver": driver})
             return self._shown(volume)
 
@@ -471,6 +543,7 @@ class Volumes:
             if volume is None:
                 raise Conflict(f"the copy of volume {name} is gone from this node")
             self._volumes[name] = volume
+            self._report(name)
         self._publish("volume", "create", name, {"driver": LOCAL})
 
     async def rename(self, name: str, new_name: str) -> None:
@@ -507,10 +580,14 @@ class Volumes:
 
     @contextlib.asynccontextmanager
     async def _locked(self, *names: str) -> AsyncIterator[None]:
-        """Within this context, nobody else creates, renames or removes these volumes."""
+        """Within this context, nobody else creates, renames or removes these volumes.
+
+        The leader learns of their changes together, at the end.
+        """
         async with contextlib.AsyncExitStack() as stack:
             for name in sorted(set(names)):  # sorted, so that two callers never wait for each other
                 await stack.enter_async_context(self._busy.setdefault(name, asyncio.Lock()))
+            stack.callback(self._report, *names)
             yield
 
     async def _rename(self, volume: Volume, name: str) -> None:
@@ -518,6 +595,10 @@ class Volumes:
         renamed = await run_in_thread_shielded(self._directories.rename, volume, name)
         self._volumes[name] = renamed
         del self._volumes[volume.name]
+        if volume.name in self._marks:
+            self._marks[name] = self._marks.pop(volume.name)
+        if volume.name in self._unwritten:
+            self._unwritten ^= {volume.name, name}
         self._publish("volume", "destroy", volume.name, {"driver": LOCAL})
         self._publish("volume", "create", name, {"driver": LOCAL})
 
@@ -535,8 +616,14 @@ class Volumes:
                 raise
             self._plugged.remove_later(name, partial(self._remove, name, True))
 
-    async def _remove(self, name: str, force: bool) -> None:
+    async def prune(self, name: str) -> None:
+        """Remove a volume. Raises NotFound, and Conflict if it is in use or kept."""
+        await self._remove(name, False, unless_kept=True)
+
+    async def _remove(self, name: str, force: bool, unless_kept: bool = False) -> None:
         async with self._busy.setdefault(name, asyncio.Lock()):
+            if unless_kept and self.is_kept(name):
+                raise Conflict(f"remove {name}: a service needs the volume")
             driver = await self._driver_of(name)
             if driver == LOCAL:
                 if name not in self._volumes and force:
@@ -558,6 +645,9 @@ class Volumes:
                 del self._uses[name]
                 self._unfinished.pop(name, None)
                 self._marked.discard(name)
+                self._marks.pop(name, None)
+                self._unwritten.discard(name)
+                self._report(name)
         self._publish("volume", "destroy", name, {"driver": driver})
 
     async def _remove_at_driver(self, driver: str, name: str, force: bool) -> None:
@@ -567,6 +657,7 @@ class Volumes:
             if known is not None and not known.usable:
                 found = msgspec.structs.replace(known, driver=driver, lost=Lost.NOTHING)
                 self._volumes[name] = found
+                self._report(name)
             if content := self._content(name):
                 unmount = partial(self._holds.unmount_unused, name, content, self.path(name))
                 await self._plugged.unmount_once(self.path(name), unmount)

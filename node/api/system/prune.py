@@ -24,8 +24,7 @@ from node.api.system.kept_volumes import kept_volumes
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.builder.build_service import Cached
 from worker.images.image_service import Image
-from worker.volumes.api_view import warnings
-from worker.volumes.volume_service import ANONYMOUS
+from worker.volumes.api_view import ANONYMOUS, warnings
 
 # Parameter with the names of the local networks that the client's manager has removed. There is a
 # limit, because a URL cannot be longer than 8 kB.

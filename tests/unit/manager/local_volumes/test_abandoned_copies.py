@@ -1,6 +1,7 @@
 """Tests that the copy of a move that was given up does not stay on a node that was away."""
 
 import asyncio
+import contextlib
 import random
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ from manager.local_volumes.abandoned_copies import AbandonedCopies
 from tests.support import build
 from tests.support.memory_proposer import memory_store
 from worker.volumes.directories import incoming_directory
+from worker.volumes.report_feed import ReportFeed
 from worker.volumes.volume_requests import VolumeRequestHandler
 
 OPEN, GIVEN_UP = "a" * 25, "z" * 25
@@ -28,7 +30,7 @@ async def test_only_copies_without_a_stored_move_are_deleted(tmp_path: Path) -> 
     )
     store = memory_store()
     await store.update(lambda tx: tx.put(replace(build.service(), volume_move=move)))
-    volumes = SimpleNamespace(root=tmp_path, records=list, changed=asyncio.Event())
+    volumes = SimpleNamespace(root=tmp_path, records=list, feed=ReportFeed())
     node = VolumeRequestHandler(volumes, None, SimpleNamespace(withdraw=lambda _: None), None)
     asked = asyncio.Queue()
     requests = VolumeRequests(Ids(random.Random(1)), lambda _, sent: not asked.put_nowait(sent))
@@ -39,7 +41,8 @@ async def test_only_copies_without_a_stored_move_are_deleted(tmp_path: Path) -> 
     async def answer(reply) -> None:
         requests.take("n2", reply)
 
-    async with asyncio.TaskGroup() as group:
+    async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
+        stack.enter_context(node.reporting())
         running = [
             group.create_task(AbandonedCopies(store, requests).run()),
             group.create_task(node.report(node.inventory(), report)),

@@ -30,7 +30,7 @@ from node.membership.local_state import LocalNodeState
 from worker.builder.build_service import Cached
 from worker.engine.events import EventBus
 from worker.task_needs import TaskNeeds, needs_of
-from worker.volumes.volume_service import ANONYMOUS
+from worker.volumes.api_view import ANONYMOUS
 
 
 async def test_image_prune_removes_images_that_have_lost_their_tag() -> None:

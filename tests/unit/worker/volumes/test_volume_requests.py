@@ -62,7 +62,7 @@ class Node:
         )
         return self
 
-    async def ask(self, action: str, name: str = "", **more: str) -> VolumeReply:
+    async def ask(self, action: str, name: str = "", **more: Any) -> VolumeReply:
         async def send(reply: VolumeReply) -> None:
             self.replies.append(reply)
 
@@ -106,9 +106,13 @@ async def test_only_volumes_that_stay_on_the_node_are_listed(nodes: list[Node]) 
         await old.volumes.create(name, opts=opts)
     await old.volumes.create()  # an anonymous volume is removed with its container
     old.containers["data"] = ["shell"]
+    (old.volumes.path("data") / "logs").mkdir()
+    (old.volumes.path("data") / "logs/empty").touch()
+    os.utime(old.volumes.path("data") / "table", (9000, 1000))
+    os.utime(old.volumes.path("data") / "logs/empty", (9000, 2000))
     reply = await old.ask(LIST)
     assert reply.volumes == (
-        LocalVolume(name="data", size=7, containers=("shell",)),
+        LocalVolume(name="data", size=7, changed_at=2000.0, containers=("shell",)),
         LocalVolume(
             name="folder", obstacle="its option device=/srv/data names a place outside the volume"
         ),
@@ -335,7 +339,7 @@ async def test_the_list_has_no_size_for_a_volume_that_the_disk_cannot_read(
     def fail(path: Path, *, holes: bool) -> int:
         raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
 
-    monkeypatch.setattr(volume_requests, "disk_usage", fail)
+    monkeypatch.setattr(volume_requests, "measure", fail)
     reply = await nodes[0].ask(LIST)
     assert [(each.name, each.size) for each in reply.volumes] == [("data", -1)]
 

@@ -1,0 +1,208 @@
+"""Tests the marks of volumes, and how a node reports its volumes."""
+
+import asyncio
+import contextlib
+import errno
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from common.disk import files
+from common.errors import Conflict, NotFound, ShoalError, Unavailable
+from common.model.node import NodeDescription
+from common.protocol.dispatcher import Hello
+from common.protocol.local_volumes import (
+    FETCH,
+    MARK,
+    OFFER,
+    PLACE,
+    SET_ASIDE,
+    SWAP,
+    ReportedVolume,
+    VolumeMark,
+    VolumeReport,
+    VolumesChanged,
+)
+from manager.dispatcher import validate
+from tests.unit.worker.volumes.test_volume_requests import Node
+from worker.agent import session
+from worker.volumes import report_feed, volume_requests
+from worker.volumes.mark_file import KEPT
+from worker.volumes.report_feed import REPORT_MAX, ReportFeed
+
+pytestmark = pytest.mark.real_time
+
+OLDER = VolumeMark(volume="data", key="k" * 25, node_id="n" * 25, generation=2, latest=3)
+NEWER = replace(OLDER, is_kept=True, generation=3)
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
+    monkeypatch.setattr(volume_requests, "REPORT_PAUSE_S", 0)
+    made = await Node(tmp_path / "old", {}).start()
+    await made.volumes.create("data")
+    return made
+
+
+def marks(node: Node) -> dict[str, VolumeMark | None]:
+    with node.handler.reporting() as report:
+        return {volume.name: volume.mark for volume in report.volumes}
+
+
+@contextlib.asynccontextmanager
+async def connected(
+    node: Node, takes_reports: bool = True
+) -> AsyncIterator[tuple[VolumeReport, asyncio.Queue[VolumesChanged]]]:
+    sent = asyncio.Queue[VolumesChanged]()
+    with node.handler.reporting() as hello:
+        known = node.handler.inventory()
+        await node.volumes.create("before-the-welcome")
+        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+            task = group.create_task(node.handler.report(known, sent.put, takes_reports))
+            yield hello, sent
+            task.cancel()
+
+
+async def test_a_mark_stays_with_its_files_and_goes_with_them(node: Node) -> None:
+    await node.volumes.create("restored")
+    wanted = {"data": OLDER, "missing": OLDER, "../old/data": NEWER, "restored": NEWER}
+    assert (await node.ask(MARK, marks=wanted)).is_done
+    await node.ask(SWAP, "data", new_name="restored", old_name="before")
+    await node.ask(SET_ASIDE, "before", new_name="aside")
+    assert marks(node) == marks(await node.start()) == {"data": NEWER, "aside": OLDER}
+
+    other = await Node(node.directory.with_name("new"), node.others).start()
+    await node.ask(OFFER, "data", peer="new")
+    await other.ask(FETCH, "data", peer="old")
+    await other.ask(PLACE, "data")
+    assert marks(other) == marks(await other.start()) == {"data": None}
+
+    with pytest.raises(Conflict):
+        await node.volumes.prune("data")
+    await node.volumes.prune("aside")
+    await node.volumes.remove("data")
+    await node.volumes.create("data")
+    assert marks(node) == marks(await node.start()) == {"data": None}
+
+
+async def test_a_task_keeps_plain_volumes_and_leaves_the_rest_of_the_mark(node: Node) -> None:
+    await node.volumes.create("new")
+    await node.volumes.create("memory", opts={"type": "tmpfs", "device": "tmpfs"})
+    await node.volumes.create()
+    by_name = (await node.volumes.create(pending=True))["Name"]
+    await node.ask(MARK, marks={"data": OLDER})
+    for name in ("data", "new", "memory", by_name):
+        await node.volumes.protect(name)
+    wanted = {"data": replace(OLDER, is_kept=True), "new": KEPT, "memory": None, by_name: KEPT}
+    assert marks(node) == marks(await node.start()) == wanted
+
+
+@pytest.mark.parametrize("damage", [(b":2,", b":7,"), (b"{", b"\xff")])
+async def test_an_unreadable_mark_only_keeps_its_volume(
+    node: Node, damage: tuple[bytes, bytes]
+) -> None:
+    await node.ask(MARK, marks={"data": OLDER})
+    path = node.directory / "data/mark.json"
+    path.write_bytes(damaged := path.read_bytes().replace(*damage))
+    assert marks(await node.start()) == {"data": KEPT}
+    await node.ask(MARK, marks={"data": NEWER})
+    assert marks(await node.start()) == {"data": NEWER}
+    assert path.with_name("mark.json.damaged").read_bytes() == damaged
+
+
+async def test_a_full_disk_neither_stops_a_task_nor_exposes_its_volume(node: Node) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    for name in ("new", "done"):
+        await node.volumes.create(name)
+    await node.ask(MARK, marks={"data": OLDER, "done": KEPT})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(files, "replace", refuse)
+        await node.volumes.protect("new")
+        reply = await node.ask(MARK, marks={"data": NEWER, "done": VolumeMark()})
+    assert "volume data: " in reply.error
+    assert "No space" in reply.error
+    await node.volumes.prune("done")
+    assert marks(node) == {"data": replace(OLDER, is_kept=True), "new": KEPT}
+    await node.volumes.protect("data")
+    assert marks(await node.start()) == {"data": replace(OLDER, is_kept=True), "new": KEPT}
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_reports_lead_to_the_state_on_disk_and_never_show_half_a_rename(
+    node: Node, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(report_feed, "REPORT_MAX", 3)
+    rng, states = random.Random(seed), []
+    async with connected(node) as (hello, sent):
+        for step in range(80):
+            states.append(marks(await Node(node.directory, {}).start()))
+            a, b, c = rng.sample(["data", "b", "c", "d"], 3)
+            work, *arguments = rng.choice(
+                [
+                    (node.volumes.create, a),
+                    (node.volumes.create, a),
+                    (node.volumes.remove, a),
+                    (node.volumes.rename, a, b),
+                    (node.volumes.swap, a, b, c),
+                    (node.volumes.protect, a),
+                    (node.volumes.set_mark, a, VolumeMark(generation=step)),
+                ]
+            )
+            with contextlib.suppress(NotFound, Conflict):
+                await work(*arguments)
+        await node.volumes.create("last")
+        known = {volume.name: volume.mark for volume in hello.volumes}
+        at_the_end = marks(await Node(node.directory, {}).start())
+        states.append({name: mark for name, mark in at_the_end.items() if name != "last"})
+        while "last" not in known:
+            message = await sent.get()
+            assert message.inventory is None
+            assert len(message.report.volumes) + len(message.report.removed) <= 3
+            known |= {volume.name: volume.mark for volume in message.report.volumes}
+            known = {n: mark for n, mark in known.items() if n not in message.report.removed}
+            assert known in (*states, at_the_end)
+    assert known == at_the_end
+
+
+async def test_an_older_leader_gets_whole_inventories_but_none_for_a_mark(node: Node) -> None:
+    async with connected(node, takes_reports=False) as (_, sent):
+        assert (await sent.get()).inventory.plain == ("before-the-welcome", "data")
+        await node.volumes.protect("data")
+        await node.volumes.remove("before-the-welcome")
+        message = await sent.get()
+        assert (message.inventory.plain, message.report) == (("data",), None)
+
+
+async def test_many_changes_come_in_bounded_reports_or_in_a_new_hello(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(report_feed, "WAITING_MAX", 2 * REPORT_MAX)
+    feed, names = ReportFeed(), [f"v{n}" for n in range(2 * REPORT_MAX)]
+    with feed.session():
+        for name in names:
+            feed.put({name: ReportedVolume(name=name)})
+        assert [volume.name for volume in (await feed.next()).volumes] == names[:REPORT_MAX]
+        for name in names[1:]:
+            feed.put({name: None})
+        with pytest.raises(Unavailable):
+            await feed.next()
+    with feed.session() as hello:
+        assert hello.volumes == (ReportedVolume(name="v0"),)
+
+
+def test_a_hello_has_room_for_all_volumes_or_the_node_says_why_not() -> None:
+    def hello(count: int) -> Hello:
+        name = "v" * 60
+        volume = ReportedVolume(name=name, stack="s" * 40, mark=replace(NEWER, volume=name))
+        report = VolumeReport(volumes=(volume,) * count)
+        return Hello(description=NodeDescription(), address="192.0.2.1", volume_report=report)
+
+    session._check_size(hello(50_000))
+    validate.hello(hello(50_000))
+    with pytest.raises(ShoalError, match="200000 named volumes are too many"):
+        session._check_size(hello(200_000))

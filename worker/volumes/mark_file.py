@@ -1,0 +1,57 @@
+"""Reads and writes the mark of a volume. Its functions block: call them in a thread.
+
+The file has no copy, because an outdated copy could allow a prune, or name a wrong generation.
+"""
+
+import contextlib
+import logging
+import os
+from functools import partial
+from pathlib import Path
+
+from common.disk import files, stored
+from common.protocol.local_volumes import VolumeMark
+
+MARK_FILE = "mark.json"
+KEPT = VolumeMark(is_kept=True)
+
+_log = logging.getLogger(__name__)
+
+
+def read(directory: Path) -> VolumeMark | None:
+    """Return the mark of the volume in `directory`. An unreadable mark only keeps the volume."""
+    try:
+        return _read(directory / MARK_FILE)
+    except FileNotFoundError:
+        return None
+    except (stored.Damaged, OSError) as error:
+        _log.warning(
+            "cannot read %s, so no prune takes its volume: %s", directory / MARK_FILE, error
+        )
+        return KEPT
+
+
+def write(directory: Path, mark: VolumeMark) -> None:
+    """Replace the mark of the volume in `directory`. Raises OSError."""
+    path = directory / MARK_FILE
+    try:
+        _read(path)
+    except FileNotFoundError:
+        pass
+    except (stored.Damaged, OSError):
+        # A link, because after a rename and a crash the volume would have no mark.
+        with contextlib.suppress(OSError):
+            if path.stat().st_size:
+                os.link(path, f"{path}{stored.DAMAGED}")
+    try:
+        files.replace(path, stored.encode(mark))
+    except OSError:
+        if mark.is_kept:  # a full disk often takes an empty file, which counts as unreadable
+            with contextlib.suppress(OSError):
+                path.touch(exist_ok=False)
+                files.sync_directory(directory)
+        raise
+
+
+def _read(path: Path) -> VolumeMark:
+    return stored.read(path, partial(stored.decode, kind=VolumeMark), has_copy=False)
