@@ -297,6 +297,7 @@ def plan(
     if as_json:
         click.echo(json.dumps(found))
         return
+    fmt.show_warnings(found)
     show_parts(found["Parts"], "Nothing differs")
     show_plan(found["Plan"], "table")
 

@@ -108,6 +108,9 @@ def follow(client: Client, stack: str, started: Shown, how: Waiting) -> None:
             # An earlier deployment that has ended has no news about its services.
             is_quiet = how.is_quiet or deployment["State"] != "running"
             deployment = _wait(client, stack, deployment, how._replace(quiet=is_quiet))
+            said = started.get("Warnings") or ()
+            news = [text for text in deployment.get("Warnings") or () if text not in said]
+            fmt.show_warnings({"Warnings": news})
             if deployment["State"] != "succeeded":
                 raise _failure(client, stack, deployment, how)
         if not how.is_quiet:

@@ -298,6 +298,9 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     node_address: str = ""  # address of the task in its node's own subnet, for the ingress network
     # Boot id of the node at the time of the report; after a reboot, `state` is out of date
     boot_id: str = ""
+    # The paths that the container's image declares as VOLUME. A manager of release 0.3.0 drops
+    # them, and the agent reports them again.
+    image_volumes: tuple[str, ...] = ()
 
 
 class NetworkAttachment(Model, frozen=True, kw_only=True):

@@ -7,7 +7,7 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
 from manager.scheduler.nodeset import is_ready
-from manager.specs import constraint, defaults, extensions, homes, local_volumes
+from manager.specs import constraint, defaults, extensions, homes, local_volumes, unnamed_volumes
 from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.view import View
@@ -22,6 +22,7 @@ def warnings(view: View, service: Service) -> list[str]:
         *_volume_warnings(view, service),
         *_split_warnings(view, service),
         *_spec_warnings(service.spec),
+        *unnamed_volumes.warnings(view, service),
     ]
 
 

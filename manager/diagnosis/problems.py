@@ -29,7 +29,7 @@ from manager.history.timeline import TimelineEntry
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited
 from manager.orchestrator.restart import may_restart
-from manager.specs import homes
+from manager.specs import homes, unnamed_volumes
 from manager.specs.local_volumes import has_local_data
 from manager.store.view import View
 
@@ -235,6 +235,8 @@ def _of_service(
             yield _of_volumes(service, finding)
         if finding := volume_problems.without_backups(service):
             yield _of_volumes(service, finding)
+    for loss in unnamed_volumes.of_tasks(service.spec, tasks):
+        yield _advised(service, loss.text, Advice((loss.reason,), (loss.remedy,)), None, "warning")
     running, wanted = status.running_tasks, status.desired_tasks
     if service.spec.mode.is_job:
         for found in job_advice.findings(survey, service, tasks, explained):

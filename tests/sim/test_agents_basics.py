@@ -799,3 +799,23 @@ async def test_followed_logs_survive_a_broken_connection_and_have_new_tasks(
         await world.until(lambda: found[-1] == b"b\n")
         assert len(found) == 52
         following.cancel()
+
+
+async def test_the_volumes_of_an_image_are_reported_again_if_a_leader_has_dropped_them(
+    world: AgentsWorld,
+) -> None:
+    def drop(tx: Tx) -> None:
+        task = world.task(id)
+        tx.put(replace(task, status=replace(task.status, image_volumes=())))
+
+    async with world.running():
+        machine = world.machines[0]
+        id = await world.create(machine)
+        await world.until_state(id, S.RUNNING, 5)
+        # As after an upgrade of the node: the container has more than its last status says.
+        machine.engine.set(id, replace(machine.engine.observe(id), image_volumes=("/data",)))
+        await world.until(lambda: world.task(id).status.image_volumes == ("/data",), 5)
+        await world.end_term()
+        await world.store.update(drop)
+        world.lead()
+        await world.until(lambda: world.task(id).status.image_volumes == ("/data",))

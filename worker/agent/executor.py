@@ -54,6 +54,7 @@ CHECK_MAX = 200  # maximum length of a health check's output in a task's error, 
 
 log = logging.getLogger(__name__)
 
+_PATHS_MAX, _PATH_MAX = 32, 512  # of an image's volumes, because each status is stored with them
 _PROVEN_MAX = 1000  # services whose last good spec is remembered
 
 
@@ -444,6 +445,9 @@ def _seen(container: "Container") -> ObservedContainer:
         failed_check=_last_check(container) if container.health == "unhealthy" else "",
         node_address=container.node_address,
         ports=open_ports(container.sandbox.host_ports if container.sandbox else ()),
+        image_volumes=tuple(
+            path[:_PATH_MAX] for path in sorted(container.record.config.volumes or ())[:_PATHS_MAX]
+        ),
     )
 
 

@@ -175,7 +175,8 @@ class NodeTasks:
             task_manager = self._run_task(task, task.status)
         else:
             task_manager.update(task)
-            if task_manager.status.state > task.status.state:
+            own = task_manager.status
+            if own.state > task.status.state or own.image_volumes != task.status.image_volumes:
                 # The cluster knows an older state of the task, so the last report may be lost. Send
                 # it again.
                 self.reporter.note(task.id, task_manager.status)

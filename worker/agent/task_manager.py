@@ -309,6 +309,7 @@ class TaskManager:
             # Keep the old boot id until the container runs again. If the daemon restarts before
             # that, it still notices that the machine has rebooted.
             boot_id=before.boot_id if self._revive else self._boot_id,
+            image_volumes=(before if seen is None else seen).image_volumes,
         )
         self._report(self.task, self.status)
 

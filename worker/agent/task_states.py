@@ -31,6 +31,7 @@ class ObservedContainer(msgspec.Struct, frozen=True, kw_only=True):
     failed_check: str = ""  # output of the last health check, if the container is unhealthy
     node_address: str = ""
     ports: PortStatus = PortStatus()
+    image_volumes: tuple[str, ...] = ()
 
     @property
     def live(self) -> bool:
@@ -120,6 +121,8 @@ def moved(said: TaskStatus, seen: ObservedContainer | None, boot_id: str = "") -
     if said.boot_id != boot_id:
         # Until the container is healthy, it gets no requests, so the report can wait.
         return seen.health in ("", "healthy")
+    if said.image_volumes != seen.image_volumes:  # the status is from release 0.3.0
+        return True
     known = said.container_status
     return known is None or (known.pid, said.node_address) != (seen.pid, seen.node_address)
 

@@ -25,7 +25,7 @@ from worker.images.registry.pull import Puller
 from worker.images.registry.push import Pusher
 from worker.images.registry.registry_pool import Registries
 from worker.images.registry.repository import ImageSource
-from worker.images.registry.resolve import Resolved, Resolver
+from worker.images.registry.resolve import Resolved, Resolver, declared_volumes
 from worker.images.registry.search import SearchResult
 from worker.images.shared_source import SharedSource
 from worker.images.shared_store import SharedStore
@@ -319,6 +319,11 @@ class Images:
         """
         reference = parse(ref)
         return await self._resolver.resolve(await self._source(reference, auth), reference)
+
+    async def declared_volumes(self, ref: str, auth: RegistryAuth | None) -> tuple[str, ...]:
+        """Return the VOLUME paths of an image, without pulling it. Raises as `resolve` does."""
+        reference = parse(ref)
+        return await declared_volumes(await self._source(reference, auth), reference)
 
     async def _source(
         self, reference: Reference, auth: RegistryAuth | None, peers: Peers | None = None

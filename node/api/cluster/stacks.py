@@ -8,13 +8,14 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from common.errors import Forbidden, Invalid, NotFound
 from common.model.base import to_builtins
 from common.model.caller import restricted_caller
-from common.model.deployment import DeploymentRequest, RollbackRequest
+from common.model.deployment import RUNNING, DeploymentRequest, RollbackRequest
 from common.model.stack import StackPart, StackSpec
-from node.api.cluster import log_options
+from node.api.cluster import image_volumes, log_options
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -59,6 +60,7 @@ class StackRoutes:
         spec = await params.read(request, StackSpec)
         _check(request, spec)
         api, prune = leading_manager(self._daemon).api, params.flag(request, "prune", default=True)
+        prepared = await api.stacks.calculated(spec, api.stacks.prepared)
         if not params.strict_flag(request, "dryRun"):
             done = await api.stacks.deploy(spec, prune=prune)
             ids = [part.id for part in done if part.kind == "service" and part.action != "remove"]
@@ -66,15 +68,22 @@ class StackRoutes:
             for id in ids:
                 await asyncio.sleep(0)  # a stack can have thousands of services
                 warnings += api.services.warnings(id)
+            warnings = await self._with_losses(warnings, prepared)
             return json_response({"Parts": done, "Warnings": warnings or None})
-        spec = await api.stacks.calculated(spec, api.stacks.prepared)
-        return await self._plan(lambda tx: api.stacks.write(tx, spec, prune=prune))
+        return await self._plan(lambda tx: api.stacks.write(tx, prepared, prune=prune), prepared)
 
-    async def _plan(self, change: Callable[["Tx"], Sequence[StackPart]]) -> web.StreamResponse:
+    async def _with_losses(self, warnings: Sequence[str], spec: StackSpec) -> list[str]:
+        more = await image_volumes.before_start(self._daemon, spec)
+        return list(dict.fromkeys([*warnings, *more]))
+
+    async def _plan(
+        self, change: Callable[["Tx"], Sequence[StackPart]], spec: StackSpec | None = None
+    ) -> web.StreamResponse:
         parts: list[StackPart] = []
         planner = leading_manager(self._daemon).api.planner
         plan = await planner.plan(lambda tx: parts.extend(change(tx)))
-        return json_response({"Parts": parts, "Plan": to_builtins(plan)})
+        warnings = await self._with_losses((), spec) if spec is not None else []
+        return json_response({"Parts": parts, "Plan": to_builtins(plan), "Warnings": warnings})
 
     async def history(self, request: web.Request) -> web.StreamResponse:
         """List the deployments of a stack, newest first."""
@@ -88,17 +97,23 @@ class StackRoutes:
         if not number.isdecimal() or len(number) > 18:
             raise Invalid(f"deployment {number[:80]!r} is not a number")
         deployments = leading_manager(self._daemon).api.deployments
-        return json_response(await deployments.get(name, int(number)))
+        found = await deployments.get(name, int(number))
+        # Some images are only known once their tasks have containers.
+        names = [one.name for one in found.services if found.state != RUNNING]
+        warnings = await image_volumes.after_start(self._daemon, names)
+        return json_response(to_builtins(found) | {"Warnings": warnings})
 
     async def start(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment, which the leader takes to its end. With `dryRun`, only plan it."""
         asked = await params.read(request, DeploymentRequest)
         _check(request, asked.stack)
         api = leading_manager(self._daemon).api
-        if not params.strict_flag(request, "dryRun"):
-            return json_response(await api.deployments.deploy(asked))
         spec = await api.stacks.calculated(asked.stack, api.deployments.prepared)
-        return await self._plan(lambda tx: api.deployments.plan(tx, spec, prune=asked.prune))
+        if not params.strict_flag(request, "dryRun"):
+            started = await api.deployments.deploy(asked)
+            warnings = await self._with_losses(started.warnings, spec)
+            return json_response(replace(started, warnings=tuple(warnings)))
+        return await self._plan(lambda tx: api.deployments.plan(tx, spec, prune=asked.prune), spec)
 
     async def roll_back(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment with the specs of an earlier one. With `dryRun`, only plan it."""

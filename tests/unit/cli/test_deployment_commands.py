@@ -81,3 +81,8 @@ def test_each_other_outcome_is_an_error(deploy, answers, text):
     said, _ = deploy(deployment("running"), *answers)
     assert isinstance(said.exception, CliError)
     assert text in str(said.exception)
+
+
+def test_warnings_that_only_the_tasks_have_shown_are_printed_at_the_end(deploy):
+    said, _ = deploy(deployment("running"), deployment("succeeded", Warnings=["s_web loses"]))
+    assert said.stderr.count("Warning: s_web loses\n") == 1

@@ -6,6 +6,7 @@ So all tasks of a service use the same image, even if the name refers to another
 import msgspec
 
 from common.docker.image_reference import Reference
+from common.errors import Invalid
 from worker.images.registry.repository import ImageSource
 from worker.images.store import manifest as manifests
 from worker.images.store.manifest import Index
@@ -45,6 +46,20 @@ class Resolver:
             del self._known[next(iter(self._known))]
         self._known[found.digest] = found
         return found
+
+
+async def declared_volumes(repository: ImageSource, reference: Reference) -> tuple[str, ...]:
+    """Return the paths that an image declares as VOLUME, for this machine's platform."""
+    name = reference.familiar
+    found = manifests.parse((await repository.manifest(reference.target))[1], name)
+    if isinstance(found, Index):
+        chosen = manifests.choose(found, manifests.platform(), name)
+        found = manifests.parse((await repository.manifest(chosen.digest))[1], name)
+    if isinstance(found, Index):
+        raise Invalid(f"the index of {name} leads to another index")
+    config = manifests.parse_config(await repository.small_blob(found.config), None, name).config
+    paths = (config or {}).get("Volumes")
+    return tuple(paths) if isinstance(paths, dict) else ()
 
 
 async def _resolve(repository: ImageSource, reference: Reference) -> Resolved:

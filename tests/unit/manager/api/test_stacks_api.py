@@ -4,6 +4,7 @@ Stacks of Docker's client may exist at the same time.
 """
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -53,7 +54,8 @@ async def test_a_deployment_returns_the_warnings_of_its_services(world: World) -
     port = PortConfig(target_port=80, published_port=80, publish_mode="host")
     first = UpdateConfig(order="start-first")
     crowded = build.service("s_web", ports=[port], update=first).spec
-    routes = StackRoutes(SimpleNamespace(manager=world))  # type: ignore[arg-type]
+    images = Mock(get=Mock(side_effect=NotFound("no such image")))
+    routes = StackRoutes(SimpleNamespace(manager=world, images=images))  # type: ignore[arg-type]
     for services, count in (((crowded,), 1), ((), 0)):
         request = make_mocked_request(
             "POST",

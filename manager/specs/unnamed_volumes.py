@@ -1,0 +1,120 @@
+"""Finds the paths whose files a service of a stack loses with each task. Does no I/O.
+
+Anonymous volumes, also those for an image's VOLUME, are removed with their task, as in Swarm.
+Compose gives them to the next container instead, so people who bring its files do not expect that.
+"""
+
+import posixpath
+import re
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from common.model import extension_labels
+from common.model.mounts import Mount
+from common.model.service import Service, ServiceSpec
+from common.model.task import ContainerSpec, Task, TaskSpec
+from manager.specs.local_volumes import ANYWHERE
+from manager.store.view import View
+
+
+class Loss(NamedTuple):
+    """The texts for one path. `text` follows the name of the service."""
+
+    text: str
+    reason: str
+    remedy: str
+
+
+def warnings(view: View, service: Service) -> list[str]:
+    """Return a warning for each path, as far as the tasks of `service` have shown its image."""
+    return worded(service.spec, of_tasks(service.spec, view.find(Task, service_id=service.id)))
+
+
+def worded(spec: ServiceSpec, found: Iterable[Loss]) -> list[str]:
+    return [f"{spec.name} {one.text}: {one.reason}; {one.remedy}" for one in found]
+
+
+def of_tasks(spec: ServiceSpec, tasks: Sequence[Task]) -> list[Loss]:
+    return losses(spec, reported(tasks, image_of(spec.task_template)) or ())
+
+
+def reported(tasks: Sequence[Task], image: str = "") -> tuple[str, ...] | None:
+    """Return the VOLUME paths of the last task that has a container, of `image` if that is given.
+
+    Return None if there is no such task.
+    """
+    for task in reversed(tasks):
+        if task.status.container_status is not None and image in ("", image_of(task.spec)):
+            return task.status.image_volumes
+    return None
+
+
+def image_of(spec: TaskSpec) -> str:
+    return (spec.container_spec or ContainerSpec()).image
+
+
+def is_concerned(spec: ServiceSpec) -> bool:
+    """Whether the files of `spec` may matter.
+
+    Jobs and global services mostly run a server's image as a client or an agent.
+    """
+    return (
+        extension_labels.STACK in spec.labels
+        and spec.mode.name == "replicated"
+        and spec.labels.get(extension_labels.VOLUMES) != ANYWHERE
+    )
+
+
+def losses(spec: ServiceSpec, declared: Iterable[str]) -> list[Loss]:
+    """Return what the tasks of `spec` lose, if their image has the VOLUME paths `declared`."""
+    if not is_concerned(spec):
+        return []
+    container = spec.task_template.container_spec or ContainerSpec()
+    mounts = {_clean(mount.target): mount for mount in container.mounts}
+    found = []
+    for path in sorted({*mounts, *map(_clean, filter(None, declared))}):
+        above = max((one for one in mounts if path.startswith(f"{one}/")), key=len, default="")
+        if reason := _reason(path, mounts.get(path), mounts.get(above)):
+            text = f"loses the files in {path} whenever its task is replaced"
+            found.append(Loss(text, reason, _remedy(spec, path, mounts)))
+    return found
+
+
+def _reason(path: str, own: Mount | None, above: Mount | None) -> str:
+    """Return why `path` loses files that may matter, or ""."""
+    if above is not None and above.type == "tmpfs":
+        return ""
+    if own is not None:
+        # Under a bind mount, an anonymous volume is the usual way to show the image's own files.
+        is_mask = path.endswith("/node_modules") or (above is not None and above.type == "bind")
+        is_lost = _is_anonymous(own) and not own.read_only and not is_mask
+        return "the volume at this path has no name" if is_lost else ""
+    if above is not None and above.source:
+        return f"its image declares a VOLUME there, which the mount at {above.target} does not hold"
+    return "its image declares a VOLUME there"
+
+
+def _remedy(spec: ServiceSpec, path: str, mounts: dict[str, Mount]) -> str:
+    service = spec.name.removeprefix(f"{spec.labels[extension_labels.STACK]}_")
+    # With the whole path, the name is unlikely to be that of another volume.
+    name = "-".join([service, *re.findall(r"[A-Za-z0-9_.]+", path)])
+    written, instead = path.replace("$", "$$"), " in place of that one" if path in mounts else ""
+    label = f"{extension_labels.VOLUMES}: {ANYWHERE}"
+    scratch = f'if all files of the service are scratch, write "{label}" under deploy: labels:'
+    # The label would also let tasks start without the files of their other volumes.
+    if any(mount.source and not mount.read_only for mount in mounts.values()):
+        scratch = f'if the files are scratch, write "tmpfs: {written}" in the service{instead}'
+    return (
+        f'write "- {name}:{written}" in the volumes of the service{instead}, and "{name}:" in '
+        f"those of the file (it starts empty, so first copy out what you need); or {scratch}"
+    )
+
+
+def _is_anonymous(mount: Mount) -> bool:
+    """With options, the files are elsewhere, as with NFS, or in memory on purpose."""
+    driver = mount.volume_options.driver_config if mount.volume_options else None
+    return mount.type == "volume" and not mount.source and not (driver and driver.options)
+
+
+def _clean(path: str) -> str:
+    return posixpath.normpath(f"/{path.lstrip('/')}")
