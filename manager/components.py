@@ -131,5 +131,7 @@ class ManagerParts:
             BeforeCommands(self._store, dispatcher.execs),
             Issuer(store=self._store, clock=self._clock, authority=self._authority, probe=probe),
         ]
-        restores = Restores(store=self._store, moves=moves, clock=self._clock, ids=self._ids)
+        restores = Restores(
+            store=self._store, moves=moves, clock=self._clock, ids=self._ids, logs=dispatcher.logs
+        )
         return Term(dispatcher, loops, others, moves, restores)

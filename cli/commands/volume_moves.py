@@ -4,7 +4,11 @@ import click
 
 from cli.daemon.client import Client
 from cli.output.command import pass_client
-from cli.output.volume_move import show_move
+from cli.output.volume_move import Follower, change_path
+
+_detach = click.option(
+    "-d", "--detach", is_flag=True, help="Return when it has begun; see: shoal volume wait."
+)
 
 
 @click.command()
@@ -15,20 +19,22 @@ from cli.output.volume_move import show_move
     default="",
     help="Node that has the volume; needed if several nodes have a volume of this name.",
 )
+@_detach
 @click.argument("name")
 @click.argument("node")
 @pass_client
-def move(client: Client, source: str, name: str, node: str) -> None:
+def move(client: Client, source: str, detach: bool, name: str, node: str) -> None:
     """Move a volume, and the service that uses it, to a node.
 
     The service's other volumes move, too. The service is stopped while the files are copied and
     checked, and then starts on NODE, which is their home from then on. If anything fails before
     that, or you press Ctrl-C, the service starts again on its old node. Repeat the command to try
     again. The old node keeps its copy under another name until you remove it.
+
+    The move goes on if the connection is lost. The same command then follows it again.
     """
     query: dict[str, object] = {"to": node, "from": source}
-    path = f"/shoal/volumes/{name}/move"
-    show_move(client.objects("POST", path, body=b"", query=query))
+    Follower(client, name).start("POST", f"/shoal/volumes/{name}/move", query, detach=detach)
 
 
 @click.command()
@@ -48,19 +54,55 @@ def move(client: Client, source: str, name: str, node: str) -> None:
     help="Node that gets the restored volumes and the service (default: their home). The home may "
     "be down.",
 )
+@click.option(
+    "--allow-empty",
+    metavar="VOLUME",
+    multiple=True,
+    help="Replace this volume even if the backup leaves it empty.",
+)
+@_detach
 @click.argument("service")
 @pass_client
-def restore(client: Client, version: str, to: str, service: str) -> None:
+def restore(
+    client: Client, version: str, to: str, allow_empty: tuple[str, ...], detach: bool, service: str
+) -> None:
     """Restore the volumes of a service from its backup.
 
     The service is stopped, and its backup program fills new volumes. Then the service starts with
     these. If anything fails, or you press Ctrl-C, the service starts again with its old volumes.
     After a successful restore, the old volumes stay under other names until you remove them.
 
+    The restore goes on if the connection is lost; `shoal volume wait` then follows it again.
+
     The label shoal.backup.by of the service contains the name of the job with the backup program.
     """
-    query: dict[str, object] = {"version": version, "to": to}
-    show_move(client.objects("POST", f"/shoal/services/{service}/restore", body=b"", query=query))
+    query: dict[str, object] = {"version": version, "to": to, "allowEmpty": list(allow_empty)}
+    path = f"/shoal/services/{service}/restore"
+    Follower(client, service).start("POST", path, query, detach=detach)
+
+
+@click.command()
+@click.argument("name")
+@pass_client
+def wait(client: Client, name: str) -> None:
+    """Follow a move or restore, or show how the last one has ended.
+
+    NAME is a volume or a service. The exit code is 0 if it has succeeded. Ctrl-C only ends this
+    command.
+    """
+    Follower(client, name).wait()
+
+
+@click.command()
+@click.argument("name")
+@pass_client
+def cancel(client: Client, name: str) -> None:
+    """Give up a move or restore.
+
+    NAME is a volume or a service, which starts again with its old files. If the move or restore
+    has failed already, `shoal why` stops reporting that.
+    """
+    click.echo(client.delete(change_path(name))["Message"])
 
 
 @click.command("set-home")

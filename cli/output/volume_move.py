@@ -1,52 +1,115 @@
 """Shows the steps of a volume's move to another node, or of a restore from a backup."""
 
+import contextlib
+import json
 from collections.abc import Iterable
 from typing import Any
 
 import click
 
-from cli.daemon.errors import CliError, HttpError
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.output import format as fmt
 from cli.output.live_line import LiveLine
 
-_LOST = (
-    "the connection to the leader is lost. If the volume was not copied yet, its service starts "
-    "again where it was; repeat the command to see, or to continue"
-)
-_STOPPED = (
-    "Stopped. If the new volume was not complete yet, nothing is changed, and the service starts "
-    "again with the old one"
-)
+_FAILURES = (CliError, OSError, ValueError, HttpError)
 
 
-def show_move(steps: Iterable[dict[str, Any]]) -> None:
-    """Print each of `steps` when the daemon reports it.
+class Follower:
+    """Follows the move or restore of the volume or service `name`, which runs in the cluster."""
 
-    Raises CliError if the volumes were not moved or restored, or if the connection is lost.
-    """
-    screen, step = LiveLine(), ""
-    try:
-        for item in steps:
-            if error := item.get("Error"):
-                screen.end()
-                raise CliError(error)
-            if item.get("IsDone"):
-                screen.end()
+    def __init__(self, client: Client, name: str) -> None:
+        self._client = client
+        self._name = name
+        self._id = ""  # stays empty with daemons before release 0.4.0, which need their client
+        self._screen = LiveLine()
+
+    def start(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> None:
+        """Ask for the change, and print its steps. Ctrl-C cancels it.
+
+        With `detach`, return when it has begun. Raises CliError if it fails, or if the connection
+        is lost.
+        """
+        try:
+            self._show(method, path, {**query, "background": True}, detach=detach)
+        except KeyboardInterrupt:
+            click.echo(self._cancel(), err=True)
+            raise
+
+    def wait(self) -> None:
+        """Print the steps of the running or last change. Raises CliError as `start` does."""
+        self._show("GET", change_path(self._name), {}, detach=False)
+
+    def _show(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> None:
+        body = None if method == "GET" else b""
+        with self._client.open(method, path, query=query, body=body) as response:
+            if response.status == 204:  # there was nothing to wait for
                 return
-            if text := item.get("Step"):
-                if step:
-                    screen.end()
-                step = text
-            screen.line(f"{step}{_amount(item)}")
-    except KeyboardInterrupt:
-        screen.end()
-        click.echo(_STOPPED, err=True)
-        raise
-    except (OSError, ValueError, HttpError) as error:
-        screen.end()
-        raise CliError(_LOST) from error
-    screen.end()
-    raise CliError(_LOST)
+            response.remove_time_limit()
+            try:
+                error = self._print((json.loads(line) for line in response if line.strip()), detach)
+            except (OSError, ValueError, HttpError) as cause:
+                raise CliError(self._lost()) from cause
+        if error and self._id:
+            with contextlib.suppress(*_FAILURES):  # then `shoal why` reports the failure, too
+                self._client.delete(change_path(self._name), id=self._id)
+        if error:
+            raise CliError(error)
+
+    def _print(self, reports: Iterable[dict[str, Any]], detach: bool) -> str:
+        """Print `reports`, and return the error of the last one, or ""."""
+        step = ""
+        try:
+            for item in reports:
+                self._id = item.get("ID", self._id)
+                if item.get("Error") or item.get("IsDone"):
+                    return str(item.get("Error", ""))
+                if item.get("HasBegun") and detach:
+                    break
+                if text := item.get("Step"):
+                    if step:
+                        self._screen.end()
+                    step = text
+                self._screen.line(f"{step}{_amount(item)}")
+            else:
+                raise HttpError("the last report is missing")
+        finally:
+            if step:
+                self._screen.end()
+        click.echo(f"it runs in the cluster; to see its result: shoal volume wait {self._name}")
+        return ""
+
+    def _lost(self) -> str:
+        if self._id:
+            return (
+                "the connection to the leader is lost, but the cluster does not need it; to follow "
+                f"again, or to see the result: shoal volume wait {self._name}"
+            )
+        return (
+            "the connection to the leader is lost. If the volume was not copied yet, its service "
+            "starts again where it was; repeat the command to see, or to continue"
+        )
+
+    def _cancel(self) -> str:
+        """Cancel the change, and return what has happened."""
+        if not self._id:
+            return (
+                "Stopped. If the new volume was not complete yet, nothing is changed, and the "
+                "service starts again with the old one"
+            )
+        try:
+            return str(self._client.delete(change_path(self._name), id=self._id)["Message"])
+        except ApiError as error:
+            if error.status == 409:  # too late
+                return str(error)
+            reason = str(error)
+        except _FAILURES as error:
+            reason = str(error)
+        return f"It goes on ({reason}); to cancel it: shoal volume cancel {self._name}"
+
+
+def change_path(name: str) -> str:
+    return f"/shoal/volumes/{name}/change"
 
 
 def _amount(item: dict[str, Any]) -> str:

@@ -16,6 +16,7 @@ from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import VolumeHome
+from common.model.volume_outcome import VolumeOutcome
 from manager.audit import pages
 from manager.audit.difference import difference
 from manager.store.change import Event
@@ -23,7 +24,7 @@ from manager.store.tables import BY_TYPE
 from manager.store.view import Tx, View
 
 # Clients change these only as a consequence of what is recorded.
-_NOT_RECORDED = (Task, ContainerAttachment, AuditPage, Deployment)
+_NOT_RECORDED = (Task, ContainerAttachment, AuditPage, Deployment, VolumeOutcome)
 
 
 def record_changes(tx: Tx, caller: Caller) -> None:

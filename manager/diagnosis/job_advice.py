@@ -71,7 +71,9 @@ def _failure(
         if age and schedule is None:
             break
         if hit := [task for task in tasks if time_limit.has_hit(task)]:
-            return _too_slow(service, hit[0])
+            return (_interrupted if time_limit.is_interrupted(hit[0]) else _too_slow)(
+                service, hit[0]
+            )
         slots = TaskPlan(tasks).slots().values()
         open_slots = [slot.tasks for slot in slots if not any(map(has_completed, slot.tasks))]
         if failed := [task for slot in open_slots for task in slot if has_exited(task)]:
@@ -89,6 +91,12 @@ def _failure(
             advice = Advice((reason,), (_logs(service), wait))
             return Finding("its last run was stopped before its end", advice)
     return None
+
+
+def _interrupted(service: Service, task: Task) -> Finding:
+    now = f"wait for the next run, or start one now: {update(service, '--force')}"
+    advice = Advice((task.status.err,), (now,))
+    return Finding("its last run was stopped before its end", advice, task.updated_at, "warning")
 
 
 def _too_slow(service: Service, task: Task) -> Finding:

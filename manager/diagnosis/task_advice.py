@@ -79,7 +79,10 @@ def _before_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     if move is not None and task.status.err == move.waiting_reason:
         if move.error:
             return Advice((), ("correct the cause of this error; the move then continues",))
-        return Advice((), ("wait: the tasks start when the volume is ready",), passes=True)
+        follow = command("volume", "wait", move.volumes[0])
+        return Advice(
+            (), (f"wait: the tasks start when the volume is ready; see: {follow}",), passes=True
+        )
     if task.waits_for:
         return for_dependencies(survey.view, service)
     if task.status.state is TaskState.NEW:

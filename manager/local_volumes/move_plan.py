@@ -3,14 +3,10 @@
 Does no I/O.
 
 A move changes the home of the volumes (`manager/specs/homes.py`). It replaces a constraint that
-names the old node, and adds one only for volumes that have no home. These are the states of a move:
+names the old node, and adds one only for volumes that have no home.
 
-  copying         the tasks of the services are stopped, new ones wait, and the files are copied
-  placing         the services belong to the new node; their tasks wait until the copy is in place
-  setting-aside   the tasks run; the old node still has to rename its copy
-
-The state is stored in the services. If no service uses the volume, it is stored in the result of
-`state_holder`.
+The state (`changes.py`) is stored in the services. If no service uses the volume, it is stored in
+the result of `state_holder`.
 """
 
 import datetime as dt
@@ -30,13 +26,13 @@ from common.model.service import (
 )
 from common.model.task import Placement, Task, TaskState
 from common.model.volume import VolumeHome
+from manager.local_volumes.changes import PLACING
+from manager.local_volumes.own_jobs import is_backup_job
 from manager.specs import constraint, homes, local_volumes, revisions
 from manager.specs.homes import name_of
 from manager.specs.local_volumes import NamedVolume, Scope, slot_with
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
-
-COPYING, PLACING, SETTING_ASIDE = "copying", "placing", "setting-aside"
 
 _UNFINISHED = ("updating", "paused", "rollback_started", "rollback_paused")
 
@@ -170,9 +166,10 @@ def check_services(view: View, services: Iterable[Service], volume: str, source:
                 f"Its volume on {name} cannot go elsewhere"
             )
         if service.volume_move is not None:
+            busy = service.volume_move.volumes[0]
             raise Conflict(
-                f"volume {service.volume_move.volume} of service {own} is being moved; wait until "
-                "that is done"
+                f"volume {busy} of service {own} is being moved or restored; wait until that is "
+                f"done: shoal volume wait {busy}"
             )
         # An update whose task waits for its home can only finish after the move.
         if state in _UNFINISHED and nodes:
@@ -187,7 +184,9 @@ def check_services(view: View, services: Iterable[Service], volume: str, source:
                 f"service update --constraint-add node.hostname=={name} {own}"
             )
     for job in view.find(Service):
-        if job.spec.mode.is_job and source.id in _nodes(view, job, volume, source):
+        if not job.spec.mode.is_job or is_backup_job(job):  # a backup is stopped instead
+            continue
+        if source.id in _nodes(view, job, volume, source):
             raise Conflict(
                 f"job {job.spec.name} runs with volume {volume} on {name}; wait until it ends"
             )
@@ -259,7 +258,10 @@ def hold(tx: Tx, services: Iterable[Service], move: VolumeMove) -> None:
     for name in move.volumes:
         others = (service.volume_move for service in tx.find(Service, moved_volume=name))
         if any(other is not None and other.source == move.source for other in others):
-            raise Conflict(f"volume {name} is being moved already; wait until that is done")
+            raise Conflict(
+                f"volume {name} is being moved already; wait until that is done: shoal volume "
+                f"wait {name}"
+            )
     for service in services:
         is_new = service.id == move.id  # the result of `state_holder`
         found = service if is_new else tx.get(Service, service.id)
@@ -291,10 +293,12 @@ def are_stopped(view: View, services: Iterable[Service], move: VolumeMove) -> bo
     )
 
 
-def are_held(view: View, services: Iterable[Service], move: VolumeMove) -> bool:
-    """Whether all of `services` still wait for `move`, and the move is still in the same state."""
-    found = (view.get(Service, service.id) for service in services)
-    return all(service is not None and service.volume_move == move for service in found)
+def check_held(view: View, services: Iterable[Service], move: VolumeMove) -> None:
+    """Raise Conflict unless all of `services` still wait for `move`, in the same state."""
+    for service in services:
+        found = view.get(Service, service.id)
+        if found is None or found.volume_move != move:
+            raise Conflict(f"service {service.spec.name} has changed meanwhile")
 
 
 def held_by(view: View, move_id: str) -> list[Service]:
@@ -375,31 +379,6 @@ def source_of(view: View, node_id: str) -> Node:
         return node
     names = (home.hostname for home in view.all(VolumeHome) if home.node_id == node_id)
     return Node(id=node_id, description=NodeDescription(hostname=next(names, "")))
-
-
-def commit_restore(tx: Tx, services: Iterable[Service], move: VolumeMove, now: dt.datetime) -> None:
-    """Record that the restored volumes are complete.
-
-    Raises Conflict if `services` no longer wait for the restore.
-    """
-    if not are_held(tx, services, move):
-        raise Conflict(
-            "the services have started again, because the leader or the services have changed"
-        )
-    proceed(tx, move.id, replace(move, state=PLACING))
-
-
-def finish_restore(tx: Tx, move: VolumeMove, now: dt.datetime) -> None:
-    """Let the services start with the restored volumes, which are in place now."""
-    rebind(tx, held_by(tx, move.id), move, now)
-    proceed(tx, move.id, None)
-
-
-def give_up(tx: Tx, move_id: str) -> None:
-    """End a move whose files are not copied yet. Its services start again on their old node."""
-    for service in held_by(tx, move_id):
-        if service.volume_move is not None and service.volume_move.state == COPYING:
-            _store(tx, service, move_id, None)
 
 
 def proceed(tx: Tx, move_id: str, step: VolumeMove | None) -> None:

@@ -22,11 +22,22 @@ from manager.orchestrator.reconcile_state import (
 from manager.specs import extensions
 
 _REASON = "the run has reached its time limit of "
+_INTERRUPTED = "the run was stopped for "
 
 
 def has_hit(task: Task) -> bool:
-    """Whether `task` was stopped by the time limit of its run."""
-    return not is_active(task) and task.status.err.startswith(_REASON)
+    """Whether `task` was stopped by the time limit of its run, or by `interrupted`."""
+    return not is_active(task) and task.status.err.startswith((_REASON, _INTERRUPTED))
+
+
+def is_interrupted(task: Task) -> bool:
+    return has_hit(task) and task.status.err.startswith(_INTERRUPTED)
+
+
+def interrupted(tasks: Iterable[Task], cause: str) -> list[Task]:
+    """Return the unfinished ones of a job's `tasks`, changed so that their runs end as failed."""
+    unfinished = (task for task in tasks if is_active(task) and not task.status.state.has_ended)
+    return [_stopped(task, _INTERRUPTED + cause) for task in unfinished]
 
 
 def end_of_run(context: ServiceContext, earlier: Iterable[Task] = ()) -> dt.datetime | None:
@@ -64,7 +75,11 @@ def enforce(context: ServiceContext, task_plan: TaskPlan) -> None:
 
 def _stop(task_plan: TaskPlan, tasks: Iterable[Task], reason: str) -> None:
     for task in tasks:
-        status = task.status
-        if not status.state.has_ended:
-            status = replace(status, err=f"{reason}; {status.err}" if status.err else reason)
-        task_plan.put(replace(task, desired_state=TaskState.SHUTDOWN, status=status, waits_for=""))
+        task_plan.put(_stopped(task, reason))
+
+
+def _stopped(task: Task, reason: str) -> Task:
+    status = task.status
+    if not status.state.has_ended:
+        status = replace(status, err=f"{reason}; {status.err}" if status.err else reason)
+    return replace(task, desired_state=TaskState.SHUTDOWN, status=status, waits_for="")

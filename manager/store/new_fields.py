@@ -23,6 +23,7 @@ from common.model.node import Node, Role
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import VolumeHome
+from common.model.volume_outcome import VolumeOutcome
 from common.releases import is_older
 from common.version import VERSION
 
@@ -61,6 +62,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
     Deployment: (NewField("id", "0.4.0", "deployments of stacks"),),
+    VolumeOutcome: (NewField("id", "0.4.0", "results of moves and restores"),),
     Service: (
         NewField("run_skipped", "0.4.0", "rollbacks of stacks"),
         NewField("volume_move", "0.2.0", "moves of volumes"),

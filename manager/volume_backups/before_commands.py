@@ -19,6 +19,8 @@ from common.model.task import Task, TaskState
 from common.protocol.exec import ExecRequest
 from manager.dispatcher.exec_relay import ExecRelay
 from manager.orchestrator.dependencies import is_prepared
+from manager.orchestrator.jobs import iteration
+from manager.orchestrator.time_limit import has_hit
 from manager.specs import extensions
 from manager.store.store import Store, Tx, WatchLagged
 
@@ -47,7 +49,7 @@ class BeforeCommands:
                     for job in found:
                         if (
                             isinstance(job, Service)
-                            and _waits_for_command(job)
+                            and self._is_needed(job)
                             and job.id not in self._working
                         ):
                             self._working.add(job.id)
@@ -64,9 +66,7 @@ class BeforeCommands:
         """
         backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
         try:
-            while (job := self._store.view().get(Service, id)) is not None and _waits_for_command(
-                job
-            ):
+            while (job := self._store.view().get(Service, id)) and self._is_needed(job):
                 index = job.job_status.job_iteration.index if job.job_status is not None else 0
                 try:
                     await self._run_everywhere(job)
@@ -79,11 +79,22 @@ class BeforeCommands:
         finally:
             self._working.discard(id)
 
+    def _is_needed(self, job: Service) -> bool:
+        """Whether the present run of `job` waits for its command, and was not stopped."""
+        if not _waits_for_command(job):
+            return False
+        tasks = self._store.view().find(Task, service_id=job.id)
+        return not any(has_hit(task) and task.job_iteration == iteration(job) for task in tasks)
+
     async def _run_everywhere(self, job: Service) -> None:
         found, view = extensions.parse_stored(job.spec), self._store.view()
+        services = view.find(Service, name=found.backup_of.lower())
+        # No container runs meanwhile, so the backup would start without the command.
+        if any(one.volume_move is not None and one.volume_move.holds_tasks for one in services):
+            raise Conflict("its volumes are being moved or restored")
         tasks = [
             task
-            for service in view.find(Service, name=found.backup_of.lower())
+            for service in services
             for task in view.find(Task, service_id=service.id)
             if task.status.state is TaskState.RUNNING and task.desired_state.to_run
         ]

@@ -1,63 +1,108 @@
 """Restores the volumes of a service: a job fills new volumes, which then replace the old ones.
 
 The service's tasks are stopped during this time, as during a move
-(`manager/local_volumes/volume_moves.py`). If the restore fails, the service starts again with its
+(`manager/local_volumes/change_runner.py`). If the restore fails, the service starts again with its
 old volumes.
 """
 
-from collections.abc import AsyncGenerator, Collection, Iterable
+import asyncio
+import contextlib
+import shlex
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
 from functools import partial
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from common.clock import Clock
-from common.errors import Conflict
+from common.errors import Conflict, Invalid, ShoalError, describe
 from common.ids import Ids
 from common.model import extension_labels as labels
 from common.model.node import Node, NodeState
-from common.model.service import Service, VolumeMove, VolumeSwap
+from common.model.service import Service, VolumeSwap
 from common.model.task import Task, TaskSpec, TaskState
+from common.protocol.dispatcher import LogLine
 from manager.api.nodes import find_node
 from manager.api.services import find_service, put_new
 from manager.local_volumes import move_plan
-from manager.local_volumes.move_plan import COPYING
-from manager.local_volumes.volume_moves import Prepared, Progress, VolumeMoves, stack_notes
+from manager.local_volumes.changes import Restore, restored_name
+from manager.local_volumes.move_checks import stack_notes
+from manager.local_volumes.prepared import Prepared, Progress
+from manager.local_volumes.volume_moves import VolumeMoves
 from manager.specs import homes, local_volumes
 from manager.specs.backup_names import restore_name
 from manager.specs.backup_template import template_of
 from manager.specs.homes import name_of
 from manager.specs.node_release import LOCAL_VOLUMES, VOLUME_HOMES, check_managers, check_release
 from manager.store.store import Store, Tx, View
+from manager.volume_backups import empty_restores
 from manager.volume_backups.backup_jobs import job_of
-from manager.volume_backups.backup_spec import restore_job, volumes_of
+from manager.volume_backups.backup_spec import VOLUMES, restore_job, volumes_of
+
+LOG_LINES = 10  # so many lines from the end of the job's log are shown
+LINE_MAX = 300  # number of bytes that are shown of each
+LOG_S = 10.0  # time limit for reading them
 
 
-class PreparedRestore(msgspec.Struct, frozen=True):
-    """A restore of volumes that was checked, and can start."""
+class Logs(Protocol):
+    """Reads the log of a task from its node, as `Dispatcher.logs` does."""
 
-    prepared: Prepared
-    service: Service
-    template: Service
-    version: str
+    def __call__(self, *, task_id: str, tail: int) -> AsyncIterator[LogLine]: ...
+
+
+class Wish(msgspec.Struct, frozen=True):
+    """What a user wants restored."""
+
+    service: str
+    version: str  # is passed to the restore command
+    to: str = ""  # the node for the restored volumes, if that is not their home
+    may_be_empty: tuple[str, ...] = ()  # volumes that the restore command may leave without data
+
+    @property
+    def command(self) -> str:
+        flags = [*(("--version", self.version) if self.version != "latest" else ())]
+        flags += ("--to", self.to) if self.to else ()
+        flags += (word for name in sorted(self.may_be_empty) for word in ("--allow-empty", name))
+        return shlex.join(("shoal", "volume", "restore", *flags, self.service))
 
 
 class Restores:
     """Restores volumes from backups, while this manager leads."""
 
-    def __init__(self, *, store: Store, moves: VolumeMoves, clock: Clock, ids: Ids) -> None:
+    def __init__(
+        self, *, store: Store, moves: VolumeMoves, clock: Clock, ids: Ids, logs: Logs | None = None
+    ) -> None:
+        """Without `logs`, the log of the job is not reported."""
         self._store = store
         self._moves = moves
         self._clock = clock
         self._ids = ids
+        self._logs = logs
 
-    async def prepare(self, ref: str, version: str, to: str = "") -> PreparedRestore:
-        """Check everything that a restore of the service `ref` needs.
+    async def restore(
+        self, ref: str, version: str, to: str, may_be_empty: Sequence[str], *, background: bool
+    ) -> AsyncGenerator[Progress, None]:
+        """Return the progress of a new restore, or of the same one if it runs. See `prepare`."""
+        command = Wish(ref, version, to, tuple(may_be_empty)).command
+        return self._moves.runner.repeated(command) or self.carry_out(
+            await self.prepare(ref, version, to, may_be_empty), background=background
+        )
 
-        `version` is passed to the restore command. `to` is the node for the restored volumes, if
-        that is not their home. Raises Conflict, Invalid, NotFound or Unavailable. The message says
-        what the user can do.
+    def carry_out(
+        self, prepared: Prepared, *, background: bool = False
+    ) -> AsyncGenerator[Progress, None]:
+        """See `ChangeRunner.carry_out`."""
+        return self._moves.runner.carry_out(prepared, background=background)
+
+    async def prepare(
+        self, ref: str, version: str, to: str = "", may_be_empty: Sequence[str] = ()
+    ) -> Prepared:
+        """Check everything that a restore of the service `ref` needs. See `Wish` for the rest.
+
+        Raises Conflict, Invalid, NotFound or Unavailable. The message says what the user can do.
         """
+        wish = Wish(ref, version, to, tuple(may_be_empty))
         view = self._store.view()
         service = find_service(view, ref)
         name, template = service.spec.name, template_of(view, service)
@@ -78,6 +123,11 @@ class Restores:
             raise Conflict(
                 f"service {name} has no volumes with a name; there is nothing to restore"
             )
+        for unknown in sorted({*may_be_empty} - {*volumes}):
+            raise Invalid(
+                f"--allow-empty {unknown}: service {name} has no such volume, only "
+                f"{', '.join(volumes)}"
+            )
         services = {service.id: service}  # even if none of its tasks runs now
         for volume in volumes:
             users = {user.id: user for user in move_plan.services_of(view, volume, old)}
@@ -91,78 +141,106 @@ class Restores:
         swaps = [
             VolumeSwap(
                 name=volume,
-                new_name=f"{volume[:200]}.restored-{id}",
-                old_name=await self._moves.free_name(f"{volume}.before-restore", node),
+                new_name=restored_name(volume, id),
+                old_name=await self._moves.disks.free_name(node, f"{volume}.before-restore"),
             )
             for volume in volumes
         ]
-        replaced = [s for s in swaps if old.id == node.id or not homes.lacks(node, s.name)]
-        move = VolumeMove(
-            id=id,
-            volume=", ".join(volumes),
-            source=old.id,
-            destination=node.id,
-            old_name=" ".join(swap.old_name for swap in replaced),
-            state=COPYING,
-            swaps=tuple(swaps),
-        )
+        restore = Restore(id=id, source=old.id, destination=node.id, swaps=tuple(swaps))
         held, notes = tuple(services.values()), []
         if old.id != node.id:
-            await self._moves.check_place(held, move, old, node)
+            await self._moves.check_place(held, restore, old, node)
             notes = [
-                f"{name_of(node)} is the home of {move.volume} now; {name_of(old)} keeps its "
-                "files, but does not get the service back",
+                f"{name_of(node)} is the home of {', '.join(volumes)} now; {name_of(old)} keeps "
+                "its files, but does not get the service back",
                 *stack_notes(held, old, node),
             ]
-        prepared = Prepared(move, -1, held, old, node, tuple(notes))
-        return PreparedRestore(prepared, service, template, version)
-
-    def carry_out(self, asked: PreparedRestore) -> AsyncGenerator[Progress, None]:
-        """Restore the volumes, and yield progress reports, as `VolumeMoves.carry_out` does."""
-        return self._moves.carry_out(asked.prepared, partial(self._fill, asked))
+        return Prepared(
+            change=restore,
+            services=held,
+            source=old,
+            destination=node,
+            work=partial(self._fill, wish, restore, service, template),
+            command=wish.command,
+            notes=tuple(notes),
+        )
 
     async def _fill(
-        self, asked: PreparedRestore, prepared: Prepared
+        self, wish: Wish, restore: Restore, service: Service, template: Service
     ) -> AsyncGenerator[Progress, None]:
         """Run the job that fills the new volumes.
 
-        Raises Conflict if the job fails. In this case the job is kept, because its log shows the
-        reason. Also raises the errors of `put_new`.
+        Raises Conflict if the job fails, or leaves a volume empty. In this case the job is kept,
+        because its log shows the reason. Also raises the errors of `put_new`.
         """
-        name = restore_name(asked.service.spec.name)
-        volumes = {swap.name: swap.new_name for swap in prepared.move.swaps}
-        spec = restore_job(
-            asked.service.spec, asked.template.spec, prepared.destination.id, volumes, asked.version
-        )
-        await self._remove(asked)
-        yield Progress(step=f"restoring {prepared.move.volume}; job {name} has the log")
-        id, has_failed = self._ids.new(), False
+        name = restore_name(service.spec.name)
+        volumes = {swap.name: swap.new_name for swap in restore.swaps}
+        spec = restore_job(service.spec, template.spec, restore.destination, volumes, wish.version)
+        await self._remove_job(service)
+        yield Progress(step=f"restoring {', '.join(volumes)}; job {name} has the log")
+        id = self._ids.new()
 
         def create(tx: Tx) -> None:
             job = put_new(tx, id, spec, self._clock.now())
-            tx.put(replace(job, credentials=asked.template.credentials))
+            tx.put(replace(job, credentials=template.credentials))
 
         await self._store.update(create)
-        try:
-            await self._moves.wait_until(lambda view: _end(view, id) is not None)
-            end = _end(self._store.view(), id)
-            if end is None or end.status.state is not TaskState.COMPLETE:
-                has_failed = True
-                raise Conflict(_failure(end, name, prepared))
-        finally:
-            if not has_failed:
-                await self._remove(asked)
+        await self._moves.runner.wait_until(lambda view: _end(view, id, restore) is not None)
+        end = _end(self._store.view(), id, restore)
+        assert end is not None
+        for line in await self._end_of_log(end):
+            yield Progress(step=f"{name} | {line}")
+        if end.status.state is not TaskState.COMPLETE:
+            raise Conflict(
+                f"the restore command failed ({_reason(end)}); see: shoal service logs {name}"
+            )
+        for note in await self._check_files(wish, restore):
+            yield Progress(step=note)
+        await self._remove_job(service)
 
-    async def _remove(self, asked: PreparedRestore) -> None:
+    async def _end_of_log(self, task: Task) -> list[str]:
+        if self._logs is None:
+            return []
+        lines: list[str] = []
+        try:
+            async with asyncio.timeout(LOG_S):
+                async for line in self._logs(task_id=task.id, tail=LOG_LINES):
+                    lines.append(line.data[:LINE_MAX].decode(errors="replace").rstrip())
+                    del lines[:-LOG_LINES]
+        except (ShoalError, TimeoutError) as error:
+            lines.append(f"(the log cannot be read: {describe(error)})")
+        return lines
+
+    async def _check_files(self, wish: Wish, restore: Restore) -> list[str]:
+        """Return a line about each restored volume. Raises Conflict if one must not be empty."""
+        look, found = self._moves.disks.look, []
+        for swap in restore.swaps:
+            new, before = await look(restore.destination, swap.new_name), None
+            if new is None:
+                raise Conflict(f"the restored volume {swap.new_name} was removed")
+            if new.size == 0:
+                with contextlib.suppress(ShoalError):  # the old node may be down
+                    before = await look(restore.source, swap.name)
+            found.append(empty_restores.Sizes(swap.name, new.size, before.size if before else -1))
+        if empty := empty_restores.refused(found, wish.may_be_empty):
+            again = replace(wish, may_be_empty=(*wish.may_be_empty, *empty)).command
+            raise Conflict(
+                f"the restore command has left volume {', '.join(empty)} empty; it has to write to "
+                f"{VOLUMES}/{empty[0]}, and the backup may have the files under another name. If "
+                f"the backup is meant to be empty, run: {again}"
+            )
+        return [empty_restores.described(sizes) for sizes in found]
+
+    async def _remove_job(self, service: Service) -> None:
         """Remove the job of this or an earlier restore, and wait until its name is free."""
-        name = restore_name(asked.service.spec.name)
+        name = restore_name(service.spec.name)
 
         def remove(tx: Tx) -> None:
-            if job := job_of(tx, asked.service.spec.name, name):
+            if job := job_of(tx, service.spec.name, name):
                 tx.put(replace(job, pending_delete=True))
 
         await self._store.update(remove)
-        await self._moves.wait_until(
+        await self._moves.runner.wait_until(
             lambda view: (
                 not any(job.pending_delete for job in view.find(Service, name=name.lower()))
             )
@@ -210,25 +288,20 @@ def _check_nothing_stays(
                 )
 
 
-def _end(view: View, job_id: str) -> Task | None:
+def _end(view: View, job_id: str, restore: Restore) -> Task | None:
     """Return the task of a restore job if it has ended, otherwise None.
 
-    Raises Conflict if the job was removed.
+    Raises Conflict if the job was removed, or its node is lost.
     """
-    job = view.get(Service, job_id)
+    job, node = view.get(Service, job_id), view.get(Node, restore.destination)
     if job is None or job.pending_delete:
         raise Conflict("the job that restores the volumes was removed")
+    if node is None or node.status.state is NodeState.DOWN:
+        raise Conflict(f"node {restore.destination} was lost")
     ended = (t for t in view.find(Task, service_id=job_id) if t.status.state.has_ended)
     return next(ended, None)
 
 
-def _failure(task: Task | None, name: str, prepared: Prepared) -> str:
-    status = task.status if task is not None else None
-    code = status.container_status.exit_code if status and status.container_status else ""
-    why = (status.err if status is not None else "") or f"code {code}"
-    volumes = " ".join(swap.new_name for swap in prepared.move.swaps)
-    return (
-        f"the restore command failed ({why}); see: shoal service logs {name}. Incomplete files may "
-        f"be left on {name_of(prepared.destination)}; to remove them, run: shoal service rm "
-        f"{name}, and there: shoal volume rm {volumes}"
-    )
+def _reason(task: Task) -> str:
+    container = task.status.container_status
+    return task.status.err or (f"code {container.exit_code}" if container else "it was stopped")

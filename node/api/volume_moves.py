@@ -8,8 +8,9 @@ from aiohttp import web
 from common.errors import Invalid
 from common.model.base import Model, to_builtins
 from node.api.cluster.services import leading_manager
+from node.api.server import params
 from node.api.server.backend import Backend
-from node.api.server.route import Route
+from node.api.server.route import Route, json_response
 from node.api.server.streaming import json_objects
 
 
@@ -24,6 +25,8 @@ class VolumeMoveRoutes:
             Route(
                 "POST", "/shoal/services/{id}/restore", self.restore, on_leader=True, endless=True
             ),
+            Route("GET", "/shoal/volumes/{name}/change", self.follow, on_leader=True, endless=True),
+            Route("DELETE", "/shoal/volumes/{name}/change", self.cancel, on_leader=True),
         ]
 
     async def set_home(self, request: web.Request) -> web.StreamResponse:
@@ -39,27 +42,45 @@ class VolumeMoveRoutes:
 
         Without `from`, this finds the node that has the volume.
 
-        Sends the progress as JSON objects. If the client disconnects before the copy has been
-        checked, the move is cancelled.
+        Sends the progress as JSON objects. Without `background`, the move is cancelled if the
+        client disconnects before the copy has been checked. The same request again follows the
+        move that runs.
         """
         if not (destination := request.query.get("to", "")):
             raise Invalid("parameter to is missing: give the name or id of the new node")
         moves = leading_manager(self._daemon).volume_moves
         name, source = request.match_info["name"], request.query.get("from", "")
-        prepared = await moves.prepare(name, destination, source)
-        return await json_objects(request, _steps(moves.carry_out(prepared)))
+        background = params.flag(request, "background")
+        steps = await moves.move(name, destination, source, background=background)
+        return await json_objects(request, _steps(steps))
 
     async def restore(self, request: web.Request) -> web.StreamResponse:
         """Restore the volumes of a service from its backup, at their home or on the node `to`.
 
-        Sends the progress as JSON objects.
+        Each `allowEmpty` names a volume that the backup may leave empty. The rest is as for a move.
         """
-        restores = leading_manager(self._daemon).restores
-        version = request.query.get("version", "") or "latest"
-        prepared = await restores.prepare(
-            request.match_info["id"], version, request.query.get("to", "")
+        steps = await leading_manager(self._daemon).restores.restore(
+            request.match_info["id"],
+            request.query.get("version", "") or "latest",
+            request.query.get("to", ""),
+            request.query.getall("allowEmpty", []),
+            background=params.flag(request, "background"),
         )
-        return await json_objects(request, _steps(restores.carry_out(prepared)))
+        return await json_objects(request, _steps(steps))
+
+    async def follow(self, request: web.Request) -> web.StreamResponse:
+        """Send the progress of the running or last move or restore of a volume or service."""
+        runner = leading_manager(self._daemon).volume_moves.runner
+        return await json_objects(request, _steps(runner.follow(request.match_info["name"])))
+
+    async def cancel(self, request: web.Request) -> web.StreamResponse:
+        """Give up the move or restore of a volume or service, or acknowledge its failure.
+
+        With `id`, only that move or restore is meant.
+        """
+        runner = leading_manager(self._daemon).volume_moves.runner
+        said = await runner.cancel(request.match_info["name"], request.query.get("id", ""))
+        return json_response({"Message": said})
 
 
 async def _steps(found: AsyncGenerator[Model, None]) -> AsyncIterator[dict[str, object]]:

@@ -26,6 +26,7 @@ from manager.dispatcher.exec_relay import ExecRelay
 from manager.dispatcher.exec_runs import Runs
 from manager.dispatcher.volume_requests import VolumeRequests
 from manager.history.timeline import Timeline
+from manager.local_volumes.change_runner import ChangeRunner
 from manager.raft.status import RaftStatus
 from node.api.server.backend import Backend
 from tests.support import build
@@ -83,8 +84,8 @@ def manager_on(store: Any, ids: Ids) -> Any:
             sender=SimpleNamespace(mismatches=0),
             deadlines=SimpleNamespace(unanswered=0),
         ),
-        volume_moves=SimpleNamespace(prepare=_refuse),
-        restores=SimpleNamespace(prepare=_refuse),
+        volume_moves=SimpleNamespace(move=_refuse, runner=ChangeRunner(store, None, LoopClock())),
+        restores=SimpleNamespace(restore=_refuse),
         node_id="n1",
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),
         history=SimpleNamespace(timeline=Timeline()),

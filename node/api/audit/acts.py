@@ -30,6 +30,7 @@ ALWAYS = {
     ("POST", "/networks/prune"),
     ("POST", "/shoal/volumes/{name}/move"),
     ("POST", "/shoal/services/{id}/restore"),
+    ("DELETE", "/shoal/volumes/{name}/change"),
     ("POST", "/shoal/stacks/{name}/run"),
 }
 # Other routes ignore the parameter dryRun, so it must not keep them out of the log.
@@ -51,6 +52,7 @@ _WORDS: dict[Key, tuple[str, str]] = {
     ("GET", "/containers/{id}/archive"): ("container", "copy-from"),
     ("PUT", "/containers/{id}/archive"): ("container", "copy-to"),
     ("GET", "/containers/{id}/attach/ws"): ("container", "attach"),
+    ("DELETE", "/shoal/volumes/{name}/change"): ("volume", "cancel"),
     ("POST", "/commit"): ("container", "commit"),
     ("POST", "/images/create"): ("image", "pull"),
     ("POST", "/build"): ("image", "build"),

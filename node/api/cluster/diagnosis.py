@@ -52,6 +52,7 @@ class DiagnosisRoutes:
         from manager.diagnosis.path_problems import concerns
         from manager.diagnosis.problems import all_problems
         from manager.diagnosis.route_problems import tried_routes
+        from manager.diagnosis.volume_change_problems import volume_change_problems
 
         manager = leading_manager(self._daemon)
         service = request.query.get("service", "")
@@ -64,6 +65,7 @@ class DiagnosisRoutes:
         )
         found += certificate_problems(view, self._daemon.clock.now())
         found += deployment_problems(view, self._daemon.clock.now())
+        found += volume_change_problems(view)
         with acting_as(None):  # the proxy belongs to no stack
             whole = manager.store.view()
         routed = [wanted] if wanted else view.find(Service, routed=True)
@@ -123,6 +125,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
     from manager.diagnosis.certificate_problems import certificate_problems
     from manager.diagnosis.deployment_problems import deployment_problems
     from manager.diagnosis.overview import KINDS, Overview
+    from manager.diagnosis.volume_change_problems import volume_change_problems
     from manager.store.watch import WatchLagged
 
     with manager.store.watch(kinds=KINDS) as watcher:
@@ -133,6 +136,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
             others = [
                 *certificate_problems(view, clock.now()),
                 *deployment_problems(view, clock.now()),
+                *volume_change_problems(view),
             ]
             changes = await overview.update(view, managers, history, others)
             if changes.says_something:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.errors import Conflict, ShoalError, Unavailable
+from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.ids import Ids
 from common.model.cluster import Cluster
 from common.model.mounts import Mount
@@ -24,14 +24,18 @@ from common.protocol.local_volumes import (
     FETCH,
     LIST,
     PLACE,
+    REMOVE,
     SET_ASIDE,
+    SWAP,
     LocalVolume,
     VolumeReply,
     VolumeRequest,
 )
+from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.dry_run.planner import Planner
 from manager.local_volumes import move_plan
-from manager.local_volumes.volume_moves import Prepared, VolumeMoves
+from manager.local_volumes.prepared import Prepared
+from manager.local_volumes.volume_moves import VolumeMoves
 from manager.specs.task_dirty import constraints
 from manager.store.store import View
 from tests.support import build
@@ -83,6 +87,12 @@ class Volumes:
                 self.add(node_id, request.name)
             case action if action == SET_ASIDE:
                 volumes[request.new_name] = volumes.pop(request.name)
+            case action if action == REMOVE:
+                del volumes[request.name]
+            case action if action == SWAP and request.new_name in volumes:
+                if request.name in volumes:
+                    volumes[request.old_name] = volumes.pop(request.name)
+                volumes[request.name] = volumes.pop(request.new_name)
         if request.action in self.away:
             raise Unavailable("the connection to the node is lost")
         found = (volumes[request.name],) if request.name in volumes else ()
@@ -119,6 +129,7 @@ class Moving:
             ids=ids,
         )
         self._running = asyncio.get_running_loop().create_task(self.moves.run())
+        await asyncio.sleep(0)
 
     async def end(self) -> None:
         if self._running is not None:
@@ -235,7 +246,9 @@ async def test_after_a_move_each_rollback_stays_on_the_new_node(moving: Moving) 
         assert moving.world.images(service) == [image]
 
 
-async def start_copying(moving: Moving, service: Service) -> tuple[Any, Prepared]:
+async def start_copying(
+    moving: Moving, service: Service, background: bool = False
+) -> tuple[Any, Prepared]:
     """Start to move the volume of `service`, and return while the files are copied.
 
     The service must have no constraints.
@@ -243,16 +256,19 @@ async def start_copying(moving: Moving, service: Service) -> tuple[Any, Prepared
     node = next(t.node_id for t in moving.world.tasks(service.id))
     moving.volumes.add(node)
     moving.volumes.may_end.clear()
+    moving.volumes.copying.clear()
     to = next(id for id in ("n1", "n2", "n3") if id != node)
     prepared = await moving.moves.prepare("data", to)
-    steps = moving.moves.carry_out(prepared)
-    while not moving.volumes.copying.is_set():
-        await anext(steps)
+    steps = moving.moves.carry_out(prepared, background=background)
+    await anext(steps)
+    await moving.volumes.copying.wait()
     assert moving.volumes.world_runs() == []
     return steps, prepared
 
 
-async def test_a_move_is_undone_if_its_client_disconnects(moving: Moving) -> None:
+async def test_a_move_is_undone_if_a_client_of_an_earlier_release_disconnects(
+    moving: Moving,
+) -> None:
     service = await moving.service()
     steps, prepared = await start_copying(moving, service)
     await steps.aclose()
@@ -266,9 +282,9 @@ async def test_a_move_is_undone_if_the_leader_is_lost_during_the_copy(moving: Mo
     steps, prepared = await start_copying(moving, service)
     await moving.lead()
     await moving.runs(service, prepared.source.id)
-    moving.volumes.may_end.set()  # the earlier leader believes that the move continues
-    assert "has changed meanwhile" in [item.error async for item in steps][-1]
-    await moving.runs(service, prepared.source.id)
+    assert "shoal volume wait data" in [item.error async for item in steps][-1]
+    assert (await said_by(moving.moves.runner.follow("data")))[-1].startswith("the leader was lost")
+    await asyncio.sleep(1)
     assert (prepared.destination.id, DISCARD) in moving.volumes.asked
 
 
@@ -310,6 +326,10 @@ async def test_the_next_leader_finishes_a_move_whose_copy_is_complete(
     await moving.runs(service, "n3")
     assert sorted(moving.volumes.on["n1"]) == ["data.moved-to-n3"]
     await client
+
+
+async def said_by(steps: Any) -> list[str]:
+    return [text async for item in steps if (text := item.error or item.step)]
 
 
 async def _read_all(steps: Any) -> None:
@@ -364,14 +384,13 @@ async def test_an_unused_volume_stays_if_the_leader_is_lost_during_the_copy(movi
     moving.volumes.add("n1")
     moving.volumes.may_end.clear()
     steps = moving.moves.carry_out(await moving.moves.prepare("data", "n3"))
-    while not moving.volumes.copying.is_set():
-        await anext(steps)
+    await anext(steps)
+    await moving.volumes.copying.wait()
     await moving.lead()
     await wait_for_end_of_move(moving)
     assert ("n3", DISCARD) in moving.volumes.asked
     assert sorted(moving.volumes.on["n1"]) == ["data"]
-    moving.volumes.may_end.set()
-    assert "Nothing was moved" in [item.error async for item in steps][-1]
+    assert "Nothing was moved" in (await said_by(moving.moves.runner.follow("data")))[-1]
 
 
 async def test_an_unused_volume_stays_if_the_new_node_refuses_the_copy(moving: Moving) -> None:
@@ -392,7 +411,7 @@ async def test_the_client_does_not_wait_for_a_lost_node_to_place_an_unused_volum
     moving.volumes.away.add(PLACE)
     async with asyncio.timeout(600):
         said = await moving.move()
-    assert said[-1].startswith("the connection to the node is lost. The files are copied")
+    assert said[-1].startswith("the connection to the node is lost. The files are complete")
     moving.volumes.away.clear()
     await wait_for_end_of_move(moving)
     assert sorted(moving.volumes.on["n1"]) == ["data.moved-to-n3"]
@@ -428,6 +447,7 @@ async def test_a_volume_that_is_being_moved_cannot_be_moved_again(moving: Moving
     moving.volumes.may_end.clear()
     steps = moving.moves.carry_out(first)
     await anext(steps)
+    await moving.volumes.copying.wait()
     said = [item.error async for item in moving.moves.carry_out(second)]
     assert said[-1].startswith("volume data is being moved already; wait until that is done")
     await steps.aclose()
@@ -553,3 +573,64 @@ async def test_a_service_can_return_to_the_old_copy_if_the_new_node_is_gone(movi
     back = build.task_spec(constraints=["node.hostname==n1"]).placement
     await moving.world.update(service, task={"placement": back})
     await moving.runs(service, "n1")
+
+
+async def test_a_move_in_the_background_goes_on_and_the_same_command_follows_it(
+    moving: Moving,
+) -> None:
+    service = await moving.service()
+    steps, prepared = await start_copying(moving, service, background=True)
+    await steps.aclose()
+    to = prepared.destination.id
+    second = await moving.moves.move("data", to, background=False)
+    assert (await anext(second)).id == prepared.change.id
+    await second.aclose()  # only follows, so this cancels nothing
+    await asyncio.sleep(3600)
+    moving.volumes.may_end.set()
+    await moving.runs(service, to)
+    assert (await said_by(moving.moves.runner.follow("db")))[-1].endswith(f"data.moved-to-{to}")
+    with pytest.raises(Conflict, match="is done"):
+        await moving.moves.runner.cancel("data")
+
+
+async def test_a_move_can_be_cancelled_until_its_copy_is_complete(moving: Moving) -> None:
+    service = await moving.service()
+    _, prepared = await start_copying(moving, service, background=True)
+    with pytest.raises(NotFound):
+        await moving.moves.runner.cancel("data", "another-id")
+    assert (await moving.moves.runner.cancel("data")).endswith("Nothing was moved")
+    await moving.runs(service, prepared.source.id)
+    assert not [*volume_change_problems(moving.world.store.view())]
+    moving.volumes.away.add(PLACE)
+    steps, _ = await start_copying(moving, service, background=True)
+    moving.volumes.may_end.set()
+    await asyncio.sleep(10)
+    with pytest.raises(Conflict, match="too late"):
+        await moving.moves.runner.cancel("data")
+    moving.volumes.away.clear()
+    assert "data.moved-to-" in (await said_by(steps))[-1]
+
+
+async def test_why_shows_the_move_of_an_unused_volume_and_its_failure(moving: Moving) -> None:
+    def why() -> list[str]:
+        return [problem.text for problem in volume_change_problems(moving.world.store.view())]
+
+    moving.volumes.add("n1")
+    moving.volumes.may_end.clear()
+    await anext(await moving.moves.move("data", "n3", background=True))
+    await moving.volumes.copying.wait()
+    assert why() == ["the move of volume data has not ended"]
+    await moving.lead()
+    await wait_for_end_of_move(moving)
+    assert why() == ["the move of volume data to n3 has failed"]
+    await moving.moves.runner.cancel("data")
+    assert why() == []
+
+
+async def test_no_outcome_is_stored_while_a_manager_may_not_know_it(moving: Moving) -> None:
+    [cluster] = moving.world.store.view().find(Cluster)
+    await moving.world.put(replace(cluster, release="0.3.0"))
+    moving.volumes.add("n1")
+    assert (await moving.move())[-2].endswith("data.moved-to-n3")
+    with pytest.raises(NotFound):
+        moving.moves.runner.follow("data")

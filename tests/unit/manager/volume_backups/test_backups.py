@@ -21,9 +21,8 @@ from common.model.service import (
     ServiceMode,
     ServiceSpec,
 )
-from common.model.task import ContainerSpec, RestartPolicy, TaskState
+from common.model.task import ContainerSpec, TaskState
 from common.protocol.exec import ExecRequest
-from common.protocol.local_volumes import SWAP
 from manager import leader_loops
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.specs import extensions
@@ -31,7 +30,6 @@ from manager.specs.task_dirty import constraints
 from manager.store.store import View
 from manager.volume_backups.backup_jobs import BackupJobs
 from manager.volume_backups.before_commands import BeforeCommands
-from manager.volume_backups.restores import Restores
 from tests.support import build
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock
@@ -242,68 +240,6 @@ def test_invalid_backup_labels_are_refused(
         extensions.check(spec)
 
 
-@pytest.fixture
-def restores(moving: Moving) -> Restores:
-    return Restores(
-        store=moving.world.store, moves=moving.moves, clock=LoopClock(), ids=Ids(random.Random(7))
-    )
-
-
-async def restore(restores: Restores) -> list[str]:
-    asked = await restores.prepare("db", "snapshot-7")
-    return [step.error or step.step async for step in restores.carry_out(asked)]
-
-
-async def test_restored_volumes_replace_the_old_volumes(moving: Moving, restores: Restores) -> None:
-    world = moving.world
-    await world.services.create(backup_template(**{"shoal.backup.restore": "restic restore $X"}))
-    service = await moving.service(labels=HOURLY)
-    [node] = {task.node_id for task in world.tasks(service.id)}
-    specs: list[Service] = []
-    moving.volumes.add(node)
-    said = asyncio.get_running_loop().create_task(restore(restores))
-    specs.append(await wait_for_job(world, "db-restore"))
-    assert not [t for t in world.tasks(service.id) if t.status.state.on_node]
-    steps = await said
-    container = specs[0].spec.task_template.container_spec
-    assert container is not None
-    assert container.command == ("sh", "-c", "restic restore $X")
-    assert container.env[-1] == "SHOAL_BACKUP_VERSION=snapshot-7"
-    assert (node, SWAP) in moving.volumes.asked
-    await moving.runs(service, node)
-    assert steps[-2].endswith("shoal volume rm data.before-restore")
-    await until(world.store, lambda v: not v.find(Service, name="db-restore"), "the job goes")
-
-
-async def test_a_failed_restore_changes_nothing(moving: Moving, restores: Restores) -> None:
-    world = moving.world
-    await world.services.create(backup_template(**{"shoal.backup.restore": "restic restore"}))
-    service = await moving.service(labels=HOURLY)
-    [node] = {task.node_id for task in world.tasks(service.id)}
-    world.agents.fails["restic:1"] = TaskState.FAILED
-    steps = await restore(restores)
-    assert "see: shoal service logs db-restore" in steps[-1]
-    assert "shoal volume rm data.restored-" in steps[-1]
-    assert "Nothing was restored" in steps[-1]
-    await moving.runs(service, node)
-    assert SWAP not in [action for _, action in moving.volumes.asked]
-    world.agents.fails.clear()
-    moving.volumes.add(node)
-    assert "data.before-restore" in (await restore(restores))[-2]
-
-
-async def test_a_restore_needs_a_backup_job_with_a_restore_command(
-    moving: Moving, restores: Restores
-) -> None:
-    service = await moving.service()
-    with pytest.raises(Conflict, match="no job for backups; name one in its label"):
-        await restores.prepare("db", "latest")
-    await moving.world.services.create(backup_template())
-    await moving.world.update(service, labels=HOURLY)
-    with pytest.raises(Conflict, match="job restic has no command for restoring"):
-        await restores.prepare("db", "latest")
-
-
 async def test_backups_are_refused_until_all_managers_have_the_needed_release(
     moving: Moving,
 ) -> None:
@@ -312,16 +248,3 @@ async def test_backups_are_refused_until_all_managers_have_the_needed_release(
     await moving.world.put(replace(cluster, release="0.1.0"))
     with pytest.raises(Conflict, match=r"backups of volumes need release 0\.2\.0 on all managers"):
         await moving.world.create("db", **database_settings())
-
-
-async def test_the_volumes_of_a_service_whose_tasks_have_failed_can_be_restored(
-    moving: Moving, restores: Restores
-) -> None:
-    """The files may be damaged, so that the service cannot start."""
-    world = moving.world
-    await world.services.create(backup_template(**{"shoal.backup.restore": "restic restore"}))
-    world.agents.fails = {"db:1": TaskState.FAILED}
-    await world.create("db", restart=RestartPolicy(condition="none"), **database_settings())
-    await asyncio.sleep(60)
-    assert "data.before-restore" in (await restore(restores))[-2]
-    assert SWAP in [action for _, action in moving.volumes.asked]

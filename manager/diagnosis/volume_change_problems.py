@@ -1,0 +1,55 @@
+"""Finds moves and restores of volumes that have failed, or that run without a task to show it."""
+
+from collections.abc import Iterator
+
+from common.model.service import Service
+from common.model.task import Task
+from common.model.volume_outcome import VolumeOutcome
+from manager.diagnosis.advice import command
+from manager.diagnosis.problems import Problem
+from manager.local_volumes import changes, outcomes
+from manager.store.view import View
+
+
+def volume_change_problems(view: View) -> Iterator[Problem]:
+    for outcome in filter(outcomes.is_news, view.find(VolumeOutcome)):
+        yield from _failed(view, outcome)
+    for service in view.all(Service):
+        if (stored := service.volume_move) is None:
+            continue
+        tasks = view.find(Task, service_id=service.id)
+        if not any(task.status.err == stored.waiting_reason for task in tasks):
+            yield _running(service, changes.read(stored))
+
+
+def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:
+    volume = outcome.volumes[0]
+    services = [one for name in outcome.services for one in view.find(Service, name=name.lower())]
+    subjects = [("service", one.id, one.spec.name) for one in services]
+    again = f"try again: {outcome.command}" if outcome.command else "repeat the command"
+    for kind, id, name in subjects or [("volume", outcome.id, volume)]:
+        yield Problem(
+            severity="warning",
+            kind=kind,
+            id=id,
+            name=name,
+            text=f"the {outcome.title} has failed",
+            since=outcome.created_at,
+            reasons=(outcome.error,),
+            remedy=f"{again}; or leave it at that: {command('volume', 'cancel', volume)}",
+        )
+
+
+def _running(service: Service, change: changes.Change) -> Problem:
+    is_hidden, volume = service.id == change.id, change.names[0]
+    return Problem(
+        severity="warning",
+        kind="volume" if is_hidden else "service",
+        id=service.id,
+        name=volume if is_hidden else service.spec.name,
+        text=f"the {change.noun} of volume {volume} has not ended",
+        reasons=(change.error,) if change.error else (),
+        remedy=f"correct the cause of this error; the {change.noun} then continues"
+        if change.error
+        else f"wait for it: {command('volume', 'wait', volume)}",
+    )

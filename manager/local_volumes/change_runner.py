@@ -1,0 +1,380 @@
+"""Runs the moves and restores of volumes on the leader. Clients only follow them.
+
+If the leader is lost while files are copied or restored, the next one gives the change up, and the
+services start again with their old files. If the files were complete, it finishes the change.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Callable, Iterable
+from functools import partial
+
+from msgspec.structs import replace
+
+from common.asyncio_tasks import cancel_and_wait
+from common.backoff import Backoff
+from common.clock import Clock
+from common.errors import Conflict, NotFound, ShoalError, Unavailable, describe
+from common.model.caller import acting_as
+from common.model.node import Node, NodeState
+from common.model.service import Service
+from common.model.task import Task
+from common.model.volume_outcome import VolumeOutcome
+from manager.local_volumes import changes, move_plan, outcomes, own_jobs
+from manager.local_volumes.change_log import ChangeLog, replay
+from manager.local_volumes.changes import COPYING, PLACING, SETTING_ASIDE, Change
+from manager.local_volumes.completion import Completion, Stranded, completion_of
+from manager.local_volumes.node_disks import NodeDisks
+from manager.local_volumes.prepared import Prepared, Progress
+from manager.specs.homes import name_of
+from manager.store.store import Store, Tx, View, WatchLagged
+
+log = logging.getLogger(__name__)
+
+RETRY_MIN_S, RETRY_MAX_S = 0.5, 30.0
+ERROR_MAX = 2000  # number of characters that are kept of a node's error
+
+
+class _Run:
+    """A change that this leader works on."""
+
+    def __init__(self, prepared: Prepared, completion: Completion) -> None:
+        self.prepared = prepared
+        self.completion = completion
+        self.log = ChangeLog()
+        self.cancelled = asyncio.Event()
+        self.can_be_cancelled = prepared.work is not None
+
+    def cancel(self) -> bool:
+        """Have the change given up. Return False if it is too late for that."""
+        if self.can_be_cancelled:
+            self.cancelled.set()
+        return self.can_be_cancelled
+
+
+class ChangeRunner:
+    """Runs changes of volumes while this manager leads, also those that earlier leaders began."""
+
+    def __init__(self, store: Store, disks: NodeDisks, clock: Clock) -> None:
+        self._store = store
+        self._disks = disks
+        self._clock = clock
+        self._runs: dict[str, _Run] = {}  # by the id of the change
+        self._group: asyncio.TaskGroup | None = None
+
+    # For clients
+
+    async def carry_out(
+        self, prepared: Prepared, *, background: bool = False
+    ) -> AsyncGenerator[Progress, None]:
+        """Start a change, and yield its progress. The last report has the error, if there is one.
+
+        Without `background`, closing the iterator cancels the change, if it is not too late.
+        """
+        try:
+            run = self._start(prepared)
+        except Unavailable as error:
+            yield Progress(error=describe(error))
+            return
+        try:
+            async with contextlib.aclosing(run.log.follow()) as reports:
+                async for progress in reports:
+                    yield progress
+        finally:
+            if not background:
+                run.cancel()
+
+    def repeated(self, command: str) -> AsyncGenerator[Progress, None] | None:
+        """Return the progress of the change that `command` has started, if that still runs."""
+        found = (run for run in self._runs.values() if run.prepared.command == command)
+        return next((run.log.follow() for run in found if not run.log.end), None)
+
+    def follow(self, name: str) -> AsyncGenerator[Progress, None]:
+        """Return the progress of the running or last change of a volume or service.
+
+        Raises NotFound.
+        """
+        if run := self._find(name):
+            return run.log.follow()
+        return replay(self._outcome(name))
+
+    async def cancel(self, name: str, id: str = "") -> str:
+        """Give up the change of a volume or service, or acknowledge that it has failed.
+
+        With `id`, no other change is meant. Return what has happened, for the user. Raises
+        NotFound, and Conflict if it is too late.
+        """
+        if run := self._find(name, id):
+            if not run.cancel():
+                raise Conflict(
+                    f"it is too late to cancel the {run.prepared.title}, and the cluster finishes "
+                    f"it; see: shoal volume wait {name}"
+                )
+            return await run.log.error()
+
+        def acknowledge(tx: Tx) -> str:
+            found = self._outcome(name, id, tx)
+            if not found.error:
+                raise Conflict(f"the {found.title} is done; see: shoal volume wait {name}")
+            tx.put(replace(found, is_acknowledged=True))
+            return f"the {found.title} has failed; shoal why does not report that any more"
+
+        return await self._store.update(acknowledge)
+
+    def _find(self, name: str, id: str = "") -> _Run | None:
+        self._adopt(self._store.view().find(Service))  # in case this leader has only just begun
+        if id:
+            return self._runs.get(id)
+        for run in self._runs.values():
+            users = (user.spec.name for user in run.prepared.users)
+            if name in (*run.prepared.change.names, *users):
+                return run
+        return None
+
+    def _outcome(self, name: str, id: str = "", view: View | None = None) -> VolumeOutcome:
+        view = view or self._store.view()
+        found = view.get(VolumeOutcome, id) if id else outcomes.latest(view, name)
+        if found is None:
+            raise NotFound(f"no move or restore is known for a volume or service {name}")
+        return found
+
+    async def wait_until(self, is_so: Callable[[View], bool]) -> None:
+        """Wait until `is_so` is true of the nodes, services and tasks."""
+        with self._store.watch(kinds=frozenset({Node, Service, Task})) as watcher:
+            while not is_so(self._store.view()):
+                await watcher.wait()
+
+    # The leader's work
+
+    async def run(self) -> None:
+        """Run until cancelled. Errors of the store end this method."""
+        try:
+            async with asyncio.TaskGroup() as self._group:
+                with self._store.watch(kinds=frozenset({Service})) as watcher:
+                    while True:
+                        self._adopt(self._store.view().find(Service))
+                        with contextlib.suppress(WatchLagged):
+                            while True:
+                                self._adopt(event.object for event in await watcher.next())
+        finally:
+            self._group = None
+
+    def _adopt(self, objects: Iterable[object]) -> None:
+        """Take over the stored changes of these services, if this leader does not work on them."""
+        view = self._store.view()
+        for one in objects:
+            stored = one.volume_move if isinstance(one, Service) else None
+            if stored is None or stored.id in self._runs:
+                continue
+            if held := move_plan.held_by(view, stored.id):
+                prepared = Prepared(
+                    change=changes.read(stored),
+                    services=tuple(held),
+                    source=move_plan.source_of(view, stored.source),
+                    destination=move_plan.source_of(view, stored.destination),
+                )
+                self._start(prepared)
+
+    def _start(self, prepared: Prepared) -> _Run:
+        if self._group is None:
+            raise Unavailable("the leader is changing; try again in a moment")
+        id = prepared.change.id
+        run = self._runs[id] = _Run(prepared, completion_of(prepared, self._store, self._disks))
+        is_new = prepared.work is not None
+        first = f"stopping {prepared.stopped}" if prepared.users and is_new else ""
+        run.log.add(Progress(id=id, step=first))
+        lost = (
+            f"the leader has changed during the {prepared.title}; to see what has become of it: "
+            f"shoal volume wait {prepared.change.names[0]}"
+        )
+        task = self._group.create_task(self._drive(run), name="change of volumes")
+        task.add_done_callback(lambda _: run.log.add(Progress(error=lost)))
+        return run
+
+    async def _drive(self, run: _Run) -> None:
+        change = run.prepared.change
+        try:
+            if run.prepared.work is not None:
+                change = await self._begin(run, run.prepared.work)
+                if run.log.end:
+                    return
+            with acting_as(None):  # the client's rights may end before the change does
+                await self._complete(run, change)
+        finally:
+            self._runs.pop(change.id, None)
+
+    async def _begin(self, run: _Run, work: Callable[[], AsyncGenerator[Progress, None]]) -> Change:
+        """Stop the services, and get the files ready. Return the change with its new state."""
+        prepared, change = run.prepared, run.prepared.change
+        try:
+            await self._store.update(partial(_hold, prepared))
+        except ShoalError as error:
+            if not move_plan.held_by(self._store.view(), change.id):
+                run.log.add(Progress(error=f"{describe(error)}. Nothing was {change.verb}"))
+            return replace(change, error=describe(error))
+        run.log.add(Progress(has_begun=True))
+        loop = asyncio.get_running_loop()
+        working = loop.create_task(self._work(run, work), name="get files ready")
+        cancelled = loop.create_task(run.cancelled.wait(), name="wait for cancellation")
+        try:
+            await asyncio.wait((working, cancelled), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await cancel_and_wait(working, cancelled)
+        if run.cancelled.is_set():
+            return replace(change, error=f"the {prepared.title} was cancelled")
+        run.can_be_cancelled = False
+        try:
+            working.result()
+            await self._store.update(lambda tx: run.completion.commit(tx, self._clock.now()))
+        except ShoalError as error:
+            return replace(change, error=describe(error)[:ERROR_MAX])
+        if prepared.users:
+            where = name_of(prepared.destination)
+            run.log.add(Progress(step=f"starting {prepared.stopped} on {where}"))
+        return replace(change, state=PLACING)
+
+    async def _work(self, run: _Run, work: Callable[[], AsyncGenerator[Progress, None]]) -> None:
+        await self.wait_until(partial(_has_stopped, run.prepared))
+        async with contextlib.aclosing(work()) as reports:
+            async for progress in reports:
+                run.log.add(progress)
+
+    async def _complete(self, run: _Run, change: Change) -> None:
+        """Finish a change whose files are complete, and give up any other."""
+        backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
+        while True:
+            # If the services were removed, complete files still get their place.
+            stored = _stored(self._store.view(), change.id)
+            if stored is not None and (stored.state != COPYING or change.state != COPYING):
+                change = stored
+            if change.state == COPYING:
+                if await self._give_up(run, change.error or "the leader was lost"):
+                    return
+                continue
+            after = await self._step(run, change)
+            if after is None:
+                return
+            if after != change:
+                change = after
+                proceed = partial(move_plan.proceed, move_id=change.id, step=change.stored())
+                await self._store.update(proceed)
+                _tell_delay(run, change)
+            if change.error and change.state != COPYING:
+                await asyncio.sleep(backoff.next_s())
+
+    async def _step(self, run: _Run, change: Change) -> Change | None:
+        """Do the next step. Return the change with its new state, or None if it has ended."""
+        try:
+            if state := await run.completion.step(change.state):
+                return replace(change, state=state, error="")
+            notes = await run.completion.closing_notes()
+        except Stranded as error:
+            await self._finish(run, (), run.prepared.with_names(describe(error)))
+        except ShoalError as error:
+            log.warning("cannot finish the %s: %s", run.prepared.title, error)
+            is_refused = isinstance(error, Conflict) and change.state == PLACING
+            state = COPYING if is_refused and await run.completion.take_back() else change.state
+            return replace(change, state=state, error=describe(error)[:ERROR_MAX])
+        else:
+            await self._finish(run, (*run.prepared.notes, *notes))
+        return None
+
+    async def _finish(self, run: _Run, notes: tuple[str, ...], error: str = "") -> None:
+        def write(tx: Tx) -> None:
+            run.completion.finish(tx, self._clock.now())
+            outcomes.record(tx, _outcome(run, notes, error))
+
+        await self._store.update(write)
+        if error:
+            log.error("the %s has failed: %s", run.prepared.title, error)
+        for note in notes:
+            run.log.add(Progress(step=note))
+        run.log.add(Progress(error=error, is_done=not error))
+
+    async def _give_up(self, run: _Run, reason: str) -> bool:
+        """Let the services start with their old files. Return False if it is too late for that."""
+        prepared, id = run.prepared, run.prepared.change.id
+
+        def write(tx: Tx) -> str:
+            # A commit that seemed to fail may have been stored since.
+            if (stored := _stored(tx, id)) is not None and stored.state != COPYING:
+                return ""
+            move_plan.proceed(tx, id, None)
+            error = _failure(tx, prepared, reason, run.completion.give_up(tx))
+            outcomes.record(tx, _outcome(run, (), error))
+            return error
+
+        if error := await self._store.update(write):
+            log.warning("the %s was given up: %s", prepared.title, reason)
+            run.log.add(Progress(error=error))
+            del self._runs[id]  # so that requests find its outcome, while the nodes clean up
+            await run.completion.clean_up()
+        return bool(error)
+
+
+def _hold(prepared: Prepared, tx: Tx) -> None:
+    move_plan.hold(tx, prepared.services, prepared.change.stored())
+    own_jobs.stop_backups(tx, prepared.users, f"the {prepared.title}")
+    outcomes.forget(tx, prepared.change.names)
+
+
+def _stored(view: View, id: str) -> Change | None:
+    found = (service.volume_move for service in move_plan.held_by(view, id))
+    return next((changes.read(stored) for stored in found if stored is not None), None)
+
+
+def _has_stopped(prepared: Prepared, view: View) -> bool:
+    """Whether all tasks that use the volumes have stopped.
+
+    Raises Conflict if the services no longer wait for the change, and Unavailable if its node was
+    lost.
+    """
+    change = prepared.change
+    move_plan.check_held(view, prepared.services, change.stored())
+    node = view.get(Node, change.needed_node)
+    if node is None or node.status.state is NodeState.DOWN:
+        raise Unavailable(f"node {change.needed_node} was lost")
+    return move_plan.are_stopped(view, prepared.services, change.stored())
+
+
+def _tell_delay(run: _Run, change: Change) -> None:
+    """Tell the clients of a step that has to be tried again. They wait only if a service does."""
+    prepared = run.prepared
+    reason = prepared.with_names(change.error)
+    if not reason or change.state == COPYING:
+        return
+    if isinstance(change, changes.Move) and change.state == SETTING_ASIDE:
+        names = " ".join(volume.old_name for volume in change.volumes)
+        left = f"{name_of(prepared.source)} still has to rename its copy to {names}: {reason}"
+        for note in (*prepared.notes, left):
+            run.log.add(Progress(step=note))
+        run.log.add(Progress(is_done=True))
+    elif prepared.users:
+        run.log.add(Progress(step=f"waiting for {name_of(prepared.destination)}: {reason}"))
+    else:
+        rest = f"The files are complete; the cluster finishes the {change.noun} by itself"
+        run.log.add(Progress(error=f"{reason}. {rest}"))
+
+
+def _failure(view: View, prepared: Prepared, reason: str, more: list[str]) -> str:
+    """Return `reason`, followed by what has happened to the volumes and their services."""
+    sentences, old = [prepared.with_names(reason)], view.get(Node, prepared.source.id)
+    if prepared.users and old is not None and old.status.state is not NodeState.DOWN:
+        stopped = prepared.stopped
+        sentences.append(f"{stopped[0].upper()}{stopped[1:]} starts again on {name_of(old)}")
+    return ". ".join([*sentences, f"Nothing was {prepared.change.verb}", *more])
+
+
+def _outcome(run: _Run, notes: tuple[str, ...], error: str) -> VolumeOutcome:
+    prepared = run.prepared
+    return VolumeOutcome(
+        id=prepared.change.id,
+        title=prepared.title,
+        volumes=prepared.change.names,
+        services=tuple(user.spec.name for user in prepared.users),
+        command=prepared.command,
+        lines=(*run.log.steps, *notes),
+        error=error,
+        is_acknowledged=run.cancelled.is_set(),
+    )

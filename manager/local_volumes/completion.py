@@ -1,0 +1,207 @@
+"""The steps that put the complete files of a move or restore in place.
+
+Each step can be repeated, so any leader can continue from the stored state.
+"""
+
+import asyncio
+import contextlib
+import datetime as dt
+import logging
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from common.errors import Conflict, ShoalError
+from common.model.node import Node
+from common.model.service import Service
+from common.protocol.local_volumes import DISCARD, PLACE, REMOVE, SET_ASIDE, SWAP
+from manager.local_volumes import move_plan, own_jobs
+from manager.local_volumes.changes import PLACING, SETTING_ASIDE, Change, Move, Restore, Swap
+from manager.local_volumes.node_disks import NodeDisks
+from manager.local_volumes.prepared import Prepared
+from manager.specs.homes import name_of
+from manager.store.store import Store, Tx
+
+log = logging.getLogger(__name__)
+
+JOB_STOPS_S = 600.0  # how long the files of a stopped restore wait for the end of its job
+
+
+class Stranded(Conflict):
+    """The change can neither be finished nor taken back. The message has the remedy."""
+
+
+class Completion(Protocol):
+    """What one kind of change does once its files are complete, or if it is given up."""
+
+    def commit(self, tx: Tx, now: dt.datetime) -> None:
+        """Store that the files are complete. Raises Conflict if the change cannot be finished."""
+
+    async def step(self, state: str) -> str | None:
+        """Have the nodes do what `state` requires. Return the next state, or None at the end."""
+
+    async def closing_notes(self) -> list[str]:
+        """Return what the user has to know after the last step."""
+
+    def finish(self, tx: Tx, now: dt.datetime) -> None:
+        """Store the end of the change."""
+
+    async def take_back(self) -> bool:
+        """Undo the step that places the files, which a node has refused. Return if that worked."""
+
+    def give_up(self, tx: Tx) -> list[str]:
+        """End what else belongs to the change. Return what it leaves behind, for the user."""
+
+    async def clean_up(self) -> None:
+        """Delete what the nodes have of a change that was given up."""
+
+
+def completion_of(prepared: Prepared, store: Store, disks: NodeDisks) -> Completion:
+    change: Change = prepared.change
+    match change:
+        case Move():
+            return _OfMove(change, prepared, store, disks)
+        case Restore():
+            return _OfRestore(change, prepared, store, disks)
+
+
+class _OfMove:
+    def __init__(self, move: Move, prepared: Prepared, store: Store, disks: NodeDisks) -> None:
+        self._move = move
+        self._prepared = prepared
+        self._store = store
+        self._disks = disks
+
+    def commit(self, tx: Tx, now: dt.datetime) -> None:
+        move_plan.commit(tx, self._prepared.services, self._move.stored(), now)
+
+    async def step(self, state: str) -> str | None:
+        move, view, old = self._move, self._store.view(), name_of(self._prepared.source)
+        if view.get(Node, move.destination) is None:
+            if state == PLACING and not self._prepared.users:
+                raise Conflict(f"node {move.destination} was removed")
+            raise Stranded(
+                f"node {move.destination} was removed before the move was complete. The files are "
+                f"still on {old}; to use them: shoal volume set-home {move.names[0]} {old}"
+            )
+        if state == PLACING:
+            for id, volume in move.copies().items():
+                await self._disks.ask(move.destination, PLACE, volume.name, move_id=id)
+            return SETTING_ASIDE
+        for volume in move.volumes if view.get(Node, move.source) is not None else ():
+            # The user may have removed the old copy in the meantime.
+            if await self._disks.look(move.source, volume.name) is not None:
+                await self._disks.ask(move.source, SET_ASIDE, volume.name, new_name=volume.old_name)
+        return None
+
+    async def closing_notes(self) -> list[str]:
+        old = name_of(self._prepared.source)
+        names = " ".join(volume.old_name for volume in self._move.volumes)
+        return [
+            f"the old copy stays on {old} as {names}; when you do not need it any more, run "
+            f"there: shoal volume rm {names}"
+        ]
+
+    def finish(self, tx: Tx, now: dt.datetime) -> None:
+        move_plan.proceed(tx, self._move.id, None)
+
+    async def take_back(self) -> bool:
+        return not self._prepared.users  # otherwise, they are bound to the new node already
+
+    def give_up(self, tx: Tx) -> list[str]:
+        return []
+
+    async def clean_up(self) -> None:
+        for id, volume in self._move.copies().items():
+            for node_id in (self._move.source, self._move.destination):
+                # If the request fails, `AbandonedCopies` repeats it when the node connects.
+                with contextlib.suppress(ShoalError):
+                    await self._disks.ask(node_id, DISCARD, volume.name, move_id=id)
+
+
+class _OfSwap:
+    def __init__(self, swap: Swap, prepared: Prepared, store: Store, disks: NodeDisks) -> None:
+        self._swap = swap
+        self._prepared = prepared
+        self._store = store
+        self._disks = disks
+
+    def commit(self, tx: Tx, now: dt.datetime) -> None:
+        move_plan.check_held(tx, self._prepared.services, self._swap.stored())
+        move_plan.proceed(tx, self._swap.id, replace(self._swap, state=PLACING).stored())
+
+    async def step(self, state: str) -> str | None:
+        node = self._swap.destination
+        if self._store.view().get(Node, node) is None:
+            raise Conflict(f"node {node} was removed")
+        for one in self._swap.swaps:
+            await self._disks.ask(
+                node, SWAP, one.name, new_name=one.new_name, old_name=one.old_name
+            )
+        return None
+
+    async def closing_notes(self) -> list[str]:
+        node = self._prepared.destination
+        kept = [s.old_name for s in self._swap.swaps if await self._disks.look(node.id, s.old_name)]
+        if not kept:
+            return []
+        return [
+            f"the files from before stay on {name_of(node)} in {' '.join(kept)}; when you do not "
+            f"need them any more, run there: shoal volume rm {' '.join(kept)}"
+        ]
+
+    def finish(self, tx: Tx, now: dt.datetime) -> None:
+        move_plan.rebind(tx, move_plan.held_by(tx, self._swap.id), self._swap.stored(), now)
+        move_plan.proceed(tx, self._swap.id, None)
+
+    async def take_back(self) -> bool:
+        node, disks = self._swap.destination, self._disks
+        if self._store.view().get(Node, node) is None:
+            return True
+        try:
+            for one in self._swap.swaps:
+                if await disks.look(node, one.old_name) is not None:
+                    await disks.ask(
+                        node, SWAP, one.name, new_name=one.old_name, old_name=one.new_name
+                    )
+                elif self._swap.source != node and await disks.look(node, one.new_name) is None:
+                    await disks.ask(node, SET_ASIDE, one.name, new_name=one.new_name)
+        except ShoalError as error:
+            log.warning("cannot take back the %s: %s", self._prepared.title, error)
+            return False
+        return True
+
+    def give_up(self, tx: Tx) -> list[str]:
+        return []
+
+    async def clean_up(self) -> None:
+        return
+
+
+class _OfRestore(_OfSwap):
+    _stopped_job = ""  # id of the job that `give_up` has stopped before its end
+
+    def give_up(self, tx: Tx) -> list[str]:
+        node = name_of(self._prepared.destination)
+        remove = f"shoal volume rm --node {node} {' '.join(s.new_name for s in self._swap.swaps)}"
+        job = own_jobs.restore_job_of(tx, self._swap.swaps)
+        if job is not None and not own_jobs.has_ended(tx, job):
+            tx.put(replace(job, pending_delete=True))
+            self._stopped_job = job.id
+            return [f"The incomplete files are being removed; if {node} still has them: {remove}"]
+        if job is not None:  # it stays for its log
+            remove = f"shoal service rm {job.spec.name}; {remove}"
+        return [f"Incomplete files may be left on {node}; to remove them: {remove}"]
+
+    async def clean_up(self) -> None:
+        if not self._stopped_job:
+            return
+        # The user was told how to remove the files if this fails.
+        with contextlib.suppress(ShoalError, TimeoutError):
+            async with asyncio.timeout(JOB_STOPS_S):
+                with self._store.watch(kinds=frozenset({Service})) as watcher:
+                    while self._store.view().get(Service, self._stopped_job) is not None:
+                        await watcher.wait()
+            for one in self._swap.swaps:
+                if await self._disks.look(self._swap.destination, one.new_name) is not None:
+                    await self._disks.ask(self._swap.destination, REMOVE, one.new_name)

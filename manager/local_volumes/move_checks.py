@@ -1,0 +1,120 @@
+"""Checks whether volumes can move to a node and their services run there, before anything stops."""
+
+import contextlib
+import datetime as dt
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from common.errors import Conflict, NotFound, ShoalError, Unavailable
+from common.model.extension_labels import STACK
+from common.model.node import Node, VolumeInventory
+from common.model.service import Service
+from common.model.volume import ClusterVolume
+from common.protocol.local_volumes import LocalVolume
+from manager.dry_run.planner import Planner
+from manager.local_volumes import move_plan
+from manager.local_volumes.changes import Change
+from manager.specs.homes import name_of
+from manager.specs.local_volumes import NamedVolume, volume_mounts
+from manager.store.view import Tx, View
+
+
+async def check_place(
+    planner: Planner,
+    services: Sequence[Service],
+    change: Change,
+    old: Node,
+    new: Node,
+    now: dt.datetime,
+) -> None:
+    """Raise Conflict if the scheduler would not place `services` on the new node."""
+    for service in services:
+        move_plan.check_constraints(service, old, new)
+
+    def write(tx: Tx) -> None:
+        if (node := tx.get(Node, new.id)) is not None and node.volumes is not None:
+            tx.put(replace(node, volumes=VolumeInventory(plain=change.names)))
+        calm = [replace(service, update_status=None) for service in services]
+        for service in calm:
+            move_plan.stop(tx, service, change.stored())
+        move_plan.rebind(tx, calm, change.stored(), now)
+
+    names = {service.spec.name for service in services}
+    # If the simulation takes too long, skip this check
+    with contextlib.suppress(Unavailable):
+        for step in (await planner.plan(write)).steps if services else ():
+            if step.service not in names:
+                continue
+            if step.action == "wait" and step.reason.startswith("no suitable node"):
+                reason = step.reason.rpartition(f"; {name_of(new)} has its")[0] or step.reason
+                raise Conflict(f"service {step.service} cannot run on {name_of(new)}: {reason}")
+            if step.leaves_volumes and step.to_node != name_of(new):
+                raise Conflict(
+                    f"service {step.service} cannot run on {name_of(new)}: the node lacks "
+                    "something that its tasks need, such as resources or a port"
+                )
+
+
+def check_volume(volume: LocalVolume, asked: str, node: Node) -> None:
+    """Raise Conflict if `volume` cannot be copied. It may be one that has to move with `asked`."""
+    name = volume.name if volume.name == asked else f"{volume.name}, which has to go with {asked},"
+    if volume.obstacle:
+        raise Conflict(f"volume {name} cannot be moved: {volume.obstacle}; copy it by hand")
+    if volume.containers:
+        raise Conflict(
+            f"container {volume.containers[0]} on {name_of(node)} has volume {volume.name} too, "
+            "and does not move with it; remove the container first"
+        )
+
+
+def staying_notes(
+    volumes: Iterable[NamedVolume], services: Sequence[Service], old: Node, new: Node
+) -> Iterator[str]:
+    """Yield a note for each volume that is not copied. Raises Conflict if `new` would lack it."""
+    with_options = {
+        mount.source
+        for service in services
+        for mount in volume_mounts(service.spec.task_template)
+        if mount.volume_options is not None and mount.volume_options.driver_config is not None
+    }
+    for volume in volumes:
+        if volume.is_plain:
+            yield f"volume {volume.name} is named after {name_of(old)}, and stays there"
+        elif volume.name in with_options or (new.volumes and volume.name in new.volumes.mounted):
+            yield f"volume {volume.name} is not copied: {name_of(new)} mounts it by its options"
+        else:
+            raise Conflict(
+                f"the services also need volume {volume.name}, which has options or a driver; "
+                f"create it on {name_of(new)} first, as it is on {name_of(old)}"
+            )
+
+
+def search_error(view: View, volume: str, found: list[Node], failed: list[str]) -> ShoalError:
+    """Return the error for a volume that cannot be moved.
+
+    No node has it, several nodes have it, or only the destination of the move has it. `found`: the
+    nodes that have it. `failed`: the nodes on which the search failed, with the errors.
+    """
+    names = " and ".join(map(name_of, found))
+    if len(found) == 1:
+        return Conflict(f"volume {volume} is on {names} already")
+    if len(found) > 1:
+        return Conflict(f"volume {volume} is on {names}; choose one with --from NODE")
+    if view.find(ClusterVolume, name=volume.lower()):
+        return Conflict(
+            f"{volume} is a cluster volume: its plugin attaches it to each node that needs it"
+        )
+    unknown = f"; these nodes could not be searched: {'; '.join(failed)}" if failed else ""
+    return NotFound(f"no ready node has a local volume {volume}{unknown}")
+
+
+def stack_notes(services: Iterable[Service], old: Node, new: Node) -> Iterator[str]:
+    """Yield a note for each service whose compose file has a constraint that names `old`."""
+    for service in services:
+        stack = service.spec.labels.get(STACK, "")
+        if stack and old.id != new.id and move_plan.pins(service.spec, old):
+            yield (
+                f"the compose file of stack {stack} still keeps {service.spec.name} on "
+                f"{name_of(old)}; remove that constraint, or name {name_of(new)} in it"
+            )

@@ -1,0 +1,60 @@
+"""Asks nodes about their volumes, and has them copied and renamed."""
+
+from collections.abc import Callable
+
+from common.errors import Conflict
+from common.model.node import Node
+from common.protocol.local_volumes import LIST, LocalVolume, VolumeReply, VolumeRequest
+from manager.dispatcher.volume_requests import VolumeRequests
+from manager.specs.homes import name_of
+
+NAMES_MAX = 20  # number of names that are tried for an old copy: NAME, NAME-2, NAME-3 …
+
+
+class NodeDisks:
+    """All methods raise Conflict if the node refuses, and Unavailable if it does not answer."""
+
+    def __init__(self, requests: VolumeRequests) -> None:
+        self._requests = requests
+
+    async def ask(
+        self,
+        node_id: str,
+        action: str,
+        volume: str,
+        progress: Callable[[VolumeReply], object] = lambda _: None,
+        *,
+        move_id: str = "",
+        peer: str = "",
+        address: str = "",
+        new_name: str = "",
+        old_name: str = "",
+    ) -> VolumeReply:
+        request = VolumeRequest(
+            request_id="",
+            action=action,
+            name=volume,
+            move_id=move_id,
+            peer=peer,
+            address=address,
+            new_name=new_name,
+            old_name=old_name,
+        )
+        return await self._requests.ask(node_id, request, progress)
+
+    async def look(self, node_id: str, volume: str) -> LocalVolume | None:
+        """Return the node's description of `volume`, or None if it has no such volume."""
+        reply = await self.ask(node_id, LIST, volume)
+        return reply.volumes[0] if reply.volumes else None
+
+    async def free_name(self, node: Node, wanted: str) -> str:
+        """Return a name that no volume of `node` has: `wanted`, shortened or numbered if needed."""
+        base = wanted[:240]
+        for number in range(1, NAMES_MAX + 1):
+            name = base if number == 1 else f"{base}-{number}"
+            if await self.look(node.id, name) is None:
+                return name
+        raise Conflict(
+            f"node {name_of(node)} keeps {NAMES_MAX} volumes {base}-…; remove some of them there: "
+            f"shoal volume rm {base}"
+        )

@@ -1,0 +1,36 @@
+"""Decides whether a volume that a restore has left empty may replace the present one.
+
+A backup program that finds nothing to restore, or writes beside the volume, often ends with code 0.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+
+class Sizes(NamedTuple):
+    """The bytes in a volume's files. -1: unknown, as for very many files or a node that is down."""
+
+    volume: str
+    restored: int
+    before: int
+
+
+def refused(found: Sequence[Sizes], allowed: Collection[str]) -> list[str]:
+    """Return the empty volumes that stop the restore, except those that the user has `allowed`.
+
+    A volume is rightly empty if it was empty before, too, and another one has got data.
+    """
+    has_data = any(sizes.restored != 0 for sizes in found)
+    return [
+        sizes.volume
+        for sizes in found
+        if sizes.restored == 0
+        and sizes.volume not in allowed
+        and (sizes.before != 0 or not has_data)
+    ]
+
+
+def described(sizes: Sizes) -> str:
+    """Return what the restore has put into a volume, for the user."""
+    amount = "" if sizes.restored < 0 else f": {sizes.restored:,} bytes"
+    return f"restored {sizes.volume}{amount}"
