@@ -8,7 +8,7 @@ import random
 import pytest
 
 from lab.cluster import Cluster
-from tests.support.lab_chaos import STORM, Chaos
+from tests.support.lab_chaos import STORM, VOLUMES, Chaos
 from tests.support.lab_faults import FAULTS
 from tests.support.lab_users import damage
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 SEED = 1
 # names of the failures that test_main_job.py and the reboot tests already test
 ELSEWHERE = {"cable cut", "daemon killed", "leader off", "reboot", "update"}
-LONG = {"unreliable cable"}
+LONG = {"unreliable cable", VOLUMES}
 # steps that the users of a storm, or the step "removed and killed", contain
 CONTAINED = {"scale", "service recreated"}
 

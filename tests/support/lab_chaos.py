@@ -1,7 +1,8 @@
 """Causes failures in a lab cluster, and checks the whole cluster after each of them.
 
-`make chaos` runs for longer than a test can. Every second step is a storm: random faults while
-users work. A seed repeats all choices, but not the timing of the daemons.
+`make chaos` runs for longer than a test can. Every second step is a storm, with random faults while
+users work, or else the step `volumes` (see `lab_volumes`). A seed repeats all choices, but not the
+timing of the daemons.
 """
 
 import argparse
@@ -27,8 +28,11 @@ from lab.namespaces import LabError
 from lab.scenario import CLIENT, PORT, SERVICE, Answers, Scenario
 from tests.support import lab_faults
 from tests.support.lab_users import Clerk, Operator, Owner, User
+from tests.support.lab_volumes.user import VolumeUser
 
 STORM = "storm"
+VOLUMES = "volumes"
+VOLUME_ACTS = 26  # enough for each of them
 SETTLE_S = 40.0
 # seconds until the load balancers and containers of all machines must match the running tasks
 AGREE_S = 10.0
@@ -63,10 +67,11 @@ class Chaos:
         self.replicas = replicas
         self.version = 1
         self.faults = sorted(lab_faults.FAULTS)  # those of a storm
+        self.volume_acts = VOLUME_ACTS
         self._rng = rng
         self._say = say
         self._manager_count = 0
-        self._storms = 0
+        self._stacks = 0
         self._clean: dict[str, set[str]] = {}
         self._read: dict[str, int] = {}
 
@@ -74,6 +79,7 @@ class Chaos:
     def steps(self) -> dict[str, Callable[[], None]]:
         return {
             STORM: self.storm,
+            VOLUMES: self.volumes,
             "daemon killed": self.daemon_killed,
             "keeper killed": self.shim_killed,
             "power off": self.power_off,
@@ -144,14 +150,14 @@ class Chaos:
 
     def storm(self) -> None:
         """Cause each of `faults` once, while users work. Then let the users check their data."""
-        self._storms += 1
+        self._stacks += 1
         managers = self._managers(self.cluster.machines)
 
         def given() -> tuple[object, ...]:
             return self.story, managers, random.Random(self._rng.random()), self._note
 
         operator = Operator(*given(), replicas=self.replicas, version=self.version)
-        owner = Owner(*given(), stack=f"data{self._storms}")
+        owner = Owner(*given(), stack=f"data{self._stacks}")
         users = [Clerk(*given()), operator, owner]
         owner.deploy()
         self._check([owner])
@@ -169,6 +175,12 @@ class Chaos:
         self._check(users)
         for user in users:
             user.clean_up()
+
+    def volumes(self) -> None:
+        """Type random commands about volumes, among faults, and check the promise for volumes."""
+        self._stacks += 1
+        stack, rng = f"files{self._stacks}", random.Random(self._rng.random())
+        VolumeUser(self.cluster, self._manager_count, stack, rng, self._note).work(self.volume_acts)
 
     def _check(self, users: Sequence[User]) -> None:
         def agree() -> bool:
@@ -696,11 +708,13 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--machines", type=int, default=3)
     parser.add_argument("--managers", type=int, default=3)
+    parser.add_argument("--acts", type=int, default=VOLUME_ACTS, help="length of the step volumes")
     parser.add_argument("--keep", action="store_true", help="leave a broken cluster as it is")
     parser.add_argument("names", nargs="*", help="these steps instead of random ones")
     given = parser.parse_args()
     say = partial(print, flush=True)
     size = ["--machines", str(given.machines), "--managers", str(given.managers)]
+    size += ["--acts", str(given.acts)]
     more = shlex.join([*size, *(given.names or ["--steps", str(given.steps)])])
     again = f"make chaos SEED={given.seed} ARGS={shlex.quote(more)}"
     say(again)
@@ -708,8 +722,11 @@ def main() -> None:
     cluster = Cluster(given.prefix)
     cluster.down()
     chaos = Chaos(cluster, rng, say)
-    others = itertools.cycle(rng.sample(sorted(set(chaos.steps) - {STORM}), len(chaos.steps) - 1))
-    names = given.names or [next(others) if n % 2 else STORM for n in range(given.steps)]
+    chaos.volume_acts = given.acts
+    short = sorted(set(chaos.steps) - {STORM, VOLUMES})
+    others = itertools.cycle(rng.sample(short, len(short)))
+    long = itertools.cycle([STORM, VOLUMES, STORM, STORM, STORM])
+    names = given.names or [next(others if n % 2 else long) for n in range(given.steps)]
     if unknown := set(names) - set(chaos.steps):
         parser.error(f"no step {min(unknown)!r}; there are: {', '.join(chaos.steps)}")
     keep = given.keep

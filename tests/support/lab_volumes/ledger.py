@@ -1,0 +1,163 @@
+"""Keeps account of the acknowledged records of one volume, and judges each start. Does no I/O."""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+
+# What a copy contains: for each writer, the number of its last record.
+Files = Mapping[str, int]
+
+
+@dataclass(frozen=True)
+class Writer:
+    """One process. `role` stands for its command, which a renamed service keeps."""
+
+    id: str
+    role: str
+    service: str
+    slot: int
+    node: str
+
+    def __str__(self) -> str:
+        return f"{self.service}.{self.slot} on {self.node} ({self.id})"
+
+
+@dataclass(frozen=True)
+class Consent:
+    """What the user has chosen for a volume, or was told about it."""
+
+    labels: frozenset[str] = frozenset()  # the values of shoal.volumes of its services
+    replicas: bool = False  # a command has warned of a service with several replicas
+    apart: bool = False  # a command has warned of constraints, or of services on different nodes
+
+    def __or__(self, other: "Consent") -> "Consent":
+        return Consent(
+            self.labels | other.labels, self.replicas or other.replicas, self.apart or other.apart
+        )
+
+
+@dataclass
+class History:
+    """Files that a task may start with: `base`, and all that `writers` have acknowledged."""
+
+    base: Files = field(default_factory=dict)
+    writers: set[str] = field(default_factory=set)
+
+    def owed(self, acknowledged: Files) -> Files:
+        return {**self.base, **{id: acknowledged.get(id, 0) for id in self.writers}}
+
+
+def lacks(files: Files, owed: Files) -> int:
+    """Return how many records of `owed` are not in `files`."""
+    return sum(max(0, last - files.get(id, 0)) for id, last in owed.items())
+
+
+class Ledger:
+    """The account of the volume `name`. Breaches of the promise collect in `broken`."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.broken: list[str] = []
+        self.consent = Consent()
+        self.writers: dict[str, Writer] = {}
+        self.acknowledged: dict[str, int] = {}
+        # Usually one. There are several while it is open which files the cluster goes on with.
+        self._histories = [History()]
+        self._choosing: list[History] | None = None
+        self._at_begin: dict[str, Files] = {}
+        self._newer: dict[str, list[Writer]] = {}  # started on its node since its last record
+        self._given_up: set[str] = set()  # writers whose records the user no longer expects
+        self._unseen: set[str] = set()  # those of them whose node was down at that choice
+
+    # What writers report
+
+    def begun(self, writer: Writer) -> None:
+        """Note that `writer` is about to read its files. Later records may be missing there."""
+        self._at_begin[writer.id] = dict(self.acknowledged)
+
+    def started(self, writer: Writer, files: Files) -> None:
+        for other in self.writers.values():
+            if other.node == writer.node:
+                self._newer.setdefault(other.id, []).append(writer)
+        self.writers[writer.id] = writer
+        if "per-node" in self.consent.labels:
+            self._given_up.add(writer.id)
+        before = self._at_begin.pop(writer.id)
+        histories = [*self._histories, *(self._choosing or ())]
+        kept = [one for one in histories if not lacks(files, one.owed(before))]
+        may_leave = self.consent.apart or bool(self.consent.labels & {"anywhere", "per-node"})
+        is_extra = self.consent.replicas and writer.slot > 1
+        for history in kept:
+            # An empty volume is no sign that a further replica has the files of the first.
+            if not is_extra or any(history.owed(before).values()):
+                history.writers.add(writer.id)
+        if kept:
+            if not (may_leave or is_extra or self._choosing is not None):
+                self._histories = kept
+        elif may_leave:
+            self._histories.append(History(files, {writer.id}))
+        elif not is_extra:
+            count = min(lacks(files, one.owed(before)) for one in histories)
+            self.broken.append(
+                f"{writer} has started without {count} acknowledged records of {self.name}; "
+                "no command said so, and the user did not choose it"
+            )
+
+    def wrote(self, id: str, number: int) -> None:
+        self.acknowledged[id] = number
+        writer = self.writers[id]
+        self.broken += [
+            f"{new} has started beside {writer}, which still writes to {self.name}"
+            for new in self._newer.pop(id, ())
+            if not self._may_share(writer, new)
+        ]
+
+    def _may_share(self, one: Writer, other: Writer) -> bool:
+        if one.service != other.service:
+            return one.role != other.role or "shared" in self.consent.labels
+        return one.slot != other.slot and (self.consent.replicas or bool(self.consent.labels))
+
+    # What the user does
+
+    def choosing(self, histories: list[History]) -> None:
+        """Note that a command begins which chooses one of `histories`."""
+        self._choosing = histories
+
+    def chosen(self, *, worked: bool | None) -> None:
+        """Note the end of that command. None: it has failed, but may still take effect."""
+        if self._choosing and worked is not False:
+            self._histories = self._choosing + ([] if worked else self._histories)
+        self._choosing = None
+
+    def give_up(self, down: Collection[str] = ()) -> None:
+        """Note that the user has decided about all records so far, so `why` may be silent.
+
+        For records on the nodes in `down`, that holds only until their node is back.
+        """
+        there = {id for id, writer in self.writers.items() if writer.node in down}
+        self._unseen = there - self._given_up
+        self._given_up |= self.writers.keys()
+
+    def deleted(self, copies: Iterable[Files]) -> None:
+        """Note that the user has deleted files on purpose, and that `copies` are left."""
+        copies = list(copies)
+        acknowledged = self.acknowledged
+        if any(all(lacks(c, one.owed(acknowledged)) for c in copies) for one in self._histories):
+            self._histories.append(History())
+        self.give_up()
+
+    # Questions. `acknowledged` must be older than the files, because writers go on.
+
+    def is_gone(self, copies: Iterable[Files], acknowledged: Files) -> bool:
+        """Whether no copy has the files that the next task needs."""
+        return "per-node" not in self.consent.labels and all(
+            lacks(files, one.owed(acknowledged))
+            for files in ({}, *copies)
+            for one in self._histories
+        )
+
+    def missed(self, files: Files, acknowledged: Files, down: Collection[str] = ()) -> int:
+        """Return how many records the user still expects, and `files` lack."""
+        if "per-node" in self.consent.labels:
+            return 0
+        given_up = self._given_up - {id for id in self._unseen if self.writers[id].node not in down}
+        return lacks(files, {id: n for id, n in acknowledged.items() if id not in given_up})

@@ -1,0 +1,75 @@
+"""The judge of `make chaos` finds each breach of the promise for volumes, and nothing else."""
+
+import pytest
+
+from tests.support.lab_volumes.ledger import Consent, Files, History, Ledger, Writer
+
+
+def start(ledger: Ledger, writer: Writer, files: Files) -> None:
+    ledger.begun(writer)
+    ledger.started(writer, files)
+
+
+@pytest.fixture
+def ledger() -> Ledger:
+    made = Ledger("data")
+    start(made, Writer("a", "db", "db", 1, "m1"), {})
+    made.wrote("a", 5)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("consent", "slot", "files", "is_broken"),
+    [
+        (Consent(), 1, {"a": 5}, False),
+        (Consent(), 1, {"a": 4}, True),
+        (Consent(), 2, {}, True),
+        (Consent(frozenset({"home"})), 2, {}, True),
+        (Consent(frozenset({"anywhere"})), 1, {}, False),
+        (Consent(replicas=True), 2, {}, False),
+        (Consent(replicas=True), 1, {}, True),
+    ],
+)
+def test_a_start_without_records_needs_consent(
+    ledger: Ledger, consent: Consent, slot: int, files: Files, is_broken: bool
+) -> None:
+    ledger.consent = consent
+    start(ledger, Writer("b", "db", "db", slot, "m2"), files)
+    assert bool(ledger.broken) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("role", "service", "is_broken"),
+    [("db", "db", True), ("db", "pg", True), ("job", "job", False)],
+)
+def test_only_another_program_may_write_beside_the_first(
+    ledger: Ledger, role: str, service: str, is_broken: bool
+) -> None:
+    start(ledger, Writer("b", role, service, 1, "m1"), {"a": 5})
+    ledger.wrote("a", 6)
+    assert bool(ledger.broken) == is_broken
+
+
+@pytest.mark.parametrize("worked", [True, None, False])
+def test_a_refused_choice_excuses_nothing(ledger: Ledger, worked: bool | None) -> None:
+    ledger.choosing([History({"a": 2})])
+    ledger.chosen(worked=worked)
+    start(ledger, Writer("b", "db", "db", 1, "m2"), {"a": 2})
+    assert bool(ledger.broken) == (worked is False)
+
+
+def test_records_that_were_given_up_in_an_outage_count_when_their_node_is_back(
+    ledger: Ledger,
+) -> None:
+    ledger.give_up(down={"m1"})
+    assert ledger.missed({}, {"a": 5}, down={"m1"}) == 0
+    assert ledger.missed({}, {"a": 5}) == 5
+
+
+def test_records_are_expected_until_the_user_gives_them_up(ledger: Ledger) -> None:
+    assert not ledger.is_gone([{}, {"a": 5}], {"a": 5})
+    assert ledger.is_gone([{"a": 3}], {"a": 5})
+    assert ledger.missed({"a": 3}, {"a": 5}) == 2
+    ledger.deleted([{"a": 3}])
+    assert not ledger.is_gone([{"a": 3}], {"a": 5})
+    assert ledger.missed({"a": 3}, {"a": 5}) == 0
