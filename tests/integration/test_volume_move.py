@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import signal
 import socket
 import stat
 import struct
@@ -134,13 +135,7 @@ def test_a_volume_moves_with_its_service(cluster):
     assert "shoal volume move data NODE" in plan
     assert "db" in plan.partition("stay on m2")[2]
 
-    moving = subprocess.Popen(
-        [sys.executable, "-m", "cli.main", "volume", "move", "data", "m3"],
-        env=manager.shell_environment(),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
+    moving = start(manager, "volume", "move", "data", "m3")
     deadline = time.monotonic() + 30
     while not list(new.state_dir.glob("volumes/.*.incoming/_data/big")):
         assert time.monotonic() < deadline
@@ -180,16 +175,28 @@ def test_volumes_are_backed_up_and_restored(cluster):
     manager, node, spare = cluster.machines
     cluster.load(images.busybox(cluster.directory / "busybox.tar"))
     keep = ("service", "create", "--detach", "--constraint", "node.hostname==m2")
-    backup = "rm -rf /repo/last; cp -a /volumes /repo/last"
+    backup = "[ -e /repo/hang ] && sleep 1000; rm -rf /repo/last; cp -a /volumes /repo/last"
     job = ("--mode", "replicated-job", "--replicas", "0")
     repo = cluster.directory / "repo"  # all machines see it, like a directory of a file server
     repo.mkdir()
     job += ("--mount", f"type=bind,source={repo},target=/repo")
-    restore = "cp -a /repo/$SHOAL_BACKUP_VERSION/. /volumes"
+    restore = (
+        "cp -a /repo/$SHOAL_BACKUP_VERSION/. /volumes; while [ -e /repo/hang ]; do sleep 0.1; done;"
+        "echo took $SHOAL_BACKUP_VERSION"
+    )
     shoal(
         manager,
         *("service", "create", "--detach", "--name", "keeper", *job),
-        *("--backup-restore", restore, "busybox:latest", "sh", "-c", backup),
+        *(
+            "--stop-signal",
+            "KILL",
+            "--backup-restore",
+            restore,
+            "busybox:latest",
+            "sh",
+            "-c",
+            backup,
+        ),
     )
     shoal(
         manager,
@@ -208,8 +215,33 @@ def test_volumes_are_backed_up_and_restored(cluster):
     assert (saved / "dump").read_text() == "dumped\n"
 
     (shop / "orders").write_text("lost")
-    said = shoal(manager, "volume", "restore", "--version", "last", "shop")
-    assert "shoal volume rm shop.before-restore" in said
+    said = shoal(manager, "volume", "restore", "--version", "none", "shop", is_refused=True)
+    assert "has left volume shop empty" in said
+    [left] = incomplete(node)
+    assert f"shoal service rm shop-restore; shoal volume rm --node m2 {left.name}" in said
+    shoal(manager, "service", "rm", "shop-restore")
+    wait_until(
+        lambda: not node.api.get("/containers/json", all=1, filters={"volume": [left.name]}),
+        "the job is gone",
+        30,
+    )
+    shoal(node, "volume", "rm", left.name)
+
+    (repo / "hang").touch()
+    shoal(manager, "service", "update", "--detach", "--force", "shop-backup")
+    wait_until(lambda: "running" in states(manager, "shop-backup"), "a backup hangs", 30)
+    interrupt_restore(manager, node, signal.SIGINT)
+    wait_until(lambda: not incomplete(node), "the files of the cancelled restore go", 30)
+    assert "the run was stopped for the restore" in str(manager.api.get("/shoal/problems"))
+    assert (shop / "orders").read_text() == "lost"
+
+    interrupt_restore(manager, node, signal.SIGKILL)
+    again = ("volume", "restore", "--detach", "--version", "last", "shop")
+    assert "shoal volume wait shop" in shoal(manager, *again)
+    (repo / "hang").unlink()
+    said = shoal(manager, "volume", "wait", "shop")
+    assert "shop-restore | took last" in said
+    assert " shop.before-restore" in said
     wait_until(lambda: "running" in states(manager, "shop"), "shop runs again", 30)
     assert (shop / "orders").read_text() == "three"
     assert (volume(node, "shop.before-restore") / "orders").read_text() == "lost"
@@ -236,6 +268,30 @@ def test_volumes_are_backed_up_and_restored(cluster):
     shoal(manager, "volume", "forget", "shop")
     shoal(manager, "service", "scale", "--detach", "shop=1")
     wait_until(lambda: runs_on(manager, "shop") == ["m1"], "shop starts where it has no files", 30)
+
+
+def start(machine, *arguments):
+    return subprocess.Popen(
+        [sys.executable, "-m", "cli.main", *arguments],
+        env=machine.shell_environment(),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+    )
+
+
+def incomplete(node):
+    return list(node.state_dir.glob("volumes/shop.restored-*"))
+
+
+def interrupt_restore(manager, node, number):
+    """Send a signal to the client of a restore, while its job runs."""
+    client = start(manager, "volume", "restore", "--version", "last", "shop")
+    wait_until(lambda: any((v / "_data/orders").exists() for v in incomplete(node)), "files", 30)
+    client.send_signal(number)
+    said = client.communicate(timeout=30)[0]
+    assert ("was cancelled" in said) == (number == signal.SIGINT), said
 
 
 def services(manager):
