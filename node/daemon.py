@@ -214,9 +214,10 @@ class Daemon:
         node is not a manager any more.
         """
         member = self.swarm.member
-        if member is None or member.manager is None:
+        sender = self.manager or self.swarm.paused
+        if member is None or sender is None:
             raise NotManager("this node stopped being a manager; ask another manager")
-        return await forward(member.trust.client, member.manager, request, wait_s)
+        return await forward(member.trust.client, sender, request, wait_s)
 
     async def stream_to_leader(self, path: str) -> Stream:
         """Open a stream to `path` of the leading manager's API.

@@ -69,7 +69,7 @@ class Worker:
             config.image_cleanup,
             clock,
         )
-        self.disk = DiskWatch(config.state_dir)
+        self.disk = DiskWatch(config.state_dir, self._container_names)
         self.task_needs: Callable[[], TaskNeeds] = TaskNeeds  # replaced when an agent is created
         # replaced when an agent is created
         self.route_counters: Callable[[], Awaitable[list[RouteCounters]]] | None = None
@@ -99,6 +99,9 @@ class Worker:
             background.start(self._follow_name_servers(), "following resolv.conf")
             background.start(self.machine.run(), "watching the machine")
             yield
+
+    def _container_names(self) -> dict[str, str]:
+        return {container.id: container.name for container in self.engine.list(all=True)}
 
     async def _follow_name_servers(self) -> None:
         changed = asyncio.Event()

@@ -20,6 +20,7 @@ _KINDS = {
     "Containers": "ContainerUsage",
     "Volumes": "VolumeUsage",
     "Build cache": "BuildCacheUsage",
+    "Logs": "LogUsage",  # daemons before 0.4.0 do not measure them
 }
 _AT_ONCE = 16  # number of containers whose resource use is requested at the same time
 _STATS = ("CONTAINER ID", "NAME", "CPU %", "MEM USAGE / LIMIT", "MEM %", "NET I/O", "BLOCK I/O",
@@ -140,7 +141,7 @@ def _bytes(entries: list[dict[str, Any]], operation: str) -> int:
 
 @click.command()
 @click.option(
-    "-v", "--verbose", is_flag=True, help="List each image, container, volume and build step."
+    "-v", "--verbose", is_flag=True, help="List each image, container, volume, build step and log."
 )
 @output_option
 @pass_client
@@ -154,22 +155,25 @@ def df(client: Client, verbose: bool, output: str) -> None:
         if output != "table":
             raise click.UsageError("--verbose takes no template: write --format json")
         click.echo("\n\n".join(f"{title}\n{table}" for title, table in df_tables(found).items()))
-        return
-    headings = ("TYPE", "TOTAL", "ACTIVE", "SIZE", "RECLAIMABLE")
-    fmt.show(headings, df_rows(found), [], quiet=False, output=output)
+    else:
+        headings = ("TYPE", "TOTAL", "ACTIVE", "SIZE", "RECLAIMABLE")
+        fmt.show(headings, df_rows(found), [], quiet=False, output=output)
+    if output == "table" and found.get("Largest"):
+        click.echo(f"\nLargest: {found['Largest']}.")
 
 
 def df_rows(found: dict[str, Any]) -> list[tuple[str, ...]]:
     """Return a row for each kind of object: number, number in use, size, reclaimable size."""
-    return [_kind(name, found[usage]) for name, usage in _KINDS.items()]
+    return [_kind(name, found[usage]) for name, usage in _KINDS.items() if usage in found]
 
 
 def df_tables(found: dict[str, Any]) -> dict[str, str]:
     """Return a table for each kind of object, which lists every object with its size."""
     tables = {}
     for title, usage in _KINDS.items():
-        headings, row = _DETAILS[title]
-        tables[title] = fmt.table(headings, [row(item) for item in found[usage]["Items"]])
+        if usage in found:
+            headings, row = _DETAILS[title]
+            tables[title] = fmt.table(headings, [row(item) for item in found[usage]["Items"]])
     return tables
 
 
@@ -210,6 +214,10 @@ _DETAILS: dict[str, tuple[tuple[str, ...], Callable[[dict[str, Any]], tuple[obje
             f"{fmt.ago(item['LastUsedAt'])} ago",
             item["Description"],
         ),
+    ),
+    "Logs": (
+        ("CONTAINER ID", "NAME", "SIZE"),
+        lambda item: (fmt.short(item["Id"]), item["Name"], fmt.size(item["Size"])),
     ),
 }
 

@@ -27,6 +27,7 @@ from cli.output.local_volumes import note_staying, show_staying
 from cli.output.plan import dry_run_option, show_plan, warn_of
 from cli.output.pretty import pretty_node
 from cli.output.tasks import show_tasks, task_list_options
+from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.node_labels import slips
 from common.releases import release_of
 
@@ -59,6 +60,11 @@ def list_nodes(client: Client, wanted: tuple[str, ...], quiet: bool, output: str
     rows = [_row(item, mark=output == "table" and not quiet) for item in nodes]
     headings = ("ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER STATUS", "ENGINE VERSION")
     fmt.show(headings, rows, nodes, quiet=quiet, output=output)
+    if output == "table" and not quiet:
+        for item in nodes:
+            message = item["Status"].get("Message", "")
+            if DISK_FULL in message or MANAGER_PAUSED in message:
+                click.echo(f"Warning: {_hostname(item)} has a full disk; see: shoal why", err=True)
 
 
 @node.command()

@@ -23,7 +23,7 @@ from cli.host_check.facts import (
     Settings,
 )
 from common import architecture, haproxy, port_holder
-from common.disk import disk_room
+from common.disk import consumers, disk_room
 from common.disk.mount_table import mount_of, read_mounts
 from common.model import routes
 
@@ -227,7 +227,7 @@ def _disk(directory: Path) -> Disk:
         free_files=room.free_files if room.files else -1,
         types=_tells_types(place),
         nearly_full=room.is_low,
-        sizes=disk_room.sizes(directory, place)
+        sizes=consumers.totals(consumers.measure(directory, place))
         if room.is_low and os.access(place, os.R_OK)
         else {},
     )

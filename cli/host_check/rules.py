@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 
 from cli.host_check.facts import Disk, Facts, Firewall, Port
 from common import forwarding_rules, haproxy
-from common.disk import disk_room
+from common.disk import consumers
 from common.model import routes
 
 Level = Literal["error", "warning", "ok"]
@@ -362,9 +362,9 @@ def _state_dir(facts: Facts) -> tuple[str, ...]:
 
 def _room(disk: Disk, directory: str) -> Iterator[Problem]:
     free = f"only {disk.free / _GIB:.1f} GiB are free for {directory}"
-    taken = disk_room.largest(disk.sizes)
+    taken = consumers.largest(disk.sizes)
     more = f"; Shoal has there: {taken}" if taken else ""
-    remedy = tuple(filter(None, [disk_room.remedy(disk.sizes)]))
+    remedy = tuple(filter(None, [consumers.remedy(disk.sizes)]))
     if disk.free < _GIB:
         yield "error", f"{free}: images cannot be pulled{more}", remedy
     elif disk.free < 5 * _GIB:

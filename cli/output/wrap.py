@@ -2,8 +2,9 @@
 
 import re
 
-# A command ends with its sentence. It is not broken, so that it can be pasted into a shell.
-_PIECE = re.compile(r" *(?:(?<=: )shoal .*?(?:[;.](?= )|$)|[^ ]+)")
+# A command ends with its sentence, or is in backticks. It is not broken, so that it can be pasted
+# into a shell.
+_PIECE = re.compile(r" *(?:(?<=: )shoal .*?(?:[;.](?= )|$)|`[^`]+`[^ ]*|[^ ]+)")
 
 
 def wrapped(text: str, width: int, first: str = "", indent: str = "") -> list[str]:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.model.base import Model
 from common.model.node import HAS_COPY, Node, NodeState, Role
 from common.model.service import Service
@@ -89,7 +90,8 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
     unreachable ones are not found.
     """
     voters = [one for one in managers if one.votes]
-    names = names_of(nodes)
+    known = list(nodes)
+    names = names_of(known)
     lost = [
         names.get(one.node_id, one.node_id) for one in voters if one.reachability == "unreachable"
     ]
@@ -111,15 +113,28 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
     effect = "" if spare > 0 else "; if one more is lost, nothing in the cluster can be changed"
     if spare < 0:
         effect = "; nothing in the cluster can be changed"
+    full = [_name(node) for node in known if _name(node) in lost and _is_paused(node)]
+    silent = [name for name in lost if name not in full]
+    reasons = [f"{name} has no space for its Raft log" for name in full]
+    ways = [f"free space on {listed(full)}"] if full else []
+    if silent:
+        reasons.append(f"no contact with {', '.join(silent)}")
+        ways.append(f"start {listed(silent)}")
     yield Problem(
         severity="warning" if spare > 0 else "error",
         kind="cluster",
         name="managers",
         text=f"{len(voters) - len(lost)} of {len(voters)} managers can be reached{effect}",
-        reasons=(f"no contact with {', '.join(lost)}",),
-        remedy=f"start {listed(lost)}; or promote other nodes in their place, after: "
+        reasons=tuple(reasons),
+        remedy=f"{', and '.join(ways)}; or promote other nodes in their place, after: "
         f"{command('node', 'demote', *lost)}",
     )
+
+
+def _is_paused(node: Node) -> bool:
+    """Whether the node runs, but its manager waits for space on the disk."""
+    is_paused = any(warning.startswith(MANAGER_PAUSED) for warning in node.description.warnings)
+    return is_paused and node.status.state is not NodeState.DOWN
 
 
 def between_nodes(view: View, nodes: Sequence[Node]) -> Iterator[Problem]:
@@ -138,6 +153,9 @@ def between_nodes(view: View, nodes: Sequence[Node]) -> Iterator[Problem]:
 def node_problems(view: View, node: Node) -> Iterator[Problem]:
     """Yield a problem if the node is down, has reported warnings, or has mistyped labels."""
     name = _name(node)
+    # The first ones matter most, and are never left out.
+    full = [one for one in node.description.warnings if one.startswith((MANAGER_PAUSED, DISK_FULL))]
+    others = [one for one in node.description.warnings if one not in full]
     if found := label_advice.slips_of(view, node):
         yield Problem(
             severity="warning",
@@ -158,13 +176,28 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             name=name,
             text="is down",
             since=node.status.down_since or node.updated_at,
-            reasons=tuple(filter(None, (node.status.message, volumes))),
+            reasons=(
+                *filter(None, (node.status.message, volumes)),
+                *(f"its last warning: {one}" for one in (*full, *others)[:REASONS_MAX]),
+            ),
             tried="its tasks run on other nodes, where the services allow that",
             remedy="on that machine, see: systemctl status shoald; journalctl -u shoald. If it is "
             f"permanently gone: {_KEEP if kept else _removal(node)}",
         )
-    elif node.description.warnings:
-        warnings = node.description.warnings[:REASONS_MAX]
+        return
+    if full:
+        yield Problem(
+            severity="error",
+            kind="node",
+            id=node.id,
+            name=name,
+            text="has a full disk",
+            reasons=tuple(full[:REASONS_MAX]),
+            remedy="free space on that machine; nothing has to be restarted. To see what uses it, "
+            "run there: shoal system df --verbose",
+        )
+    if others:
+        warnings = tuple(others[:REASONS_MAX])
         has_copy = any(warning.startswith(HAS_COPY) for warning in warnings)
         yield Problem(
             severity="warning",

@@ -73,6 +73,10 @@ def check_version(path: object, content: bytes, magic: bytes) -> None:
 class StorageFailed(ShoalError):
     """The Raft log could not be read or written. Unconfirmed data may or may not be on disk."""
 
+    def __init__(self, message: str, *, is_full: bool = False) -> None:
+        super().__init__(message)
+        self.is_full = is_full  # the disk or a quota is full, which passes
+
 
 class OldFilesRemain(StorageFailed):
     """A snapshot was saved, but the files that it replaces could not be deleted."""

@@ -98,6 +98,7 @@ class RaftNode:
         )
         self._running = False
         self._stopping = False
+        self._failure = ""  # why the disk has failed
         # True: a snapshot was requested, perhaps before the member's start
         self._snapshot_asked = False
         # After a change of the status, this event is set, and replaced by a new one.
@@ -419,6 +420,7 @@ class RaftNode:
         try:
             await task
         except StorageFailed as error:
+            self._failure = self._failure or str(error)
             led = self._raft.role is Role.LEADER
             _LOG.error(
                 "the disk of the Raft log has failed", extra={"reason": str(error), "led": led}
@@ -545,6 +547,8 @@ class RaftNode:
 
     def _fail_waiters(self) -> None:
         uncertain = "leadership was lost while writing; the write may have happened"
+        if self._failure:
+            uncertain += f". On that manager, {self._failure}"
         for _, future in self._proposals.values():
             _fail(future, lambda: ProposalUncertain(uncertain))
         self._proposals.clear()

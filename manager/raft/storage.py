@@ -23,6 +23,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
+from common.disk.reserve import is_full
 from common.errors import Conflict
 from manager.raft.errors import LogCorrupted, OldFilesRemain, SnapshotGone, StorageFailed
 from manager.raft.keyring import Keyring
@@ -61,13 +62,11 @@ class PersistedState(msgspec.Struct, frozen=True):
 
 
 def _remedy(error: OSError) -> str:
-    match error.errno:
-        case errno.ENOSPC | errno.EDQUOT:
-            return "Free some space on the disk"
-        case errno.EMFILE | errno.ENFILE:
-            return "Allow more open files"
-        case _:
-            return "Check the disk"
+    if is_full(error):
+        return "Free some space on the disk; `shoal system df` shows what uses it"
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        return "Allow more open files, then restart shoald"
+    return "Check the disk, then restart shoald"
 
 
 class Storage(Protocol):
@@ -188,7 +187,7 @@ class FileDisk:
         try:
             await self._prune(meta, pinned)
         except StorageFailed as error:
-            raise OldFilesRemain(str(error)) from error
+            raise OldFilesRemain(str(error), is_full=error.is_full) from error
         return saved
 
     async def feed_snapshot(self, meta: SnapshotMeta, restoring: Restoring) -> None:
@@ -261,7 +260,9 @@ class FileDisk:
             # the disk.
             raise StorageFailed(
                 f"the Raft log in {self._directory} cannot be used: {error.strerror or error}; "
-                f"this manager stops. Nothing was removed. {_remedy(error)}, then restart shoald"
+                f"this manager {'pauses' if is_full(error) else 'stops'}. "
+                f"Nothing was removed. {_remedy(error)}",
+                is_full=is_full(error),
             ) from error
 
     def _load(self) -> PersistedState:

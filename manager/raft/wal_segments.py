@@ -70,7 +70,7 @@ class Segments:
         self._segments: list[_Segment] = []
         self._handle = -1
         self._size = 0
-        self._broken = False
+        self._broken = 0  # errno of the write that has failed
         self._writer = Writer()
         self._hard_state = HardState()
         self._torn = False  # True: the last write in the log is incomplete
@@ -174,10 +174,14 @@ class Segments:
     def _writing(self) -> Iterator[None]:
         """Run a write in this context. If it fails, all later writes are refused."""
         if self._broken:
-            raise OSError(errno.EIO, "an earlier write has failed")
-        self._broken = True
-        yield
-        self._broken = False
+            raise OSError(self._broken, "an earlier write has failed")
+        self._broken = errno.EIO
+        try:
+            yield
+        except OSError as error:
+            self._broken = error.errno or errno.EIO  # a full disk must not look like a broken one
+            raise
+        self._broken = 0
 
     def _close_file(self) -> None:
         if self._handle >= 0:

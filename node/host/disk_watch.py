@@ -3,13 +3,15 @@
 import asyncio
 import logging
 import os
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from common.disk import disk_room
+from common.disk import consumers, disk_room
 from common.disk.disk_room import Room
 
-CHECK_S = 60.0  # time between two checks of the free space
+CHECK_S = 10.0  # time between two checks of the free space
 COUNT_S = 3600.0  # time between two measurements of all directories, while a disk is nearly full
+_NOISE = 1 << 20  # bytes; a smaller change of the free space is no news
 
 log = logging.getLogger(__name__)
 
@@ -20,10 +22,12 @@ class DiskWatch:
     A directory under `state_dir` may be on a disk of its own.
     """
 
-    def __init__(self, state_dir: Path) -> None:
+    def __init__(self, state_dir: Path, names: Callable[[], Mapping[str, str]] = dict) -> None:
+        """`names` returns the names of the containers by their ids."""
+        self._names = names
         self._state_dir = state_dir
         self._counted = -COUNT_S  # time of the last measurement, by the event loop's clock
-        self._low: frozenset[Path] = frozenset()
+        self._low: dict[Path, Room] = {}  # the nearly full disks, as they were then
         self.warnings: tuple[str, ...] = ()  # one text for each disk that is nearly full
 
     async def run(self) -> None:
@@ -38,23 +42,38 @@ class DiskWatch:
     async def check(self) -> None:
         """Check the free space. Raises OSError.
 
-        Updates and logs `warnings` when the set of nearly full disks has changed. While a disk is
-        nearly full, this also happens every `COUNT_S` seconds.
+        Updates and logs `warnings` when the set of nearly full disks has changed, or their free
+        space has changed much. While a disk is nearly full, this also happens every `COUNT_S`
+        seconds.
         """
         rooms = await asyncio.to_thread(_rooms, self._state_dir)
-        low = frozenset(directory for directory, room in rooms.items() if room.is_low)
+        low = {directory: room for directory, room in rooms.items() if room.is_low}
         now = asyncio.get_running_loop().time()
         # Change the warnings rarely, because each change is sent to the managers.
-        if low == self._low and (not low or now - self._counted < COUNT_S):
+        before = self._low
+        same = low.keys() == before.keys() and all(_is_like(before[at], low[at]) for at in low)
+        if same and (not low or now - self._counted < COUNT_S):
             return
         warnings = []
         for directory in sorted(low):
-            sizes = await asyncio.to_thread(disk_room.sizes, self._state_dir, directory)
-            warnings.append(disk_room.warning(directory, rooms[directory], sizes))
+            found = await asyncio.to_thread(
+                consumers.measure, self._state_dir, directory, self._names()
+            )
+            warnings.append(disk_room.warning(directory, rooms[directory], found))
         self.warnings = tuple(warnings)
         self._low, self._counted = low, now
         for line in self.warnings:
             log.warning("%s", line)
+
+
+def _is_like(before: Room, now: Room) -> bool:
+    """Whether the warning for `before` still holds.
+
+    Logs stop at the edge of the reserve. So a full disk counts as full until it has clearly more.
+    """
+    if now.is_full and not before.is_full:
+        return False
+    return before.free // 2 - _NOISE <= now.free <= before.free * 5 // 4 + _NOISE
 
 
 def _rooms(state_dir: Path) -> dict[Path, Room]:

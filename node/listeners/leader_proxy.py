@@ -11,7 +11,7 @@ answer within `ANSWER_S` seconds.
 import asyncio
 import contextlib
 import json
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import aiohttp
 from aiohttp import web
@@ -26,9 +26,6 @@ from common.wire import rpc
 from common.wire.transports import abort
 from node.listeners.http_connection import is_disconnected
 
-if TYPE_CHECKING:
-    from manager.manager import Manager
-
 FORWARDED_HEADER = "X-Shoal-Forwarded"  # marks a forwarded request, which is not forwarded again
 CALLER_HEADER = "X-Shoal-Caller"  # on a forwarded request: who has sent it, as JSON
 # Header of an answer: the manager does not lead, and has refused the request. Nothing has changed.
@@ -40,6 +37,17 @@ _PAUSE_S = 0.05  # wait this long before a request is sent again
 NO_ROUTE = b'{"message":"page not found"}'  # the answer of a daemon that does not know the path
 _HOP_BY_HOP = {"connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
 _HOP_BY_HOP |= {"host", "content-length", CALLER_HEADER.lower()}
+
+
+class Sender(Protocol):
+    """A manager that forwards requests, and what it knows of the leader. See `Manager`."""
+
+    @property
+    def address(self) -> str: ...
+    @property
+    def leader_address(self) -> str: ...
+    async def wait_leader(self, timeout_s: float) -> None: ...
+    async def wait_other_leader(self, than: str) -> None: ...
 
 
 class _Lost(Exception):
@@ -59,7 +67,7 @@ class _Refused(Exception):
 
 async def forward(
     client: rpc.Client,
-    manager: "Manager",
+    manager: Sender,
     request: web.Request,
     wait_s: float = LEADER_WAIT_S,
 ) -> web.StreamResponse:
@@ -109,7 +117,7 @@ async def forward(
 
 async def _ask(
     client: rpc.Client,
-    manager: "Manager",
+    manager: Sender,
     leader: str,
     request: web.Request,
     body: bytes,

@@ -7,6 +7,7 @@ from common.errors import Locked
 
 if TYPE_CHECKING:
     from node.membership.member import ClusterMembership
+    from node.membership.paused_manager import PausedManager
 
 
 class LocalNodeState:
@@ -64,10 +65,15 @@ class LocalNodeState:
         return self._member is not None and self._member.manager is not None
 
     @property
+    def paused(self) -> "PausedManager | None":
+        """This node's manager while it waits for space on its disk."""
+        return self._member.paused if self._member else None
+
+    @property
     def is_manager_starting_or_stopping(self) -> bool:
         """Whether this node has a manager's certificate, but its manager is starting or ending."""
         member = self._member
-        if member is None or member.manager is not None or self.error:
+        if member is None or member.manager is not None or member.paused or self.error:
             return False
         return member.trust.role == MANAGER
 

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import msgspec
 from aiohttp import ClientResponse, web
 
-from common.asyncio_tasks import cancel_and_wait, run_as_task
+from common.asyncio_tasks import cancel_and_wait, first_error, run_as_task
 from common.backoff import Backoff
 from common.clock import Clock
 from common.config import BACKUPS_DIRECTORY, DaemonConfig
@@ -43,6 +43,7 @@ from manager.ca.authority import removed
 from manager.component_types import MakeComponents
 from manager.dispatcher.manager_notices import ManagerNotices
 from manager.manager import Manager
+from manager.raft.errors import StorageFailed
 from manager.raft.keyring import guard_of
 from node.host.address import local_address
 from node.host.machine_watch import Fact, MachineWatch
@@ -55,6 +56,7 @@ from node.membership.credentials import revoked_certificates
 from node.membership.credentials.autolock import LockFollower
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 from node.membership.credentials.security_config import SecurityConfig
+from node.membership.paused_manager import PausedManager
 from node.membership.serving import api_socket_route, volume_route
 from node.membership.serving.cluster_listener import Listener
 from node.membership.serving.image_holder import ImageHolder
@@ -68,6 +70,9 @@ log = logging.getLogger(__name__)
 # Shortest and longest wait before the node repeats a request or a check
 RETRY_MIN_S = 0.1
 RETRY_MAX_S = 5.0
+# Shortest and longest pause of a manager whose disk was full. It grows if the room was not enough.
+PAUSE_MIN_S = 1.0
+PAUSE_MAX_S = 30.0
 MANAGER_WAIT_S = 15.0  # how long to wait for this node's manager to start, and for a leader
 # If a manager without a vote has heard of no leader for this long, it asks the other managers
 # whether it is still in the Raft group.
@@ -95,6 +100,11 @@ class Agent(Protocol):
     """Runs the tasks that the managers assign to this node (`worker/agent/agent.py`)."""
 
     async def run(self) -> None: ...
+    @property
+    def leader(self) -> str:
+        """The address of the manager with which the agent has a session now, or ""."""
+        ...
+
     def reconnect(self) -> None:
         """Make the agent open a new session at once, because this node's address has changed."""
         ...
@@ -184,6 +194,8 @@ class ClusterMembership:
             revoked=self._revoked,
         )
         self.manager: Manager | None = None
+        self.paused: PausedManager | None = None  # takes its place while the disk is full
+        self._pauses = Backoff(PAUSE_MIN_S, PAUSE_MAX_S)
         self.audit = AuditOutbox(lambda records: self.trust.ask(object, audit.PATH, records))
         self.lock = LockFollower()
         self.copies: AutomaticBackups | None = None  # backs up the cluster on a schedule
@@ -232,7 +244,7 @@ class ClusterMembership:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        return self.follower.warnings
+        return (*self.follower.warnings, *([self.paused.warning] if self.paused else []))
 
     def _revoked(self) -> Revoked:
         return self.state.revoked
@@ -427,7 +439,10 @@ class ClusterMembership:
             self.trust.renew_soon()
 
     async def _manage_once(self) -> bool:
-        """Run the manager until it ends. Return False if it was removed from the Raft group."""
+        """Run the manager until it ends. Return False if it was removed from the Raft group.
+
+        While its disk is full, the manager pauses.
+        """
         if self._listener is None:
             await self.listen()
         listener = self._listener
@@ -437,16 +452,48 @@ class ClusterMembership:
             if not self.state.raft_id:
                 return True
             await self.trust.seal()
-            manager = self._make_manager()
-            self.manager = listener.manager = manager
-            self.trust.own_authority = manager.authority.renew_own
-            self._news.set()
-            await self._run_manager(manager)
-            return not (manager.raft.status.removed or self._new_raft_id)
+            while True:
+                manager = self._make_manager()
+                if await self._run_until_full(manager, listener):
+                    return not (manager.raft.status.removed or self._new_raft_id)
+                await self._pause(listener)
         finally:
-            self.manager = listener.manager = self._listener = self.copies = None
-            self.trust.own_authority = None
+            self._listener = None
             await listener.close()
+
+    async def _run_until_full(self, manager: Manager, listener: Listener) -> bool:
+        """Run `manager` until it ends. Return False if it has ended because its disk is full."""
+        loop, fits = asyncio.get_running_loop(), True
+        started = loop.time()
+        self.manager = listener.manager = manager
+        self.trust.own_authority = manager.authority.renew_own
+        self._news.set()
+        try:
+            await run_as_task(self._run_manager(manager))
+        except* StorageFailed as errors:
+            fits, error = False, first_error(errors)
+            if not (isinstance(error, StorageFailed) and error.is_full):
+                raise
+        finally:
+            self.manager = listener.manager = self.copies = None
+            self.trust.own_authority = None
+        if loop.time() - started > PAUSE_MAX_S:
+            self._pauses.reset()
+        return fits
+
+    async def _pause(self, listener: Listener) -> None:
+        """Wait until the Raft log has room again. Meanwhile, `listener` serves what workers do."""
+        self.paused = PausedManager(
+            self._deps.files.raft_directory, lambda: self._agent.leader if self._agent else ""
+        )
+        log.error("%s", self.paused.warning)
+        try:
+            await listener.end_streams()  # they would still lead to the manager that has ended
+            await asyncio.sleep(self._pauses.next_s())
+            await self.paused.wait_for_room()
+        finally:
+            self.paused = None
+        log.info("the disk has room for the Raft log; this manager starts again")
 
     async def _run_manager(self, manager: Manager) -> None:
         """Run `manager`, with its backups and other tasks of this node, until `manager` ends."""

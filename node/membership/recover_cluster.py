@@ -146,6 +146,7 @@ def _running_manager(swarm: Swarm) -> Manager:
         )
     manager = swarm.member.manager if swarm.member else None
     if manager is None:
-        why = f": {swarm.error}" if swarm.error else ""
+        reason = swarm.paused.warning if swarm.paused else swarm.error
+        why = f": {reason}" if reason else ""
         raise Conflict(f"this node runs no manager, so it cannot force a new cluster{why}")
     return manager

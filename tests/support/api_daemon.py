@@ -127,6 +127,7 @@ async def api_daemon(directory: Path, patch: pytest.MonkeyPatch) -> AsyncIterato
     await builds.open()
     swarm = SimpleNamespace(
         state="active", is_manager_starting_or_stopping=False, node_id="n1", address="", error="",
+        paused=None,
         managers=[], is_manager=True, member=None, check_unlocked=lambda: None,
         warnings=(), damage=None, exclusively=_refuse, unlock=_refuse,
     )  # fmt: skip

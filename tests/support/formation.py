@@ -155,6 +155,10 @@ class FakeAgent:
         self._manager = ""
         self._leaves = False
 
+    @property
+    def leader(self) -> str:
+        return self._manager
+
     def reconnect(self) -> None:
         self._leaves = True
 

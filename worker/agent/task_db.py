@@ -191,13 +191,16 @@ class TaskDatabase:
 
 def _prepare(db: sqlite3.Connection) -> None:
     """Set up the database. Raises ValueError if the file has the format of another release."""
+    # Otherwise SQLite maps a new file into memory. On a full disk, that fails, or ends in SIGBUS.
+    db.execute("PRAGMA locking_mode = EXCLUSIVE")
     db.execute("PRAGMA journal_mode = WAL")
     db.execute("PRAGMA synchronous = NORMAL")
     found = db.execute("PRAGMA user_version").fetchone()[0]
     if found not in (0, _FORMAT):
         raise ValueError(f"another release wrote it: it has format {found}, not {_FORMAT}")
     db.executescript(_SCHEMA)
-    db.execute(f"PRAGMA user_version = {_FORMAT}")
+    if not found:  # a full disk must not keep the file from being read
+        db.execute(f"PRAGMA user_version = {_FORMAT}")
 
 
 def _is_damage(error: Exception) -> bool:

@@ -13,11 +13,13 @@ from urllib.parse import unquote
 
 import msgspec
 
+from common.asyncio_tasks import race
 from common.clock import Clock
 from common.disk.disk_usage import disk_usage
 from common.disk.remove_tree import remove_tree
 from common.errors import ShoalError, Unavailable
 from worker.background_tasks import BackgroundTasks
+from worker.builder import disk_reserve
 from worker.engine.engine import Engine
 from worker.engine.model.container import BUILD
 from worker.images.image_service import Images
@@ -160,8 +162,15 @@ class Builds:
                 self._running,
                 self._mounts,
             )
+        state_dir = self._running.parent.parent  # each of its directories may be on another disk
+        disks = (self._running, state_dir / "images", state_dir / "containers")
+        await disk_reserve.check(disks)
         try:
-            return await self._builder.build(request, chunks, report)
+            work, watch = self._builder.build(request, chunks, report), disk_reserve.watch(disks)
+            async with race(work, watch, cancel_once=True, name="build") as (working, watching):
+                if not working.done():
+                    watching.result()
+                return working.result()
         finally:
             try:
                 await self._images.build_cache.save()

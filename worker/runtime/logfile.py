@@ -18,6 +18,8 @@ import struct
 from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
 
+from common.disk.reserve import reserve_of
+
 STDOUT, STDERR = 1, 2
 NAME = "container.log"
 _HEADER = struct.Struct("<QIHBx")  # header of a frame: time, length, mark, stream
@@ -34,6 +36,9 @@ _LEAST = 1 << 12  # output of up to this many bytes is never split, even if `max
 # Search for the last frame in this many bytes at the end of a file. When the shim process starts,
 # it has no time to read the whole files of all containers.
 _TAIL = 1 << 18
+# A writer looks at the free space after this many bytes. So a container that says little, such as a
+# database that fails at its start, is still heard on a disk that has only its reserve left.
+_UNCHECKED = 1 << 16
 # The header of a gzip file. No frame begins like this, because its time would be in 1970.
 _GZIP = bytes((0x1F, 0x8B, 8, 0, 0, 0, 0, 0))
 # Function that reads a file: (size, offset) -> data, which is shorter at the end of the file.
@@ -73,7 +78,18 @@ class Writer:
         self._on_rotated = on_rotated
         self._fd = -1
         self._written: tuple[int, ...] = ()  # times of the frames that a failed `write` has written
+        self._unchecked = 0  # bytes written since the disk was last seen to have room
         self._open()
+
+    def has_room(self) -> bool:
+        """Whether more output leaves the disk's reserve alone. Raises OSError."""
+        if self._unchecked >= _UNCHECKED:
+            self._size()  # closes a file that was deleted, which frees its space
+            found = os.fstatvfs(self._fd)
+            if found.f_bavail * found.f_frsize < reserve_of(found.f_blocks * found.f_frsize):
+                return False
+            self._unchecked = 0
+        return True
 
     def _open(self) -> None:
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
@@ -100,6 +116,7 @@ class Writer:
         if written != len(header) + len(data):
             os.ftruncate(self._fd, max(os.fstat(self._fd).st_size - written, 0))
             raise OSError(errno.ENOSPC, "the disk is full")
+        self._unchecked += written
 
     def _size(self) -> int:
         """Return the size of the newest file, and create the file if there is none.

@@ -7,7 +7,7 @@ read      answered here, after a   forwarded to it        answered from this man
           this node still leads
 
 Only routes with `stale` count as reads. All others are handled like writes. For reads, a leader
-that cannot be reached counts as no leader.
+that cannot be reached counts as no leader. A manager whose disk is full forwards everything.
 """
 
 import asyncio
@@ -40,6 +40,9 @@ def on_leader(daemon: Backend, handler: Handler, *, stale: bool = False) -> Hand
     """
 
     async def serve(request: web.Request) -> web.StreamResponse:
+        if daemon.manager is None and daemon.swarm.paused:
+            with contextlib.suppress(NoLeader):  # the error below says more
+                return await daemon.forward(request, _paused_wait_s(daemon))
         manager = await _started(daemon)
         if stale:
             return await _read(daemon, manager, handler, request)
@@ -52,6 +55,11 @@ def on_leader(daemon: Backend, handler: Handler, *, stale: bool = False) -> Hand
         return await daemon.forward(request)
 
     return serve
+
+
+def _paused_wait_s(daemon: Backend) -> float:
+    """Return how long a manager with a full disk waits for another one to lead."""
+    return WRITE_WAIT_S if len(daemon.swarm.managers) > 1 else 0.0
 
 
 async def _started(daemon: Backend) -> "Manager":
@@ -177,6 +185,11 @@ def not_manager(daemon: Backend) -> str:
     """
     if daemon.swarm.error:
         return f"This node is not a swarm manager: {daemon.swarm.error}"
+    if paused := daemon.swarm.paused:
+        advice = daemon.disk_warnings or (
+            "`shoal system df` on this node shows what uses the disk",
+        )
+        return "; ".join((paused.warning, *advice))
     if daemon.swarm.state == "inactive":
         return (
             'This node is not a swarm manager. Use "swarm init" or "swarm join" to connect '

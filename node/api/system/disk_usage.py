@@ -1,12 +1,16 @@
 """Route of /system/df: the disk space that this node's objects take."""
 
+import asyncio
 import contextlib
 import datetime as dt
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 from aiohttp import web
 
+from common.disk import consumers
+from common.disk.consumers import Consumer
 from common.errors import Invalid, NotFound
 from common.model.base import to_builtins
 from node.api.containers.containers import sizes
@@ -37,13 +41,21 @@ class UsageRoutes:
 
         Before API 1.52, the response has lists of objects. Since then, it has totals, and lists
         only with `verbose`. Version 1.52 also has the old lists, unless the client sets `verbose`.
+
+        Shoal adds `LogUsage`, and `Largest` with the largest consumer and how to free its space.
         """
         kinds = request.query.getall("type", []) or list(_KINDS)
         if unknown := set(kinds) - set(_KINDS):
             raise Invalid(f"type = {sorted(unknown)[0]!r} is not known: use {', '.join(_KINDS)}")
         shown: dict[str, Any] = {"BuilderSize": 0}
+        found: list[Consumer] = []
         for kind in dict.fromkeys(kinds):
             usage, items = await self._of(kind)
+            found += _consumers(kind, usage, items)
+            if kind == "container":
+                logs = await asyncio.to_thread(_logs, self._daemon.config.state_dir, items)
+                shown["LogUsage"] = _log_usage(items, logs, params.strict_flag(request, "verbose"))
+                found += logs
             sums, listed = _KINDS[kind]
             shown[sums] = usage | (
                 {"Items": items} if params.strict_flag(request, "verbose") else {}
@@ -54,6 +66,7 @@ class UsageRoutes:
                     shown["LayersSize"] = usage["TotalSize"]
             if kind == "build-cache":
                 shown["BuilderSize"] = usage["TotalSize"]
+        shown["Largest"] = consumers.advice(found)
         return json_response(api_versions.USAGE.shown(request, shown))
 
     async def _of(self, kind: str) -> tuple[dict[str, int], list[dict[str, Any]]]:
@@ -113,6 +126,37 @@ class UsageRoutes:
         found = await self._daemon.builds.cached()
         taken = [(0 if one.shared else one.size, one.in_use) for one in found]
         return _sums([_cached(one) for one in found], taken)
+
+
+def _consumers(kind: str, usage: dict[str, int], rows: list[dict[str, Any]]) -> list[Consumer]:
+    match kind:
+        case "container":
+            return [Consumer("containers", row["SizeRw"], _name(row)) for row in rows]
+        case "volume":
+            sizes = [max(row["UsageData"]["Size"], 0) for row in rows]
+            return [Consumer("volumes", n, row["Name"]) for n, row in zip(sizes, rows, strict=True)]
+        case _:
+            return [Consumer("images" if kind == "image" else "builds", usage["TotalSize"])]
+
+
+def _name(container: dict[str, Any]) -> str:
+    return str(container["Names"][0]).lstrip("/")
+
+
+def _logs(state_dir: Path, containers: list[dict[str, Any]]) -> list[Consumer]:
+    """Measure the log of each container. It blocks."""
+    places = [(_name(row), state_dir / "containers" / row["Id"]) for row in containers]
+    return [Consumer("logs", consumers.log_size(at), name, at) for name, at in places]
+
+
+def _log_usage(
+    containers: list[dict[str, Any]], logs: list[Consumer], verbose: bool
+) -> dict[str, Any]:
+    """Return the totals of the containers' logs, and with `verbose` each log, the largest first."""
+    pairs = list(zip(containers, logs, strict=True))
+    rows = [{"Id": row["Id"], "Name": log.name, "Size": log.size} for row, log in pairs]
+    usage, _ = _sums(rows, [(log.size, row["State"] in _ALIVE) for row, log in pairs])
+    return usage | ({"Items": sorted(rows, key=lambda row: -row["Size"])} if verbose else {})
 
 
 def _cached(one: Cached) -> dict[str, Any]:

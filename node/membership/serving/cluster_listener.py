@@ -178,10 +178,10 @@ class Listener:
     async def _close(self, server: ClusterServer) -> None:
         server.is_closed = True
         await server.stop_accepting()
-        await self._end_streams()
+        await self.end_streams()
         await server.close()
 
-    async def _end_streams(self) -> None:
+    async def end_streams(self) -> None:
         """Break the connections of all open streams at once.
 
         Closing the streams properly would wait for nodes that may be lost.
@@ -278,7 +278,10 @@ class Listener:
 
     def _ready(self) -> Manager:
         if self.manager is None:
-            raise Unavailable("this manager is still joining the cluster; try again in a moment")
+            raise Unavailable(
+                "this manager is still joining the cluster, or waits for space on its disk; try "
+                "again in a moment"
+            )
         return self.manager
 
     # --- requests that only the leader answers

@@ -1,13 +1,17 @@
 """Tests when a disk counts as nearly full, and the warning."""
 
+import re
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from common.disk import disk_room
+from common.disk import consumers, disk_room
+from common.disk.consumers import Consumer
 from common.disk.disk_room import GIB, Room
 
 DIRECTORY = Path("/var/lib/shoal")
+GB = 10**9
 
 
 @pytest.mark.parametrize(
@@ -27,38 +31,67 @@ def test_a_disk_with_little_free_space_counts_as_nearly_full(room: Room, low: bo
     assert room.is_low is low
 
 
-def test_the_disk_warning_names_large_directories_and_a_command() -> None:
-    sizes = {"images": 3 * 10**9, "volumes": 12 * 10**9, "swarm": 10**6, "other": 10**12}
-    text = disk_room.warning(DIRECTORY, Room(40 * 10**9, 10**9), sizes)
-    assert text == (
-        "the disk of /var/lib/shoal is nearly full: 1.0 GB are free; Shoal has there: volumes "
-        "12.0 GB, images 3.0 GB; `shoal volume ls --filter dangling=true` on this node lists those "
-        "that nobody uses"
-    )
-    full = disk_room.warning(DIRECTORY, Room(40 * 10**9, 10**10, 10**6, 7), {})
-    assert full == (
-        "the disk of /var/lib/shoal is nearly full: only 7 more files fit; other programs fill it: "
-        "look with `du -xhd1 $(stat -c %m /var/lib/shoal) | sort -h`"
+@pytest.mark.parametrize(
+    ("room", "full"),
+    [
+        (Room(100 * GIB, 0), True),
+        (Room(100 * GIB, GIB - 1), True),
+        (Room(100 * GIB, GIB), False),
+        (Room(2 * GB, GB // 10), False),  # a small disk has a small reserve
+        (Room(100 * GIB, 50 * GIB, files=1000, free_files=0), True),
+        (Room(0, 0), False),
+    ],
+)
+def test_a_disk_is_full_if_only_its_reserve_is_left(room: Room, full: bool) -> None:
+    assert room.is_full is full
+    assert disk_room.warning(DIRECTORY, room, []).startswith("a disk is full") is full
+
+
+def test_the_disk_warning_names_the_largest_consumer_of_the_largest_kind() -> None:
+    found = [
+        Consumer("images", 9 * GB),
+        Consumer("volumes", 8 * GB, "rows"),
+        Consumer("volumes", 4 * GB, "uploads"),
+        Consumer("swarm", 10**6),
+    ]
+    assert disk_room.warning(DIRECTORY, Room(30 * GB, 2 * GB), found) == (
+        "the disk of /var/lib/shoal is nearly full: 2.0 GB are free; Shoal has there: volumes "
+        "12.0 GB, images 9.0 GB; on that node, volume rows takes 8.0 GB: delete data with the "
+        "program that uses it, or enlarge the disk. If nobody needs its files any more, "
+        "`shoal volume rm rows` deletes them for good"
     )
 
 
 @pytest.mark.parametrize(
-    ("sizes", "end"),
+    ("found", "end"),
     [
-        ({"images": 4096}, "1.0 GB are free; other programs fill it: look with `du"),
-        ({"swarm": 9 * 10**9}, "Shoal has there: the cluster's log 9.0 GB; look with `du"),
+        ([Consumer("images", 4096)], "2.0 GB are free; other files take 38.0 GB: look with `du"),
+        ([Consumer("images", GB)], "that no container uses; other files take 37.0 GB: look with"),
+        ([Consumer("swarm", 30 * GB)], "Shoal has there: the cluster's log 30.0 GB; look with `du"),
     ],
 )
-def test_the_disk_warning_names_no_command_that_frees_little(
-    sizes: dict[str, int], end: str
+def test_the_disk_warning_says_if_no_command_of_shoal_frees_much(
+    found: list[Consumer], end: str
 ) -> None:
-    assert end in disk_room.warning(DIRECTORY, Room(40 * 10**9, 10**9), sizes)
+    assert end in disk_room.warning(DIRECTORY, Room(40 * GB, 2 * GB), found)
 
 
-def test_the_sizes_of_the_state_directories_are_measured(tmp_path: Path) -> None:
-    (tmp_path / "images/layers").mkdir(parents=True)
-    (tmp_path / "images/layers/a").write_bytes(b"x" * 8192)
-    found = disk_room.sizes(tmp_path, tmp_path)
-    assert found == {"images": 8192}
-    assert disk_room.remedy(found) == ""
-    assert disk_room.remedy({"images": 10**9}) == "shoal image prune --all"
+def test_the_advice_for_a_log_frees_its_space_and_nothing_else(tmp_path: Path) -> None:
+    state = tmp_path / "my state"
+    for name, size in {
+        "images/layers/a": 8192,
+        "containers/c1/container.log": 6_000_000,
+        "containers/c1/container.log.1": 6_000_000,
+        "containers/c1/upper/file": 4096,
+        "containers/c2/container.log": 100,
+    }.items():
+        (state / name).parent.mkdir(parents=True, exist_ok=True)
+        (state / name).write_bytes(b"x" * size)
+    found = consumers.measure(state, state, {"c1": "chatty"})
+    assert consumers.totals(found) == {"images": 8192, "containers": 4096, "logs": 12_000_100}
+    advice = consumers.advice(found)
+    assert advice.startswith("the log of container chatty takes 12 MB")
+    subprocess.run(["sh", "-c", re.findall("`(.*?)`", advice)[0]], check=True)
+    found = consumers.measure(state, state)
+    assert consumers.totals(found) == {"images": 8192, "containers": 4096, "logs": 100}
+    assert consumers.advice(found) == ""

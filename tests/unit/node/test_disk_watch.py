@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from common.disk import disk_room
+from common.disk import consumers, disk_room
 from common.disk.disk_room import Room
 from node.host.disk_watch import DiskWatch
 
@@ -41,25 +41,42 @@ async def test_a_full_disk_is_logged_once_and_shown_until_space_is_free(
     assert watch.warnings == ()
 
 
+async def test_a_disk_at_the_edge_of_its_reserve_stays_full_until_it_has_clearly_more(
+    tmp_path: Path, free: dict[str, int]
+) -> None:
+    watch, seen = DiskWatch(tmp_path), []
+    for left in (1.1, 1.0, 1.1, 0.0, 3.0):
+        free["bytes"] = int(left * GB)
+        await watch.check()
+        seen.append(watch.warnings[0].replace(str(tmp_path), "D").partition(" are free")[0])
+    assert seen == [
+        "the disk of D is nearly full: 1.1 GB",
+        "a disk is full, that of D: 1.0 GB",
+        "a disk is full, that of D: 1.0 GB",
+        "a disk is full, that of D: 0 MB",
+        "the disk of D is nearly full: 3.0 GB",
+    ]
+
+
 async def test_a_disk_warning_lists_only_the_directories_on_this_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_room, "read_room", lambda _: Room(100 * GB, GB))
-    monkeypatch.setattr(disk_room, "_SMALL", 0)
+    monkeypatch.setattr(disk_room, "read_room", lambda _: Room(100 * GB, 2 * GB))
+    monkeypatch.setattr(consumers, "_SMALL", 0)
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         for place, name, size in (
             (Path(memory), "images", 8192),
             (Path(memory), "volumes", 16384),
-            (tmp_path / "state", "containers", 4096),
+            (tmp_path / "state", "builds", 4096),
         ):
-            (place / name).mkdir(parents=True)
-            (place / name / "file").write_bytes(b"x" * size)
+            (place / name / "one").mkdir(parents=True)
+            (place / name / "one/file").write_bytes(b"x" * size)
         for name in ("images", "volumes"):
             (tmp_path / "state" / name).symlink_to(Path(memory) / name)
         watch = DiskWatch(tmp_path / "state")
         await watch.check()
     main, second = watch.warnings
     assert main.startswith(f"the disk of {tmp_path}/state is nearly full")
-    assert "Shoal has there: containers and their logs 0 MB; `shoal container prune`" in main
+    assert "Shoal has there: caches of builds 0 MB; on that node, caches" in main
     assert second.startswith(f"the disk of {tmp_path}/state/images is nearly full")
-    assert "Shoal has there: volumes 0 MB, images 0 MB; `shoal volume ls" in second
+    assert "Shoal has there: volumes 0 MB, images 0 MB; on that node, volume" in second

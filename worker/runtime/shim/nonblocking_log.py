@@ -2,6 +2,9 @@
 
 One process, the shim, writes the logs of all containers. No container waits for a full disk. Those
 with the log option `mode=non-blocking` rarely wait for a slow one.
+
+For output, a disk is full when only its reserve is left. The reserve takes the lines that say so,
+and what still waits when the container ends.
 """
 
 import contextlib
@@ -21,6 +24,7 @@ _REST = 10  # in the long run, slow writes may take 1/10 of the time
 _LONGEST_REST_S = 10.0
 _FULL_REST_S = 1.0
 _F_SETPIPE_SZ = 1031
+_WAITS = "the disk is full: further output waits, or is dropped; see `shoal system df`"
 WIDEST = 16 << 20  # maximum size of a pipe's buffer in bytes
 
 
@@ -66,6 +70,7 @@ class NonBlockingLog:
         self._held_at = clock()
         self._resting = False
         self._closed = False
+        self._told = False  # whether the log ends with `_WAITS`
         self._line_open = False  # whether the last line on stderr is incomplete
 
     def widen(self, pipe: int) -> None:
@@ -91,7 +96,11 @@ class NonBlockingLog:
         while self._queue or self._dropped:
             begun = self._clock()
             try:
+                if not self._closed and not self._log.has_room():
+                    self._wait_for_room()
+                    return
                 self._write_next()
+                self._told = False
             except OSError:
                 self._rest(_FULL_REST_S)
                 return
@@ -99,6 +108,13 @@ class NonBlockingLog:
             if took > _SLOW_S and self._is_too_much(took) and not self._closed:
                 self._rest(min(took * _REST, _LONGEST_REST_S))
                 return
+
+    def _wait_for_room(self) -> None:
+        if not self._told:
+            # Readers expect that the times of frames differ, and rise.
+            self._note(_WAITS, (self._queue[0][2] if self._queue else self._dropped_ns) - 1)
+            self._told = True
+        self._rest(_FULL_REST_S)
 
     def _is_too_much(self, took: float) -> bool:
         now = self._clock()
@@ -115,11 +131,13 @@ class NonBlockingLog:
             if stream == STDERR:
                 self._line_open = not data.endswith(b"\n")
             return
-        note = (
-            f"shoal: {self._dropped} bytes of output were dropped here: the disk was slow or full\n"
-        )
-        self._log.write(STDERR, b"\n" * self._line_open + note.encode(), self._dropped_ns)
-        self._dropped, self._line_open = 0, False
+        note = f"{self._dropped} bytes of output were dropped here: the disk was slow or full"
+        self._note(note, self._dropped_ns)
+        self._dropped = 0
+
+    def _note(self, text: str, time_ns: int) -> None:
+        self._log.write(STDERR, b"\n" * self._line_open + f"shoal: {text}\n".encode(), time_ns)
+        self._line_open = False
 
     def _rest(self, seconds: float) -> None:
         if not self._closed:

@@ -158,6 +158,18 @@ def test_lost_managers_are_reported_as_warning_or_error(reachable, all_, severit
         assert found[0].reasons[0].endswith(f"m{all_ - 1}")
 
 
+async def test_a_full_disk_is_an_error_that_is_repeated_when_its_node_is_down():
+    node = build.node("m1")
+    warnings = (*(f"trouble {number}" for number in range(9)), "a disk is full, that of /")
+    node = replace(node, description=replace(node.description, warnings=warnings))
+    full, others = await problems(node)
+    assert (full.severity, full.text, full.reasons) == ("error", "has a full disk", warnings[-1:])
+    assert (others.severity, others.reasons[0]) == ("warning", "trouble 0")
+    [down] = await problems(replace(node, status=replace(node.status, state=NodeState.DOWN)))
+    assert down.text == "is down"
+    assert "its last warning: a disk is full, that of /" in down.reasons
+
+
 def test_a_cluster_without_a_leader_has_a_problem():
     """Without a leader, no manager knows which managers are reachable."""
     managers = [

@@ -1,6 +1,7 @@
 """Tests the list of disk use while containers and volumes are created and removed."""
 
 import json
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -12,7 +13,7 @@ from node.api.server.route import API_VERSION_ASKED
 from node.api.system.disk_usage import UsageRoutes
 
 
-async def test_disk_usage_leaves_out_objects_that_are_removed_meanwhile() -> None:
+async def test_disk_usage_leaves_out_objects_that_are_removed_meanwhile(tmp_path: Path) -> None:
     """`docker system df` must not fail while `docker run --rm` runs in a loop."""
 
     async def size(name: str) -> int:
@@ -22,7 +23,7 @@ async def test_disk_usage_leaves_out_objects_that_are_removed_meanwhile() -> Non
 
     engine = SimpleNamespace(
         list=lambda all: [SimpleNamespace(id=one, image_id="i") for one in ("gone", "here")],
-        summary=lambda container: {"Id": container.id, "State": "exited"},
+        summary=lambda container: {"Id": container.id, "State": "exited", "Names": ["/n"]},
         files=SimpleNamespace(size=size),
         volumes=SimpleNamespace(
             list=lambda: [{"Name": one} for one in ("gone", "here")],
@@ -31,7 +32,8 @@ async def test_disk_usage_leaves_out_objects_that_are_removed_meanwhile() -> Non
         ),
     )
     images = SimpleNamespace(get=lambda _: SimpleNamespace(size=10))
-    routes = UsageRoutes(cast(Any, SimpleNamespace(engine=engine, images=images)))
+    config = SimpleNamespace(state_dir=tmp_path)
+    routes = UsageRoutes(cast(Any, SimpleNamespace(engine=engine, images=images, config=config)))
     request = make_mocked_request("GET", "/system/df?type=container&type=volume")
     request[API_VERSION_ASKED] = (1, 44)
     answer = await routes.usage(request)
@@ -39,3 +41,4 @@ async def test_disk_usage_leaves_out_objects_that_are_removed_meanwhile() -> Non
     found = json.loads(answer.text or "")
     assert [(row["Id"], row["SizeRw"]) for row in found["Containers"]] == [("here", 5)]
     assert [row["Name"] for row in found["Volumes"]] == ["here"]
+    assert not {"LogUsage", "Largest"} & set(found), "older versions of the API are as in Docker"

@@ -17,7 +17,7 @@ from node.api.networks import NetworkRoutes
 def client(state: str, between: bool) -> "TestClient[web.Request, web.Application]":
     error = "the log is damaged" if state == "error" else ""
     swarm = SimpleNamespace(
-        state=state, is_manager_starting_or_stopping=between, member=None, error=error
+        state=state, is_manager_starting_or_stopping=between, member=None, error=error, paused=None
     )
 
     async def remove(ref: str) -> None:
@@ -66,7 +66,9 @@ async def test_cluster_requests_wait_for_a_manager_that_is_starting() -> None:
         daemon.manager = SimpleNamespace(is_leader=True)
 
     member = SimpleNamespace(wait_manager=wait_manager)
-    swarm = SimpleNamespace(state="active", is_manager_starting_or_stopping=True, member=member)
+    swarm = SimpleNamespace(
+        state="active", is_manager_starting_or_stopping=True, member=member, paused=None
+    )
     daemon = cast(Any, SimpleNamespace(manager=None, swarm=swarm))
     answer = await on_leader(daemon, serve)(cast(Any, None))
     assert cast(web.Response, answer).text == "served"

@@ -1,6 +1,7 @@
 """Tests the agent's database of tasks."""
 
 import asyncio
+import shutil
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -45,7 +46,9 @@ async def test_no_task_is_lost_if_the_agent_is_killed_after_a_flush(tmp_path: Pa
     await database.open()
     database.put(build.task(id="one"), RUNNING)
     await database.flush()
-    entries, _ = await reopen(path)  # the first database was not closed
+    assert "journal.db-shm" not in read_directory(tmp_path), "on a full disk, it causes SIGBUS"
+    left = shutil.copytree(tmp_path, tmp_path / "left")  # the first database was not closed
+    entries, _ = await reopen(left / "journal.db")
     assert [entry.task.id for entry in entries] == ["one"]
     await database.close()
 
@@ -154,7 +157,7 @@ async def test_a_failed_write_to_the_task_database_is_repeated(
     assert "cannot write the task database" in caplog.text
     path.parent.unlink()
     await asyncio.sleep(2 * RETRY_S)
-    entries, _ = await reopen(path)
+    entries, _ = await reopen(shutil.copytree(path.parent, tmp_path / "copy") / path.name)
     assert [entry.task.id for entry in entries] == ["one"]
     await cancel_and_wait(running)
     await database.close()

@@ -12,6 +12,8 @@ import pytest
 
 from common.clock import SystemClock
 from common.config import DaemonConfig
+from common.disk import disk_room
+from common.errors import Unavailable
 from tests.support.memory_proposer import LoopClock
 from worker.builder.build_service import Builds
 from worker.builder.request import Request
@@ -51,6 +53,22 @@ async def test_closing_waits_until_running_builds_have_cleaned_up(tmp_path: Path
     assert world.events == ["container removed", "steps kept"]
     with pytest.raises(asyncio.CancelledError):
         await world.client
+
+
+async def test_a_build_ends_at_the_reserve_of_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = World(tmp_path)
+    await world.started.wait()
+    monkeypatch.setattr(disk_room, "read_room", lambda _: disk_room.Room(10**9, 10**6))
+    with pytest.raises(Unavailable, match="no room for this build: its last 50 MB are kept"):
+        await world.client
+    assert world.events == ["container removed", "steps kept"]
+    refused = World(tmp_path)
+    with pytest.raises(Unavailable, match="no room for this build"):
+        await refused.client
+    assert not refused.started.is_set()
+    await world.builds.close()
 
 
 async def test_a_build_cleans_up_even_if_it_is_cancelled_twice(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ class Disk:
         self.now = 0.0
         self.slow = 0.0
         self.full = False
+        self.room = True
         self.written: list[tuple[int, bytes]] = []
         self.timers: list[tuple[float, Callable[[], None]]] = []
         self.notified = 0
@@ -27,6 +28,9 @@ class Disk:
             raise OSError(28, os.strerror(28))
         self.now += self.slow
         self.written.append((stream, data))
+
+    def has_room(self) -> bool:
+        return self.room
 
     def close(self) -> None:
         self.written.append((0, b"closed"))
@@ -59,6 +63,29 @@ def test_lines_are_written_once_a_full_disk_has_space() -> None:
     disk.wait()
     assert disk.written == [(STDOUT, b"a\n"), (STDOUT, b"b\n")]
     assert disk.notified, "followers of the log are notified"
+
+
+@pytest.mark.parametrize("ends", [False, True])
+def test_a_log_leaves_the_reserve_and_says_what_it_drops(ends: bool) -> None:
+    disk = Disk()
+    log = disk.log(4)
+    disk.room = False
+    for number in range(10, 20):
+        log.write(STDOUT, b"a\n", number)
+        disk.wait()
+    [(stream, note)] = disk.written
+    assert stream == STDERR
+    assert note.startswith(b"shoal: the disk is full: further output waits, or is dropped")
+    if ends:
+        log.close()
+    else:
+        disk.room = True
+        disk.wait()
+    assert disk.written[1:4] == [
+        (STDOUT, b"a\n"),
+        (STDOUT, b"a\n"),
+        (STDERR, b"shoal: 16 bytes of output were dropped here: the disk was slow or full\n"),
+    ]
 
 
 def test_slow_writes_take_at_most_a_tenth_of_the_time() -> None:
