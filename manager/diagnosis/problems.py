@@ -97,14 +97,17 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
     ]
     quorum = len(voters) // 2 + 1
     if voters and not any(one.leader for one in managers):
+        # Without a leader, a manager cannot report its pause. But it has warned before.
+        full = [_name(node) for node in known if node.role is Role.MANAGER and _of_full_disk(node)]
+        free = f"free space on {listed(full)}, whose disk was full; or " if full else ""
         yield Problem(
             severity="error",
             kind="cluster",
             name="managers",
             text="there is no leader; nothing in the cluster can be changed",
             reasons=(f"a leader needs {quorum} of the {len(voters)} managers",),
-            remedy="start the other managers. If they are permanently lost, see what one of the "
-            "remaining managers has: shoal swarm init --force-new-cluster --dry-run",
+            remedy=f"{free}start the other managers. If they are permanently lost, see what one of "
+            "the remaining managers has: shoal swarm init --force-new-cluster --dry-run",
         )
         return
     if not lost:
@@ -131,6 +134,11 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
     )
 
 
+def _of_full_disk(node: Node) -> list[str]:
+    """Return the node's warnings that say that its disk is full."""
+    return [one for one in node.description.warnings if one.startswith((MANAGER_PAUSED, DISK_FULL))]
+
+
 def _is_paused(node: Node) -> bool:
     """Whether the node runs, but its manager waits for space on the disk."""
     is_paused = any(warning.startswith(MANAGER_PAUSED) for warning in node.description.warnings)
@@ -153,8 +161,7 @@ def between_nodes(view: View, nodes: Sequence[Node]) -> Iterator[Problem]:
 def node_problems(view: View, node: Node) -> Iterator[Problem]:
     """Yield a problem if the node is down, has reported warnings, or has mistyped labels."""
     name = _name(node)
-    # The first ones matter most, and are never left out.
-    full = [one for one in node.description.warnings if one.startswith((MANAGER_PAUSED, DISK_FULL))]
+    full = _of_full_disk(node)
     others = [one for one in node.description.warnings if one not in full]
     if found := label_advice.slips_of(view, node):
         yield Problem(

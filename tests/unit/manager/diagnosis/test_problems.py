@@ -177,6 +177,12 @@ def test_a_cluster_without_a_leader_has_a_problem():
     ]
     [problem] = manager_problems(managers, [])
     assert (problem.severity, problem.reasons) == ("error", ("a leader needs 2 of the 3 managers",))
+    node = build.node("m2")
+    described = replace(node.description, warnings=("a disk is full, that of /",))
+    [problem] = manager_problems(
+        managers, [replace(node, role=Role.MANAGER, description=described)]
+    )
+    assert problem.remedy.startswith("free space on m2, whose disk was full; or start")
 
 
 @pytest.mark.parametrize(
