@@ -96,7 +96,7 @@ class Disk(NamedTuple):
     free_files: int  # number of files that can still be created; -1: no limit
     types: bool  # whether directories store the types of their entries (d_type)
     nearly_full: bool = False
-    # Directory in the state directory -> its size in bytes, if the disk is nearly full.
+    # Kind of files in the state directory -> its size in bytes, if the disk is nearly full.
     sizes: Mapping[str, int] = {}
 
 
