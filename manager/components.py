@@ -26,7 +26,6 @@ from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.node_listener import takes_connections
 from manager.dispatcher.secret_drivers import asking
 from manager.local_volumes.abandoned_copies import AbandonedCopies
-from manager.local_volumes.inventories import Inventories
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
@@ -126,7 +125,6 @@ class ManagerParts:
             Provisioner(self._store, CSIController(self._storage)),
             moves,
             route_checks,
-            Inventories(self._store, dispatcher.local_volumes),
             AbandonedCopies(self._store, dispatcher.local_volumes),
             BeforeCommands(self._store, dispatcher.execs),
             Issuer(store=self._store, clock=self._clock, authority=self._authority, probe=probe),

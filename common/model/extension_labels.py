@@ -32,7 +32,7 @@ ROUTE_CERT = "shoal.route.cert"
 ROUTE_TRUSTED = "shoal.route.trusted"  # on the proxy's service: who may send X-Forwarded-For
 # On a service: on or off. On the cluster: number of tasks to move per minute
 REBALANCE = "shoal.rebalance"
-VOLUMES = "shoal.volumes"  # on a service or the cluster: home or anywhere
+VOLUMES = "shoal.volumes"  # home or anywhere; on a service also per-node or shared
 UPGRADE = "shoal.upgrade"  # on the cluster: auto, hold or finish
 # On a service: when to back up its volumes. On the cluster: how often to back up its state
 BACKUP = "shoal.backup"

@@ -90,7 +90,10 @@ class NodeDescription(Model, frozen=True, kw_only=True):
 
 
 class VolumeInventory(Model, frozen=True, kw_only=True):
-    """The names of a node's volumes, without anonymous ones."""
+    """The names of a node's volumes, without anonymous ones.
+
+    Once the cluster works as 0.4.0, the records of volumes have them, and a node's own is empty.
+    """
 
     plain: tuple[str, ...] = ()  # volumes without options, whose files are only on this node
     mounted: tuple[str, ...] = ()  # volumes with options or a driver

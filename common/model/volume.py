@@ -7,6 +7,7 @@ current step for each node.
 """
 
 import enum
+import re
 
 import msgspec
 
@@ -146,10 +147,9 @@ class ClusterVolume(Object, frozen=True, kw_only=True):
 
 
 class VolumeHome(Object, frozen=True, kw_only=True):
-    """The node that has the files of a service's local volume.
+    """The node that has the files of a service's local volume, as release 0.3.0 stores it.
 
-    It names the service instead of belonging to it, so it outlives `stack rm`, as the files do.
-    `manager/specs/homes.py` has the rules.
+    `manager/volume_rules/earlier_homes.py` turns it into a `VolumeRecord`.
     """
 
     volume: str
@@ -161,3 +161,87 @@ class VolumeHome(Object, frozen=True, kw_only=True):
     is_lost: bool = False  # the volume was missing when its node connected
     # Id -> hostname of earlier homes that the service had to leave, and that still have its files
     left: dict[str, str] = {}
+
+
+class CopyState(enum.Enum):
+    """What a copy of a local volume means to the cluster."""
+
+    FOUND = "found"  # only standalone containers use it, or tasks that have one on each node
+    USED = "used"  # tasks come back to these files
+    LEFT = "left"  # tasks went on without these files, and the user has not chosen yet
+    AWAY = "away"  # replaced while its node was down; it becomes LEFT when the node returns
+    OLD = "old"  # the user has chosen other files
+    MOUNTED = "mounted"  # it has options or a driver, so its files may be anywhere
+
+
+class VolumeCopy(Model, frozen=True, kw_only=True):
+    """The directory that one node has under a volume's name."""
+
+    node_id: str
+    hostname: str = ""  # for messages after the node's removal
+    state: CopyState
+    users: tuple[str, ...] = ()  # services whose tasks come back to it, in lower case
+    generation: int = 0  # as its node has stored it next to the files; 0: none
+    is_missing: bool = False  # the node does not have it: not yet, or no longer
+    # The files that tasks wrote are gone. A container may have created an empty volume since.
+    is_lost: bool = False
+    stack: str = ""  # value of the volume's label com.docker.stack.namespace
+    # Measured only if there are copies to choose from
+    size: int = -1  # in bytes; -1: unknown
+    changed_at: float = 0.0  # in seconds since 1970; 0: unknown
+
+
+class VolumeRecord(Object, frozen=True, kw_only=True):
+    """All that the cluster knows of a local volume, whose name is `id`.
+
+    It outlives its services, as the files do. `manager/volume_rules/` has the rules. A directory
+    that a service writes to by a bind mount has a record, too: see `path_name`.
+    """
+
+    copies: tuple[VolumeCopy, ...] = ()  # at most one for each node
+    home: str = ""  # id of the node whose copy a new service gets; "": none
+    # Tells this volume from an earlier one with the same name. "": no task has used it yet
+    key: str = ""
+    generation: int = 0  # raised whenever other files become the volume's
+    # The highest generation that a node has reported. Only in a cluster that was restored from a
+    # backup can it be higher than `generation`.
+    latest: int = 0
+    is_shared: bool = False  # it is one directory for all replicas, also without a label
+    # Services with the same image and command that already wrote side by side before release 0.4.0
+    together: tuple[str, ...] = ()
+    moved_from: tuple[str, ...] = ()  # ids of the nodes from which it was moved or restored away
+
+    def on(self, node_id: str) -> VolumeCopy | None:
+        return next((copy for copy in self.copies if copy.node_id == node_id), None)
+
+    def having(self, *states: CopyState) -> list[VolumeCopy]:
+        return [copy for copy in self.copies if copy.state in states]
+
+    @property
+    def is_path(self) -> bool:
+        """Whether this is the record of a bind mount, of which nodes report nothing."""
+        return is_path(self.id)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a node knows of newer files than this record."""
+        return self.latest > self.generation
+
+
+def path_name(owner: str, path: str) -> str:
+    """Return the name under which the bind mounts of a stack or service at `path` have a record."""
+    return f"{owner}:{path}"
+
+
+def is_path(name: str) -> bool:
+    """Whether `name` is a result of `path_name`. No volume has a colon in its name."""
+    return ":" in name
+
+
+_SET_ASIDE = re.compile(r"([^:]+?)\.(?:moved-to-.+|before-[a-z]+(?:-\d+)?|restored-[a-z0-9]+)")
+
+
+def origin_of(name: str) -> str:
+    """Return the volume of which a move or a restore has made the copy `name`, or ""."""
+    found = _SET_ASIDE.fullmatch(name)
+    return found[1] if found else ""

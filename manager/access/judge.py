@@ -18,15 +18,16 @@ from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
 from common.model.task import Task
-from common.model.volume import VolumeHome
+from common.model.volume import VolumeHome, VolumeRecord
 from manager.access import allow_list
 from manager.access.ownership import refusal, stack_of
 from manager.access.references import References
 from manager.routes import proxy_service
 from manager.store.change import Event
 from manager.store.view import View
+from manager.volume_rules import records
 
-_OF_STACKS = (Service, Task, Network, Secret, Config, Stack, Deployment, VolumeHome)
+_OF_STACKS = (Service, Task, Network, Secret, Config, Stack, Deployment, VolumeHome, VolumeRecord)
 
 
 def judge(before: View, after: View, events: Iterable[Event], caller: Caller) -> None:
@@ -69,6 +70,12 @@ def _is_by_product(before: View, old: Object | None, new: Object | None, caller:
             and not new.pending_delete
             and (old is None or (isinstance(old, Network) and old.spec == new.spec))
         )
+    if isinstance(new, VolumeRecord):
+        # The stack's services share the volume. Whether they may mount it is checked with them.
+        known = records.get(before, new.id)
+        return (known.copies, known.generation) == (new.copies, new.generation)
+    if isinstance(old, VolumeHome) and new is None:  # it has become a record, which is checked
+        return records.are_stored(before)
     if not isinstance(new, Service):
         return False
     if old is None:

@@ -10,8 +10,9 @@ from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import Task
-from common.model.volume import ClusterVolume, VolumeHome
+from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from manager.store.view import View
+from manager.volume_rules import users
 
 
 def labels_of(object: Object) -> dict[str, str]:
@@ -29,6 +30,8 @@ def stack_of(view: View, object: Object) -> str:
         return object.spec.name
     if isinstance(object, Deployment):
         return object.stack
+    if isinstance(object, VolumeRecord):
+        return users.stack_with(view, object)
     if isinstance(object, Task | VolumeHome):
         service = view.get(Service, object.service_id)
         return "" if service is None else stack_of(view, service)

@@ -19,13 +19,14 @@ from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec
-from common.model.volume import ClusterVolume
+from common.model.volume import ClusterVolume, CopyState
 from manager.access.ownership import may_use, refusal, stack_of
 from manager.specs import api_socket, extensions, pull_credentials, stacks
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.backup_template import template_of
 from manager.specs.local_volumes import volume_mounts
 from manager.store.view import View
+from manager.volume_rules import records
 
 _IMAGE_ID = re.compile(r"sha256:.*|[0-9a-f]+")
 
@@ -173,9 +174,12 @@ class References:
                     f"{node.description.hostname or node.id} has not reported its volumes; start "
                     "it with release 0.3.0 or later, or remove it"
                 )
-            if any(map(fits, node.volumes.mounted)):
-                raise refusal(caller, f"use volume {name}, which has a driver or options")
-            owners |= {node.volumes.stacks.get(one, "") for one in node.volumes.plain if fits(one)}
+        view = self._before
+        for record in records.every(view) if is_template else [records.get(view, name)]:
+            if not record.is_path and fits(record.id):
+                if record.having(CopyState.MOUNTED):
+                    raise refusal(caller, f"use volume {name}, which has a driver or options")
+                owners |= {copy.stack for copy in records.existing(record)}
         if is_used := any(
             m.source == name for s in self._own for m in volume_mounts(s.spec.task_template)
         ):

@@ -19,7 +19,7 @@ from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import ContainerSpec, Task, TaskSpec
-from common.model.volume import ClusterVolume, VolumeHome
+from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from manager.access.ownership import is_open_to, stack_of
 from manager.store.view import View
 
@@ -27,7 +27,8 @@ O = TypeVar("O", bound=Object)  # noqa: E741 - the stored kind, as usual for a t
 
 # Kinds of the whole cluster. No route below admin lists the last three, or shows their keys.
 _SHARED = (Node, Cluster, AcmeAccount, Certificate)
-_OF_STACKS = (Service, Task, Network, Secret, Config, Stack, Deployment, ClusterVolume, VolumeHome)
+_VOLUMES = (ClusterVolume, VolumeHome, VolumeRecord)
+_OF_STACKS = (Service, Task, Network, Secret, Config, Stack, Deployment, *_VOLUMES)
 _USABLE = (Network, Secret, Config, ClusterVolume)
 
 

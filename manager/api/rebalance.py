@@ -17,8 +17,9 @@ from manager.api.services import find_service
 from manager.orchestrator import rebalance
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import Move, moves
-from manager.specs import extensions, homes
+from manager.specs import extensions
 from manager.store.store import Store, Tx, View
+from manager.volume_rules import sharing
 
 MOVES_MAX = 1000  # highest number of moves in one request
 
@@ -61,7 +62,7 @@ class Rebalancing:
             raise Conflict(
                 f"an update of service {name} is in progress or paused; let it end first"
             )
-        if homes.stays(self._store.view(), service):
+        if sharing.stays(self._store.view(), service):
             raise Conflict(
                 f"service {name} must not be moved (volumes): it stays with their files; to move "
                 "both, run: shoal volume move VOLUME NODE"
@@ -91,7 +92,7 @@ class Rebalancing:
                 f"node {ref} accepts no tasks, because it is not ready, paused or drained"
             )
         services = [
-            s for s in view.find(Service) if rebalance.is_movable(s) and not homes.stays(view, s)
+            s for s in view.find(Service) if rebalance.is_movable(s) and not sharing.stays(view, s)
         ]
         chosen = [service for service in services if not rebalance.is_busy(service)]
         return await self._spread(chosen, {node.id}, dry=dry)

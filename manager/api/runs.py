@@ -5,7 +5,8 @@ from msgspec.structs import replace
 from common.model.extension_labels import RUN_OF
 from common.model.stack_run import RunConfig
 from manager.api import services, validate
-from manager.specs import pull_credentials, runs
+from manager.deployments import runs
+from manager.specs import pull_credentials
 from manager.store.store import Tx
 
 

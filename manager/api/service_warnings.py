@@ -7,10 +7,10 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
 from manager.scheduler.nodeset import is_ready
-from manager.specs import constraint, defaults, extensions, homes, local_volumes, unnamed_volumes
-from manager.specs.local_volumes import Scope
+from manager.specs import constraint, defaults, extensions, local_volumes, unnamed_volumes
 from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.view import View
+from manager.volume_rules import hazards, sharing
 
 
 def warnings(view: View, service: Service) -> list[str]:
@@ -19,58 +19,19 @@ def warnings(view: View, service: Service) -> list[str]:
         *_backup_warnings(view, service),
         *_order_warnings(view, service),
         *_gap_warnings(view, service),
-        *_volume_warnings(view, service),
-        *_split_warnings(view, service),
+        *_start_first_warnings(view, service),
+        *hazards.warnings(view, service),
         *_spec_warnings(service.spec),
         *unnamed_volumes.warnings(view, service),
     ]
 
 
-def _volume_warnings(view: View, service: Service) -> list[str]:
-    name, spec = service.spec.name, service.spec.task_template
-    found = [
-        f"update order start-first: during an update of {name}, the old and the new task both "
-        f"write to volume {volume}; for a database, choose stop-first"
-        for volume in local_volumes.shared_at_update(service)[:1]
-        if not _has_closed_gap(service)
-    ]
-    slot = local_volumes.slots_of(service)[0]
-    for volume in local_volumes.with_homes(service, slot) if constraints(spec) else ():
-        own = homes.home_of(view, service, volume)
-        copies = homes.holders(view, volume)
-        if own is not None:
-            ids = {own.node_id, *own.left}
-            copies = [node for node in copies if node.id in ids]
-        if copies and not any(constraint.fits(constraints(spec), node) for node in copies):
-            found.append(
-                f"{name} starts without the files of volume {volume}, because its constraints "
-                f"exclude {homes.names_of(copies)}"
-            )
-    return found
-
-
-def _split_warnings(view: View, service: Service) -> list[str]:
-    """Warn if a volume of a stack is one directory with Compose, but here one on each node."""
-    spec, labels = service.spec, service.spec.labels
-    if extension_labels.STACK not in labels or extension_labels.VOLUMES in labels:
-        return []
-    at_home = local_volumes.with_homes(service, 1)
-    split = [
-        volume.name
-        for volume in local_volumes.volumes_of(service, 1)
-        if volume.is_plain and volume.scope is Scope.SERVICE and volume.name not in at_home
-    ]
-    wanted = constraints(spec.task_template)
-    if (
-        not split
-        or spec.mode.name != "replicated"
-        or sum(constraint.fits(wanted, node) for node in view.find(Node)) < 2
-    ):
-        return []
+def _start_first_warnings(view: View, service: Service) -> list[str]:
     return [
-        f"replicas of {spec.name} on different nodes do not share the files of volume {split[0]}; "
-        "to keep them on one node, write shoal.volumes: home under deploy: labels: (or anywhere, "
-        "if each node may have its own files)"
+        f"update order start-first: during an update of {service.spec.name}, the old and the new "
+        f"task both write to volume {volume}; for a database, choose stop-first"
+        for volume in sharing.shared_at_update(view, service)[:1]
+        if not _has_closed_gap(view, service)
     ]
 
 
@@ -97,13 +58,13 @@ def _gap_warnings(view: View, service: Service) -> list[str]:
     ]
 
 
-def _has_closed_gap(service: Service) -> bool:
+def _has_closed_gap(view: View, service: Service) -> bool:
     """Whether the user has followed `_gap_warnings` before, and so knows of the shared files."""
     before = service.previous_spec
     return (
         before is not None
         and extension_labels.ROUTE in before.labels
-        and bool(local_volumes.shared_at_update(replace(service, spec=before)))
+        and bool(sharing.shared_at_update(view, replace(service, spec=before)))
     )
 
 
@@ -165,7 +126,7 @@ def _order_warnings(view: View, service: Service) -> list[str]:
     wanted = constraints(spec.task_template)
     nodes = sum(is_ready(node) and constraint.fits(wanted, node) for node in view.find(Node))
     replicas = nodes if spec.mode.name == "global" else defaults.replicas(spec)
-    if not 0 < nodes * most <= replicas and not (most == 1 and homes.stays(view, service)):
+    if not 0 < nodes * most <= replicas and not (most == 1 and sharing.stays(view, service)):
         return []
     return [
         f"update order start-first: an update of {spec.name} will find no node for a new task "

@@ -40,6 +40,7 @@ from manager.specs.lookup import not_found
 from manager.specs.stacks import KINDS, P, Part, living, names, of_stack
 from manager.specs.swarm_reading import as_swarm_reads
 from manager.store.store import Store, Tx, View
+from manager.volume_rules import sharing
 
 PartSpec = ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec
 Outcome = tuple[StackPart, ...]
@@ -158,11 +159,12 @@ class Stacks:
         return tuple(parts)
 
     def write_shared(self, tx: Tx, spec: StackSpec, spared: Collection[str] = ()) -> Parts:
-        """Write the networks, secrets and configs of a stack.
+        """Write the networks, secrets and configs of a stack, and which volumes it shares.
 
         The services with the ids in `spared` keep their versions of secrets and configs.
         """
         name = spec.name
+        sharing.note_stack(tx, spec.services)
         parts = [self._put_network(tx, name, each) for each in spec.networks]
         parts += [
             _put_file(tx, name, self._secrets, each, spec.kept_secrets, spared)

@@ -15,7 +15,7 @@ from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import Task
-from common.model.volume import VolumeHome
+from common.model.volume import VolumeHome, VolumeRecord
 from common.model.volume_outcome import VolumeOutcome
 from manager.audit import pages
 from manager.audit.difference import difference
@@ -63,6 +63,8 @@ def _visible(object: Object | None) -> Object | None:
 def _record(tx: Tx, caller: Caller, old: Object | None, new: Object | None) -> AuditRecord | None:
     if (object := new or old) is None:
         return None
+    if isinstance(new, VolumeRecord) and new.generation == getattr(old, "generation", 0):
+        return None  # only a choice of files is the caller's act
     changes = () if new is None else difference(old, new)
     if isinstance(old, Service) and isinstance(new, Service):
         changes = (*_causes(old, new, bool(changes)), *changes)
@@ -103,6 +105,8 @@ def stack_of(view: View, object: Object) -> str:
     """Return the name of the stack that `object` belongs to, or ""."""
     if isinstance(object, Stack):
         return object.spec.name
+    if isinstance(object, VolumeRecord):
+        return next((copy.stack for copy in object.copies if copy.stack), "")
     if isinstance(object, VolumeHome | Task):
         service = view.get(Service, object.service_id)
         return "" if service is None else stack_of(view, service)

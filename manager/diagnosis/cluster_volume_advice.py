@@ -6,7 +6,7 @@ from manager.diagnosis.advice import Advice, all_of, command, fewer, listed
 from manager.diagnosis.survey import Case
 from manager.scheduler import volume_set
 from manager.specs.cluster_volumes import GROUP, holds, mounts
-from manager.specs.homes import name_of
+from manager.volume_rules.nodes import name_of
 
 
 def unusable(case: Case) -> Advice:

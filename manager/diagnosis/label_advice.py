@@ -13,9 +13,9 @@ from common.node_labels import Slip, slips
 from manager.diagnosis.advice import NAMES_MAX, Advice, command, listed, update
 from manager.specs import constraint
 from manager.specs.constraint import NODE_LABEL
-from manager.specs.homes import name_of
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
+from manager.volume_rules.nodes import name_of
 
 _WORDS = re.compile(r"[^\s<>=~!(),]+")
 _TRIED_MAX = 20  # maximum number of nodes for which labels are tried

@@ -17,7 +17,7 @@ from common.model.extension_labels import STACK
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import SECOND, Task
-from common.model.volume import VolumeHome
+from common.model.volume import VolumeHome, VolumeRecord
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
 from manager.diagnosis.problems import (
@@ -30,11 +30,13 @@ from manager.diagnosis.problems import (
 )
 from manager.diagnosis.survey import Survey
 from manager.history.timeline import TimelineEntry
+from manager.specs import local_volumes
 from manager.store.store import Event
 from manager.store.view import View
 from manager.store.watch import Kinds
+from manager.volume_rules import users
 
-KINDS: Kinds = frozenset({Certificate, Node, Service, Task, VolumeHome})
+KINDS: Kinds = frozenset({Certificate, Node, Service, Task, VolumeHome, VolumeRecord})
 STEP = 50  # number of services after which the event loop does other work
 
 
@@ -100,6 +102,7 @@ class Overview:
         self._problems: dict[str, tuple[Problem, ...]] = {}
         # The problems that the console shows now; None before the first update
         self._shown: tuple[Problem, ...] | None = None
+        self._volumes: set[str] = set()  # names of volumes whose services are concerned, too
         self._is_new = True
         self._down: set[str] = set()  # ids of the nodes that were down at the last update
 
@@ -109,11 +112,15 @@ class Overview:
             match event.object:
                 case Service(id=id):
                     self._changed[Service].add(id)
+                    self._volumes.update(local_volumes.names_of(event.object))
                 case Node(id=id):
                     self._changed[Node].add(id)
-                case VolumeHome(service_id=service_id, node_id=node_id):
+                case VolumeHome(volume=name, node_id=node_id):
                     self._changed[Node].add(node_id)
-                    self._changed[Service].add(service_id)
+                    self._volumes.add(name)
+                case VolumeRecord(id=name, copies=copies):
+                    self._changed[Node].update(copy.node_id for copy in copies)
+                    self._volumes.add(name)
                 case Task(service_id=service_id, node_id=node_id):
                     self._changed[Service].add(service_id)
                     self._changed[Node].add(node_id)
@@ -129,6 +136,8 @@ class Overview:
 
         The event loop does other work after every STEP services. `others` are shown, too.
         """
+        names, self._volumes = self._volumes, set()
+        self._changed[Service].update(s.id for name in names for s in users.services_of(view, name))
         changed, self._changed = self._changed, {Service: set(), Node: set()}
         nodes = view.find(Node)
         down = {node.id for node in nodes if node.status.state is NodeState.DOWN}

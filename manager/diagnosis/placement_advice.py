@@ -13,11 +13,12 @@ from manager.orchestrator.reconcile_state import key_of
 from manager.orchestrator.update import is_under_way, starts_first
 from manager.scheduler.filters import Filter, Need
 from manager.scheduler.task_demand import demand
-from manager.specs import extensions, homes
-from manager.specs.homes import name_of
+from manager.specs import extensions
 from manager.specs.local_volumes import has_local_data
 from manager.specs.node_release import SHARED_IMAGES
 from manager.store.view import View
+from manager.volume_rules import homes
+from manager.volume_rules.nodes import name_of, obstacle, was_on_node
 
 GROUPS_MAX = 2  # advice is given for so many groups of nodes that lack the same
 
@@ -77,7 +78,7 @@ def _node_with_files(view: View, task: Task) -> Node | None:
     slot = view.find(Task, slot=(task.service_id, key_of(task)))
     # `nowhere` asks for a global service as a whole.
     tasks = slot if task.id else view.find(Task, service_id=task.service_id)
-    earlier = filter(homes.was_on_node, reversed(tasks))
+    earlier = filter(was_on_node, reversed(tasks))
     return next((view.get(Node, other.node_id) for other in earlier), None)
 
 
@@ -103,7 +104,7 @@ def _blocked_by_own_task(survey: Survey, service: Service, task: Task) -> Advice
 def _not_ready(case: Case) -> Advice:
     node = case.nodes[0]
     name, state = name_of(node), node.status.state
-    what = homes.obstacle(case.view, node.id, case.task.spec)
+    what = obstacle(case.view, node.id, case.task.spec)
     steps = []
     if state is not NodeState.READY:
         steps.append(start(name) if state is NodeState.DOWN else f"wait until {name} has connected")

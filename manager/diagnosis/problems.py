@@ -2,6 +2,7 @@
 
 import datetime as dt
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 
 import msgspec
 
@@ -30,9 +31,10 @@ from manager.history.timeline import TimelineEntry
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited
 from manager.orchestrator.restart import may_restart
-from manager.specs import homes, unnamed_volumes
+from manager.specs import unnamed_volumes
 from manager.specs.local_volumes import has_local_data
 from manager.store.view import View
+from manager.volume_rules import hazards, homes
 
 REASONS_MAX = 5  # maximum number of reasons shown for one problem
 CLOCKS_APART = dt.timedelta(seconds=5)  # tasks have the times of nodes, events those of the leader
@@ -264,14 +266,14 @@ def _of_service(
         )
     explained = 0
     if has_local_data(service.spec.task_template):
-        waiting: dict[volume_problems.Finding, dt.datetime] = {}
+        waiting: dict[hazards.Finding, dt.datetime] = {}
         for task in filter(waits, tasks):
             if finding := volume_problems.waiting(view, service, task):
                 waiting.setdefault(finding, task.created_at)
                 explained += 1
         for finding, since in list(waiting.items())[:REASONS_MAX]:
             yield _of_volumes(service, finding, since)
-        for finding in volume_problems.left_behind(view, service, tasks):
+        for finding in islice(hazards.lasting(view, service), REASONS_MAX):
             yield _of_volumes(service, finding)
         if finding := volume_problems.without_backups(service):
             yield _of_volumes(service, finding)
@@ -313,10 +315,10 @@ def _advised(
 
 
 def _of_volumes(
-    service: Service, finding: volume_problems.Finding, since: dt.datetime | None = None
+    service: Service, finding: hazards.Finding, since: dt.datetime | None = None
 ) -> Problem:
     return Problem(
-        severity="error",
+        severity=finding.severity,
         kind="service",
         id=service.id,
         name=service.spec.name,

@@ -15,9 +15,9 @@ from manager.scheduler.filters import Filter, Need, filters
 from manager.scheduler.nodeinfo import NodeInfo
 from manager.scheduler.nodeset import NodeSet
 from manager.specs.cluster_volumes import mounts
-from manager.specs.homes import name_of
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
+from manager.volume_rules.nodes import name_of
 
 # Only so many nodes are examined with all their tasks, because the console asks on the event loop.
 NODES_MAX = 100

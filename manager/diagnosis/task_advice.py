@@ -28,10 +28,10 @@ from manager.orchestrator.reconcile_state import (
 )
 from manager.orchestrator.restart import has_given_up, stop_limit
 from manager.specs import extensions
-from manager.specs.homes import name_of
 from manager.specs.local_volumes import has_local_data
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
+from manager.volume_rules.nodes import name_of
 
 CHAIN_MAX = 50  # maximum number of services through which dependencies are followed
 LONG_DELAY = dt.timedelta(seconds=30)  # a shorter restart delay is not worth a command

@@ -1,27 +1,21 @@
 """Explains what the homes of local volumes mean for a service, with remedies that lose no data."""
 
-from collections.abc import Iterator, Sequence
-
-import msgspec
-
+from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.model import extension_labels
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
-from common.model.task import Task
-from common.model.volume import VolumeHome
-from manager.specs import constraint, homes, local_volumes
-from manager.specs.homes import Location, name_of
+from common.model.task import Task, TaskSpec
+from common.model.volume import VolumeCopy, is_path
+from manager.specs import constraint, local_volumes
 from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
+from manager.volume_rules import hazards, homes, nodes, records
+from manager.volume_rules.hazards import SHOWN_MAX, Finding
+from manager.volume_rules.homes import Location
+from manager.volume_rules.nodes import name_of, obstacle
 
-
-class Finding(msgspec.Struct, frozen=True):
-    """What is wrong with a service's volumes, and what to do."""
-
-    text: str
-    remedy: str
-    reasons: tuple[str, ...] = ()
+_OF_DISKS = (DISK_FULL, MANAGER_PAUSED)
 
 
 def waiting(view: View, service: Service, task: Task) -> Finding | None:
@@ -30,55 +24,81 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
         return None
     if service.volume_move is not None and task.status.err == service.volume_move.waiting_reason:
         return None
-    if moved := homes.moved_out_of_reach(view, service, task.slot, task.spec):
-        return Finding(homes.waiting_reason(view, [moved], task.spec), homes.ways_to_reach(moved))
+    for other, volume in homes.second_writer(view, service, task).values():
+        if (reason := homes.second_writer_reason(other, volume)) in task.status.err:
+            return Finding(reason, hazards.allow_twin(service, other))
     found = homes.locate_all(view, service, task.slot, task.spec)
     known = [location for location in found if location.node_id]
     text = homes.waiting_reason(view, found, task.spec) or task.status.err
     for location in found:
-        in_the_way = [c for c in location.copies if not known or c.id == known[0].node_id]
+        in_the_way = [c for c in location.copies if not known or c.node_id == known[0].node_id]
         if location.doubt or in_the_way:
-            return Finding(text, _choose(service, location))
+            sizes = map(hazards.described, location.copies[:SHOWN_MAX])
+            return Finding(text, _choose(view, service, location, in_the_way), tuple(sizes))
     if len({location.node_id for location in known}) > 1:
-        first, other = known[0], next(k for k in known if k.node_id != known[0].node_id)
-        return Finding(text, f"shoal volume move {other.volume} {first.hostname}")
-    if known and not homes.obstacle(view, known[0].node_id, task.spec):
+        first, other_one = known[0], next(k for k in known if k.node_id != known[0].node_id)
+        return Finding(text, f"shoal volume move {other_one.volume} {first.hostname}")
+    # A directory cannot be moved, so there is nothing to add to the advice on constraints.
+    spec = TaskSpec() if known and is_path(known[0].volume) else task.spec
+    if known and not obstacle(view, known[0].node_id, spec):
         return None  # the home lacks something else, which `placement_advice.py` finds
     if known:
-        return Finding(text, _reach_home(view, service, task, known))
+        return Finding(text, _reach_home(view, service, known))
     return _kept_by_constraints(view, service, task)
 
 
-def _choose(service: Service, location: Location) -> str:
-    volume = location.volume
-    ways = [f"shoal volume set-home {volume} {name_of(node)}" for node in location.copies]
+def _choose(view: View, service: Service, location: Location, in_the_way: list[VolumeCopy]) -> str:
+    volume, record = location.volume, records.get(view, location.volume)
+    # What is on the node of a lost copy is a new, empty volume.
+    copies = [copy for copy in location.copies if not copy.is_lost] + _set_aside(view, volume)
+    ways = list(dict.fromkeys(hazards.set_home(view, volume, copy) for copy in copies))[:SHOWN_MAX]
     use = f"use the files of one node: {', or '.join(ways)}; or " if ways else ""
     if not location.doubt:
-        return f"{use}delete them there: shoal volume rm {volume}"
+        node = nodes.reference(view, in_the_way[0])
+        return f"{use}delete them: shoal volume rm --node {node} {volume}"
+    if record.is_outdated and all(copy.generation < record.latest for copy in copies):
+        use = f"start the other nodes; or {use}"
     if extension_labels.BACKUP_BY in service.spec.labels:
         use += f"from a backup: shoal volume restore {service.spec.name} --to NODE; or "
     return f"{use}start empty: shoal volume forget {volume}"
 
 
-def _reach_home(view: View, service: Service, task: Task, known: list[Location]) -> str:
+def _set_aside(view: View, volume: str) -> list[VolumeCopy]:
+    """Return the complete copies that moves and restores have left on nodes that are up."""
+    found = (one for one in records.set_aside(view, volume) if ".restored-" not in one.id)
+    copies = (copy for record in found for copy in records.existing(record))
+    return [copy for copy in copies if nodes.is_ready(view, copy.node_id)]
+
+
+def _reach_home(view: View, service: Service, known: list[Location]) -> str:
     home, volume = known[0].hostname, known[0].volume
-    node = view.get(Node, known[0].node_id)
+    node, record = view.get(Node, known[0].node_id), records.get(view, volume)
     move = f"move the files: shoal volume move {volume} NODE"
+    if record.is_path:
+        move = f"if another node has the files: shoal volume set-home {volume} NODE"
     if node is not None and node.status.state is NodeState.UNKNOWN:
         return f"wait until {home} has connected to the new leader"
     if node is not None and node.status.state is NodeState.READY:
         if node.spec.availability is not Availability.ACTIVE:
             return f"shoal node activate {home}; or {move}"
         return f"let {home} meet the constraint again, or remove the constraint; or {move}"
-    ways = [f"start {home}"] if node is not None else []
+    if node is not None and any(w.startswith(_OF_DISKS) for w in node.description.warnings):
+        return f"free space on the disk of {home}, and start it"
+    ways = [f"start {home}" if node is not None else f"let {home} join again with its disk"]
+    ways *= not record.is_path or node is not None
     if extension_labels.BACKUP_BY in service.spec.labels:
         ways.append(f"from a backup: shoal volume restore {service.spec.name} --to NODE")
-    ways += [
-        f"use the copy on {name_of(copy)}, which may be older: shoal volume set-home {volume} "
-        f"{name_of(copy)}"
-        for copy in homes.holders(view, volume)
-        if copy.id != known[0].node_id
-    ][:1]
+    others = [*records.existing(record), *_set_aside(view, volume)]
+    others = [copy for copy in others if nodes.is_ready(view, copy.node_id)]
+    # Its marks show that for a node of release 0.4.0. Here, only the name suggests it.
+    if again := next((copy for copy in others if copy.hostname == home), None):
+        ways = [f"{home} has joined again; use its files: {hazards.set_home(view, volume, again)}"]
+    elif others:
+        ways.append(
+            f"use the copy on {others[0].hostname}, which may be older: "
+            + hazards.set_home(view, volume, others[0])
+        )
+    ways += [move] * record.is_path
     ways.append(f"start empty: shoal volume forget {' '.join(k.volume for k in known)}")
     return "; or ".join(ways)
 
@@ -91,9 +111,9 @@ def _kept_by_constraints(view: View, service: Service, task: Task) -> Finding | 
     if not task.slot or not constraints(task.spec) or not local_volumes.has_local_data(task.spec):
         return None
     fitting = [node for node in view.find(Node) if constraint.fits(constraints(task.spec), node)]
-    if not fitting or not all(homes.obstacle(view, node.id, task.spec) for node in fitting):
+    if not fitting or not all(obstacle(view, node.id, task.spec) for node in fitting):
         return None
-    name, why = name_of(fitting[0]), homes.obstacle(view, fitting[0].id, task.spec)
+    name, why = name_of(fitting[0]), obstacle(view, fitting[0].id, task.spec)
     is_up = fitting[0].status.state is NodeState.READY
     remedy = f"shoal node activate {name}" if is_up else f"start {name}"
     plain = [v.name for v in local_volumes.volumes_of(service, task.slot) if v.is_plain]
@@ -101,58 +121,6 @@ def _kept_by_constraints(view: View, service: Service, task: Task) -> Finding | 
         remedy += f"; or move the files: shoal volume move --from {name} {plain[0]} NODE"
     return Finding(
         f"waits for {name}, which {why}; on another node it would lack its files", remedy
-    )
-
-
-def left_behind(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Finding]:
-    """Yield a finding for each volume whose files `service` has lost, or had to leave behind."""
-    for home in view.find(VolumeHome, service_id=service.id):
-        slot = local_volumes.slot_with(service, home.volume)
-        if slot is None or home.volume not in local_volumes.with_homes(service, slot):
-            continue
-        if home.is_lost and homes.policy(view, service) != local_volumes.HOME:
-            yield _lost(service, home)
-        if home.left:
-            yield _left(home.volume, home.hostname, list(home.left.values()))
-    if not homes.are_stored(view):
-        yield from _left_by_tasks(view, service, tasks)
-
-
-def _left_by_tasks(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Finding]:
-    """Find the same in the history of tasks, as long as the cluster cannot store homes."""
-    for task in filter(homes.was_on_node, tasks):
-        node = view.get(Node, task.node_id)
-        if node is None or not task.desired_state.to_run:
-            continue
-        for volume in local_volumes.with_homes(service, task.slot, task.spec):
-            if left := list(homes.earlier_nodes(view, service, task, volume).values()):
-                found = _left(volume, name_of(node), left)
-                remedy = f"first: shoal swarm update --upgrade finish; then {found.remedy}"
-                yield Finding(found.text, remedy, found.reasons)
-
-
-def _lost(service: Service, home: VolumeHome) -> Finding:
-    has_backups = extension_labels.BACKUP_BY in service.spec.labels
-    restore = f"from a backup: shoal volume restore {service.spec.name}; or " * has_backups
-    return Finding(
-        text=f"has lost the files of its volume {home.volume}, and starts with an empty one",
-        reasons=(
-            "the volume was missing when its node returned, and the policy for volumes is anywhere",
-            *["it gets no backups meanwhile, because they would replace good ones"] * has_backups,
-        ),
-        remedy=f"{restore}keep the present files: shoal volume set-home {home.volume} "
-        f"{home.hostname}",
-    )
-
-
-def _left(volume: str, now: str, left: list[str]) -> Finding:
-    return Finding(
-        text=f"runs on {now}, but the earlier files of its volume {volume} are on "
-        f"{' and '.join(left)}",
-        reasons=("their node could not take the task, and the policy for volumes is anywhere",),
-        remedy=f"go back to them: shoal volume set-home {volume} {left[0]}; or keep the present "
-        f"ones: shoal volume set-home {volume} {now}. To let tasks wait for their files from now "
-        "on: shoal swarm update --volumes home",
     )
 
 

@@ -24,6 +24,7 @@ from manager.ca import revocation, root_rotation
 from manager.ca.authority import removed
 from manager.dispatcher import node_status, validate
 from manager.dispatcher.liveness import RATE_PERIODS, RateLimit
+from manager.dispatcher.volume_reports import VolumeReports
 from manager.store.store import Store
 
 log = logging.getLogger(__name__)
@@ -45,6 +46,7 @@ class Admission:
         managers: Callable[[], tuple[Manager, ...]],
         now: Callable[[], dt.datetime],
         twin_refusal: Callable[[str, Hello], Awaitable[Refused | None]],
+        volume_reports: VolumeReports,
     ) -> None:
         """`heard(node_id)` is called when a node of the cluster registers.
 
@@ -57,6 +59,7 @@ class Admission:
         self._heard = heard
         self._now = now
         self._twin_refusal = twin_refusal
+        self._volume_reports = volume_reports
         self._rate = RateLimit(period_s=RATE_PERIODS)
         self._period_s = 1.0
 
@@ -123,6 +126,7 @@ class Admission:
                 return None
         if not await self._wait_for_index(node_id, hello):
             return None
+        await self._volume_reports.connect(node_id, hello.volume_report or hello.volumes)
         self._heard(node_id)
         await self._store.update(lambda tx: node_status.set_ready(tx, node_id, hello))
         return self._store.view().get(Node, node_id)
@@ -170,4 +174,5 @@ class Admission:
             trust=root_rotation.trust_update(view, node),
             ingress=node_status.ingress(view),
             revoked=revocation.revoked(view, self._now()),
+            takes_volume_reports=True,
         )

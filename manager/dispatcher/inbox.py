@@ -106,7 +106,7 @@ class Inbox:
             case VolumeReply():
                 self._shared.local_volumes.take(node_id, message)
             case VolumesChanged():
-                self._shared.local_volumes.take_inventory(node_id, message.inventory)
+                self._shared.volume_reports.take(node_id, message.report or message.inventory)
                 self._shared.local_volumes.take_copies(node_id, message.copies)
             case UnknownMessage(tag=tag):
                 self._note_unknown(node_id, tag)

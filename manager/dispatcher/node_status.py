@@ -15,11 +15,9 @@ from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Hello, Manager
-from common.protocol.local_volumes import is_reportable
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
 from manager.dispatcher import attachments
 from manager.orchestrator.node_return import keep_tasks
-from manager.specs import homes
 from manager.store.store import Tx, View
 
 HEARTBEAT_FAILURE = "heartbeat failure"
@@ -66,18 +64,15 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
             # The node has no session yet, so the scheduler must not choose it.
             waiting = node.status.message or "waiting for a subnet"
             status = replace(node.status, message=waiting, addr=hello.address)
-        volumes = hello.volumes if hello.volumes and is_reportable(hello.volumes) else None
         told = replace(
             node,
             status=status,
             description=described,
             boot_id=hello.boot_id,
             listener=hello.listener,
-            volumes=volumes,
             checks=node.checks if hello.checks_paths else None,
         )
         tx.put(told)
-        homes.note_changes(tx, node, volumes, was_connected=False)
         if node.index and node.status.state is NodeState.DOWN:
             keep_tasks(tx, replace(told, status=node.status))
 

@@ -24,6 +24,7 @@ from manager.dispatcher.stop_barrier import StopBarrier
 from manager.dispatcher.task_usage import TaskUsageCache
 from manager.dispatcher.twins import Twins
 from manager.dispatcher.volume_assignments import VolumeAssignments
+from manager.dispatcher.volume_reports import VolumeReports
 from manager.dispatcher.volume_requests import VolumeRequests
 from manager.store.store import Store
 
@@ -60,6 +61,8 @@ class Shared:
         self.twins = Twins(
             agents.by_node, self.liveness, lambda id, at: agents.update_session(id, twin=at)
         )
+        self.local_volumes = VolumeRequests(ids, agents.queue)
+        self.volume_reports = VolumeReports(store, self.local_volumes)
         self.admission = Admission(
             store=store,
             ids=ids,
@@ -67,6 +70,7 @@ class Shared:
             managers=lambda: agents.managers,
             now=clock.now,
             twin_refusal=self.twins.refusal,
+            volume_reports=self.volume_reports,
         )
         self.intake = StatusIntake(
             store, self.assignments.node_of, agents.on_stored, lambda: self.assignments.unsettled
@@ -75,7 +79,6 @@ class Shared:
         self.volumes = VolumeAssignments(store)
         self.relay = LogRelay(ids, agents.queue, lambda: int(clock.now().timestamp() * SECOND))
         self.execs = ExecRelay(ids, agents.queue)
-        self.local_volumes = VolumeRequests(ids, agents.queue)
         # CPU and memory use of tasks: for autoscaling, and to show to users
         self.usage = TaskUsageCache(agents.queue, clock.now, MEASURED)
         self.shown_usage = TaskUsageCache(agents.queue, clock.now)

@@ -11,8 +11,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Unavailable
 from common.ids import Ids
-from common.model.node import VolumeInventory
-from common.protocol.local_volumes import CANCEL, VolumeReply, VolumeRequest, is_reportable
+from common.protocol.local_volumes import CANCEL, VolumeReply, VolumeRequest
 
 IDLE_S = 30.0  # a request fails if the node sends nothing for this many seconds
 OPEN_MAX = 256  # maximum number of unfinished requests; further requests are refused
@@ -42,9 +41,6 @@ class VolumeRequests:
         self._ids = ids
         self._send = send
         self._open: dict[str, _Open] = {}
-        # Node id -> its newest inventory, until that is stored
-        self._inventories: dict[str, VolumeInventory | None] = {}
-        self._reported = asyncio.Event()
         self._copies: dict[str, tuple[str, ...]] = {}  # by node id, until they are checked
         self._has_copies = asyncio.Event()
 
@@ -103,19 +99,6 @@ class VolumeRequests:
             entry.reply = reply
             entry.news.set()
 
-    def take_inventory(self, node_id: str, inventory: VolumeInventory | None) -> None:
-        """Keep what a node reports about its volumes for `next_inventory`."""
-        self._inventories[node_id] = inventory if inventory and is_reportable(inventory) else None
-        self._reported.set()
-
-    async def next_inventory(self) -> tuple[str, VolumeInventory | None]:
-        """Wait until a node has reported a change of its volumes. Return its id and its volumes."""
-        while not self._inventories:
-            self._reported.clear()
-            await self._reported.wait()
-        node_id = next(iter(self._inventories))
-        return node_id, self._inventories.pop(node_id)
-
     def take_copies(self, node_id: str, copies: tuple[str, ...]) -> None:
         """Keep the ids of the copies that a node reports for `next_copies`."""
         if copies:
@@ -132,7 +115,6 @@ class VolumeRequests:
 
     def disconnected(self, node_id: str) -> None:
         """End all requests to a node whose session has ended."""
-        self._inventories.pop(node_id, None)  # its next hello has a newer one
         for entry in self._open.values():
             if entry.node_id == node_id:
                 entry.reply = None

@@ -20,15 +20,16 @@ from common.model.caller import acting_as
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.model.volume import CopyState
 from manager.control.chunked import by_age
 from manager.dry_run.simulation import Simulation
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import Key, is_active, key_of
-from manager.specs import homes
-from manager.specs.local_volumes import has_local_data, shared_at_update, volumes_of, with_homes
+from manager.specs.local_volumes import has_local_data, volumes_of
 from manager.specs.task_dirty import is_dirty
 from manager.store.change import Event
 from manager.store.store import Store, Tx, View
+from manager.volume_rules import records, sharing, users
 
 ACTIONS = ("create", "replace", "move", "stop", "wait")
 
@@ -179,19 +180,19 @@ def _with_volumes(before: View, after: View, old: Task | None, new: Task, step: 
     if service is None or not has_local_data(new.spec):
         return step
     names = [v.name for v in volumes_of(service, new.slot, new.spec) if v.is_plain]
-    kept = [name for name in names if old is not None and homes.uses(service, old, name)]
+    kept = [name for name in names if old is not None and users.uses(service, old, name)]
     left = dict.fromkeys(kept, step.from_node) if step.action == "move" else {}
-    for name in with_homes(service, new.slot, new.spec):
-        was, now = (homes.home_of(view, service, name) for view in (before, after))
-        if now is not None:
-            left.pop(name, None)
-            for id in now.left.keys() - (was.left if was is not None else ()):
-                left[name] = now.left[id]
+    for name in sharing.with_homes(after, service, new.slot, new.spec):
+        left.pop(name, None)
+        was = {copy.node_id for copy in records.get(before, name).having(CopyState.LEFT)}
+        for copy in records.get(after, name).having(CopyState.LEFT):
+            if copy.node_id not in was:
+                left[name] = copy.hostname
     if left:
         reason = ", ".join(f"volume {name} stays on {node}" for name, node in left.items())
         reason = f"starts without its files: {reason}"
         return replace(step, reason=reason, leaves_volumes=tuple(left))
-    if step.action == "replace" and (shared := shared_at_update(service)):
+    if step.action == "replace" and (shared := sharing.shared_at_update(after, service)):
         return replace(step, reason=f"start-first: old and new task both use volume {shared[0]}")
     return step
 

@@ -17,12 +17,12 @@ from common.model.node import Node, NodeState
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
 from common.model.task import Task, TaskState
-from common.model.volume import VolumeHome
+from common.model.volume import CopyState, VolumeHome, VolumeRecord
 from manager.specs.revisions import present
 from manager.store.store import Event
 from manager.store.watch import Kinds
 
-KINDS: Kinds = frozenset({Cluster, Node, Service, Stack, Task, VolumeHome})
+KINDS: Kinds = frozenset({Cluster, Node, Service, Stack, Task, VolumeHome, VolumeRecord})
 AGE_MAX = dt.timedelta(hours=1)
 ENTRIES_MAX = 2000  # maximum number of entries, which need about 2 MB
 TEXT_MAX = 400  # maximum number of characters in the text of an entry
@@ -65,6 +65,7 @@ class Timeline:
         # The object that was written last. A removed node has the time of its last change, but the
         # removal also writes the cluster object, which has the right time.
         self._written: Object | None = None
+        self._service_ids: dict[str, str] = {}  # by lower-case name, as records of volumes have it
         self.failures: Counter[str] = Counter()  # service name -> number of failed tasks
         self.start_delay = Histogram()  # seconds from the creation of a task until it runs
 
@@ -85,8 +86,11 @@ class Timeline:
         match new:
             case Task():
                 if event.action != "remove":
+                    self._service_ids[new.service_annotations.name.lower()] = new.service_id
                     self._task(new, old if isinstance(old, Task) else None)
             case Service():
+                if event.action == "remove":
+                    self._service_ids.pop(new.spec.name.lower(), None)
                 self._service(new, old if isinstance(old, Service) else None, event.action)
             case Node():
                 self._node(new, old if isinstance(old, Node) else None, event.action)
@@ -96,6 +100,8 @@ class Timeline:
                         where = f"on {new.hostname}; its files stay on {new.left[id]}"
                         text = f"starts without volume {new.volume} {where}"
                         self._add(new, "service", new.service, "error", text)
+            case VolumeRecord() if isinstance(old, VolumeRecord) and event.action == "update":
+                self._volume(new, old)
             case Stack():
                 if event.action != "remove":
                     verb = "created" if event.action == "create" else "deployed again"
@@ -158,13 +164,23 @@ class Timeline:
         for severity, text in said:
             self._add(new, "node", name, severity, text)
 
+    def _volume(self, new: VolumeRecord, old: VolumeRecord) -> None:
+        for left in new.having(CopyState.LEFT):
+            before = old.on(left.node_id)
+            for now in new.having(CopyState.USED) if before and before.users else ():
+                for user in sorted(set(now.users).intersection(before.users if before else ())):
+                    where = f"on {now.hostname}; its files stay on {left.hostname}"
+                    text = f"starts without volume {new.id} {where}"
+                    self._add(new, "service", user, "error", text, self._service_ids.get(user, ""))
+
     def _add(
         self,
-        source: Node | Service | Stack | Task | VolumeHome,
+        source: Node | Service | Stack | Task | VolumeHome | VolumeRecord,
         kind: str,
         name: str,
         severity: str,
         text: str,
+        id: str = "",
     ) -> None:
         written = self._written or source
         self._put(
@@ -173,7 +189,8 @@ class Timeline:
                 first_at=written.updated_at,
                 index=written.version.index,
                 kind=kind,
-                id=source.service_id if isinstance(source, Task | VolumeHome) else source.id,
+                id=id
+                or (source.service_id if isinstance(source, Task | VolumeHome) else source.id),
                 name=name,
                 severity=severity,
                 text=text[:TEXT_MAX],

@@ -27,8 +27,8 @@ from manager.local_volumes.changes import COPYING, PLACING, SETTING_ASIDE, Chang
 from manager.local_volumes.completion import Completion, Stranded, completion_of
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
-from manager.specs.homes import name_of
 from manager.store.store import Store, Tx, View, WatchLagged
+from manager.volume_rules.nodes import name_of
 
 log = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ from manager.local_volumes import move_plan, own_jobs
 from manager.local_volumes.changes import PLACING, SETTING_ASIDE, Change, Move, Restore, Swap
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared
-from manager.specs.homes import name_of
 from manager.store.store import Store, Tx
+from manager.volume_rules.nodes import name_of
 
 log = logging.getLogger(__name__)
 

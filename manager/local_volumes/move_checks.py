@@ -8,16 +8,17 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.model.extension_labels import STACK
-from common.model.node import Node, VolumeInventory
+from common.model.node import Node
 from common.model.service import Service
 from common.model.volume import ClusterVolume
 from common.protocol.local_volumes import LocalVolume
 from manager.dry_run.planner import Planner
 from manager.local_volumes import move_plan
 from manager.local_volumes.changes import Change
-from manager.specs.homes import name_of
 from manager.specs.local_volumes import NamedVolume, volume_mounts
 from manager.store.view import Tx, View
+from manager.volume_rules import records
+from manager.volume_rules.nodes import name_of
 
 
 async def check_place(
@@ -33,8 +34,6 @@ async def check_place(
         move_plan.check_constraints(service, old, new)
 
     def write(tx: Tx) -> None:
-        if (node := tx.get(Node, new.id)) is not None and node.volumes is not None:
-            tx.put(replace(node, volumes=VolumeInventory(plain=change.names)))
         calm = [replace(service, update_status=None) for service in services]
         for service in calm:
             move_plan.stop(tx, service, change.stored())
@@ -69,7 +68,7 @@ def check_volume(volume: LocalVolume, asked: str, node: Node) -> None:
 
 
 def staying_notes(
-    volumes: Iterable[NamedVolume], services: Sequence[Service], old: Node, new: Node
+    view: View, volumes: Iterable[NamedVolume], services: Sequence[Service], old: Node, new: Node
 ) -> Iterator[str]:
     """Yield a note for each volume that is not copied. Raises Conflict if `new` would lack it."""
     with_options = {
@@ -81,7 +80,7 @@ def staying_notes(
     for volume in volumes:
         if volume.is_plain:
             yield f"volume {volume.name} is named after {name_of(old)}, and stays there"
-        elif volume.name in with_options or (new.volumes and volume.name in new.volumes.mounted):
+        elif volume.name in with_options or records.is_mounted(view, volume.name, new.id):
             yield f"volume {volume.name} is not copied: {name_of(new)} mounts it by its options"
         else:
             raise Conflict(

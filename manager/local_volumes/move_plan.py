@@ -2,7 +2,7 @@
 
 Does no I/O.
 
-A move changes the home of the volumes (`manager/specs/homes.py`). It replaces a constraint that
+A move changes the home of the volumes (`manager/volume_rules/`). It replaces a constraint that
 names the old node, and adds one only for volumes that have no home.
 
 The state (`changes.py`) is stored in the services. If no service uses the volume, it is stored in
@@ -25,14 +25,16 @@ from common.model.service import (
     VolumeMove,
 )
 from common.model.task import Placement, Task, TaskState
-from common.model.volume import VolumeHome
+from common.model.volume import CopyState
 from manager.local_volumes.changes import PLACING
 from manager.local_volumes.own_jobs import is_backup_job
-from manager.specs import constraint, homes, local_volumes, revisions
-from manager.specs.homes import name_of
+from manager.specs import constraint, local_volumes, revisions
 from manager.specs.local_volumes import NamedVolume, Scope, slot_with
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
+from manager.volume_rules import changes, earlier_homes, homes, records, sharing, users
+from manager.volume_rules.nodes import name_of
+from manager.volume_rules.sharing import Sharing
 
 _UNFINISHED = ("updating", "paused", "rollback_started", "rollback_paused")
 
@@ -93,7 +95,7 @@ def load_of(view: View, volume: str, source: Node) -> Load:
             services[service.id] = service
             is_whole = _moves_whole(service, (name,), source)
             is_of_one_slot &= not is_whole
-            for other in _companions(service, name, source, is_whole=is_whole):
+            for other in _companions(view, service, name, source, is_whole=is_whole):
                 is_elsewhere = _home_id(view, service, other.name) not in (None, source.id)
                 if other.name != volume and other.name not in found and not is_elsewhere:
                     found[other.name] = other
@@ -103,10 +105,12 @@ def load_of(view: View, volume: str, source: Node) -> Load:
 
 def _home_id(view: View, service: Service, volume: str) -> str | None:
     """Return the node of a volume's stored home: "" if it was forgotten, None if there is none."""
-    home, slot = homes.home_of(view, service, volume), slot_with(service, volume)
-    if home is None or slot is None or volume not in local_volumes.with_homes(service, slot):
+    record, slot = records.get(view, volume), slot_with(service, volume)
+    if not record.key or slot is None or volume not in sharing.with_homes(view, service, slot):
         return None
-    return home.node_id
+    own = (c for c in record.having(CopyState.USED) if users.name_of(service) in c.users)
+    first = min(own, key=lambda copy: copy.node_id != record.home, default=None)
+    return first.node_id if first is not None else None if record.home else ""
 
 
 def can_go(volume: NamedVolume) -> bool:
@@ -114,22 +118,26 @@ def can_go(volume: NamedVolume) -> bool:
     return volume.is_plain and volume.scope in (Scope.SERVICE, Scope.SLOT)
 
 
-def _companions(service: Service, name: str, source: Node, *, is_whole: bool) -> list[NamedVolume]:
+def _companions(
+    view: View, service: Service, name: str, source: Node, *, is_whole: bool
+) -> list[NamedVolume]:
     """Return the volumes of those tasks of `service` that move with the volume `name`."""
     slot = slot_with(service, name, source) or 0
     own = local_volumes.volumes_of(service, slot, node=source)
     if not is_whole:  # the other slots keep the volumes that all slots on a node share
-        with_homes = local_volumes.with_homes(service, slot)
+        with_homes = sharing.with_homes(view, service, slot)
         own = [v for v in own if v.name in with_homes or v.scope is not Scope.SERVICE]
     elif any(volume.scope is Scope.SLOT for volume in own):
         # Slots that are empty now may have left volumes, too.
-        there = source.volumes.plain if source.volumes is not None else ()
+        there = [record.id for record in records.on_node(view, source.id)]
         slots = {*local_volumes.slots_of(service), *(slot_with(service, n, source) for n in there)}
         for other in sorted(filter(None, slots)):
             own += local_volumes.volumes_of(service, other, node=source)
-    mounted = source.volumes.mounted if source.volumes is not None else ()
     return [
-        replace(volume, is_plain=volume.is_plain and volume.name not in mounted)
+        replace(
+            volume,
+            is_plain=volume.is_plain and not records.is_mounted(view, volume.name, source.id),
+        )
         for volume in own
         if volume.scope is not Scope.TASK
     ]
@@ -228,8 +236,8 @@ def moved_spec(
     could_run = pins(spec, source) or constraint.fits(constraints(spec.task_template), source)
     if not used or not could_run or source.id == destination.id:
         return spec
-    has_home = homes.are_stored(view) and any(
-        name in local_volumes.with_homes(service, slot) for name, slot in used.items()
+    has_home = earlier_homes.are_stored(view) and any(
+        sharing.of(view, service, records.get(view, name)) is Sharing.ONE for name in used
     )
     return _bound(spec, source, destination, add=not has_home)
 
@@ -282,7 +290,7 @@ def _concerned(view: View, service: Service, move: VolumeMove) -> list[Task]:
     return [
         task
         for task in view.find(Task, service_id=service.id)
-        if not move.is_of_one_slot or any(homes.uses(service, task, n) for n in move.volumes)
+        if not move.is_of_one_slot or any(users.uses(service, task, n) for n in move.volumes)
     ]
 
 
@@ -333,25 +341,9 @@ def rebind(tx: Tx, services: Iterable[Service], move: VolumeMove, now: dt.dateti
     if destination is None:
         return
     for name in move.volumes:
-        for home in tx.find(VolumeHome, volume=name):  # also those of jobs and removed services
-            if home.node_id == move.source:
-                new = replace(home, node_id=destination.id, hostname=name_of(destination))
-                tx.put(replace(new, is_new=False, is_lost=False))
+        changes.relocate(tx, name, destination, key=move.id, source=move.source, is_new=True)
     for service in services:
-        for name in move.volumes if homes.are_stored(tx) else ():
-            slot = slot_with(service, name, source)
-            if slot is not None and name in local_volumes.with_homes(service, slot):
-                own = homes.home_of(tx, service, name)
-                left = own.left if own is not None and not move.swaps else {}
-                homes.put_home(tx, service, name, destination, is_new=False, left=left)
         _respecify(tx, service, move, source, destination, now)
-    # The first service to use the volume must not rely on the nodes' reports, which come later.
-    if (
-        homes.are_stored(tx)
-        and not tx.has(VolumeHome, volume=move.volume)
-        and tx.get(Service, move.id)
-    ):
-        homes.put_home(tx, homes.NOBODY, move.volume, destination, is_new=False, left={})
 
 
 def _respecify(
@@ -374,10 +366,10 @@ def _respecify(
 
 
 def source_of(view: View, node_id: str) -> Node:
-    """Return the node with this id. If it was removed, return what the homes still know of it."""
+    """Return the node with this id. If it was removed, return what the records still know of it."""
     if (node := view.get(Node, node_id)) is not None:
         return node
-    names = (home.hostname for home in view.all(VolumeHome) if home.node_id == node_id)
+    names = (copy.hostname for one in records.on_node(view, node_id) if (copy := one.on(node_id)))
     return Node(id=node_id, description=NodeDescription(hostname=next(names, "")))
 
 

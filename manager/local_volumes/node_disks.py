@@ -6,7 +6,7 @@ from common.errors import Conflict
 from common.model.node import Node
 from common.protocol.local_volumes import LIST, LocalVolume, VolumeReply, VolumeRequest
 from manager.dispatcher.volume_requests import VolumeRequests
-from manager.specs.homes import name_of
+from manager.volume_rules.nodes import name_of
 
 NAMES_MAX = 20  # number of names that are tried for an old copy: NAME, NAME-2, NAME-3 …
 

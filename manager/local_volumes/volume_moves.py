@@ -19,7 +19,6 @@ from common.ids import Ids
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeState
 from common.model.service import MovedVolume, Service
-from common.model.volume import VolumeHome
 from common.protocol.local_volumes import FETCH, LIST, OFFER, LocalVolume, VolumeReply
 from manager.api.nodes import find_node
 from manager.dispatcher.volume_requests import VolumeRequests
@@ -29,11 +28,12 @@ from manager.local_volumes.change_runner import ChangeRunner
 from manager.local_volumes.changes import Change, Move
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
-from manager.specs import homes
-from manager.specs.homes import name_of
 from manager.specs.node_release import LOCAL_VOLUMES, check_managers, check_release
 from manager.store import new_fields
 from manager.store.store import Store, View
+from manager.volume_rules import records
+from manager.volume_rules.earlier_homes import MOVED
+from manager.volume_rules.nodes import name_of
 
 # Maximum number of nodes that are asked at the same time whether they have a volume.
 ASK_AT_ONCE = 32
@@ -109,7 +109,7 @@ class VolumeMoves:
         moved = [
             MovedVolume(
                 name=each.name,
-                old_name=await self.disks.free_name(old, f"{each.name}{homes.MOVED}{name_of(new)}"),
+                old_name=await self.disks.free_name(old, f"{each.name}{MOVED}{name_of(new)}"),
             )
             for each in volumes
         ]
@@ -121,7 +121,7 @@ class VolumeMoves:
             is_of_one_slot=load.is_of_one_slot,
         )
         staying = [other for other in load.volumes if not move_plan.can_go(other)]
-        notes = [*move_checks.staying_notes(staying, load.services, old, new)]
+        notes = [*move_checks.staying_notes(view, staying, load.services, old, new)]
         await self.check_place(load.services, move, old, new)
         notes += move_checks.stack_notes(load.services, old, new)
         held = load.services or (move_plan.state_holder(move.stored()),)
@@ -241,17 +241,17 @@ def _command(volume: str, destination: str, source: str) -> str:
 
 def _home(view: View, volume: str, new: Node) -> str:
     """Return the id of the only home of `volume`, or "". Other nodes may have older copies."""
-    found = view.find(VolumeHome, volume=volume)
-    places = {home.node_id: home.hostname for home in found if not homes.is_void(view, home)}
-    if len(places) != 1:
+    found = records.in_use(view, records.get(view, volume))
+    if len(found) != 1:
         return ""
-    [(node_id, hostname)] = places.items()
+    node_id, hostname = found[0].node_id, found[0].hostname
+    user = next(iter(found[0].users), "SERVICE")
     node = view.get(Node, node_id)
     if node_id == new.id:
         raise Conflict(f"volume {volume} is on {hostname} already")
     if node is None or node.status.state is NodeState.DOWN:
         raise Conflict(
             f"volume {volume} is on {hostname}, which {'is down' if node else 'was removed'}; to "
-            f"go on without it: shoal volume restore {found[0].service} --to {name_of(new)}"
+            f"go on without it: shoal volume restore {user} --to {name_of(new)}"
         )
     return node_id

@@ -13,10 +13,11 @@ from common.model.service import Service, ServiceSpec
 from common.model.task import PortConfig
 from manager.orchestrator import dependencies
 from manager.routes import checks as route_checks
-from manager.specs import defaults, homes
-from manager.specs.local_volumes import backup_obstacle
-from manager.specs.node_release import VOLUME_HOMES, check_managers
+from manager.specs import defaults
+from manager.specs.local_volumes import PER_NODE, SHARED, backup_obstacle
+from manager.specs.node_release import VOLUME_HOMES, VOLUME_RECORDS, check_managers
 from manager.store.view import View
+from manager.volume_rules import homes
 
 
 def check_among_others(view: View, *services: Service) -> None:
@@ -51,6 +52,8 @@ def _check_volumes(view: View, service: Service) -> None:
     labels = service.spec.labels
     if extension_labels.VOLUMES in labels:
         check_managers(view, VOLUME_HOMES, "homes of volumes")
+    if labels.get(extension_labels.VOLUMES) in (PER_NODE, SHARED):
+        check_managers(view, VOLUME_RECORDS, "the values per-node and shared of shoal.volumes")
     homes.check_constraints(view, service)
     if extension_labels.BACKUP in labels and (why := backup_obstacle(service)):
         raise Conflict(f"service {service.spec.name} cannot be backed up: {why}")

@@ -1,134 +1,126 @@
-"""Keeps the stored homes of volumes in agreement with tasks and nodes.
+"""Keeps the records of volumes in agreement with services, tasks and nodes.
 
-The scheduler writes a home when it places a task. This loop does the rest: it gives a home to tasks
-that run without one, as after an upgrade; it stops a task that runs away from its home, as after
-scaling down; and it deletes homes whose files and service are gone.
+The scheduler notes a task when it places it. This loop does the rest: it migrates what earlier
+releases have stored, notes the running tasks of a changed service, and tidies the records of
+removed services and nodes.
 """
 
 import datetime as dt
+import itertools
 from collections.abc import Iterator
 
 from msgspec.structs import replace
 
 from common.model.cluster import Cluster
-from common.model.node import Node
+from common.model.node import Node, VolumeInventory
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.model.volume import VolumeHome
+from common.model.volume import VolumeRecord
 from manager.control.chunked import for_each_in_chunks
-from manager.specs import homes, local_volumes
+from manager.specs import local_volumes
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
+from manager.volume_rules import changes, earlier_homes, nodes, records
 
 PER_PASS = 50
 
 
 class HomeReconciler:
-    """Loop of the leader that adds, corrects and deletes the homes of volumes."""
+    """Loop of the leader that adds, corrects and deletes the records of volumes."""
 
-    kinds: Kinds = frozenset({Cluster, Node, Service, Task})
+    kinds: Kinds = frozenset({Cluster, Node, Service, Task, VolumeRecord})
 
     def __init__(self) -> None:
-        self._services: dict[str, None] = {}  # ids of services whose tasks have to be checked
-        self._homes: dict[str, None] = {}  # ids of homes that have to be checked
-        self._names: dict[str, None] = {}  # volumes whose homes have to be checked
-        self._is_released = False  # True: homes can be stored from now on
+        self._services: dict[str, None] = {}  # ids of services whose tasks have to be noted
+        self._tasks: dict[str, None] = {}
+        self._nodes: dict[str, None] = {}  # ids of removed or renamed nodes
+        self._names: dict[str, None] = {}  # volumes whose records have to be tidied
+        self._is_new = False  # True: this leader has not looked at all records and services yet
+        self._migrates = False
 
     def restore(self, view: View) -> Iterator[None]:
-        self._services, self._names = {}, {}
-        self._homes = {home.id: None for home in view.find(VolumeHome)}
-        yield from for_each_in_chunks(view.all(Service), self._note)
-        self._services = dict.fromkeys(sorted(self._services))
+        self._services, self._tasks, self._nodes, self._names = {}, {}, {}, {}
+        self._is_new = True
+        yield from for_each_in_chunks(view.all(VolumeRecord), self._note_record)
 
-    def _note(self, service: Service) -> None:
-        if any(local_volumes.volume_mounts(service.spec.task_template)):
-            self._services[service.id] = None
+    def _note_record(self, record: VolumeRecord) -> None:
+        if any(copy.is_missing for copy in record.copies):
+            self._names[record.id] = None
+        self._nodes |= {copy.node_id: None for copy in record.copies}
 
     def observe(self, event: Event) -> None:
         match event.object, event.old:
-            case Task() as task, _:
-                # The scheduler has written the homes of new tasks. Only the replica that is left
-                # after scaling down may have none, and only for a volume that replicas share.
-                sources = (mount.source for mount in local_volumes.volume_mounts(task.spec))
-                if not task.desired_state.to_run and any(".Slot" not in each for each in sources):
-                    self._services[task.service_id] = None
-            case Service() as service, old:
-                self._note(service)
-                if isinstance(old, Service):
-                    self._note(old)
-            case Node() as node, Node() as old if old.volumes != node.volumes:
-                before, after = (set(n.volumes.plain if n.volumes else ()) for n in (old, node))
-                self._names |= dict.fromkeys(sorted(before ^ after))
+            case Task() as task, Task() as old if task.status.state is TaskState.RUNNING:
+                # Only a task that has started shows that its node has a directory.
+                if old.status.state is not TaskState.RUNNING and local_volumes.has_paths(task.spec):
+                    self._tasks[task.id] = None
+            case Service() as service, old if event.action == "remove":
+                self._names |= dict.fromkeys(local_volumes.names_of(service))
+            case Service() as service, Service() as old if old.spec == service.spec:
+                pass
+            case Service() as service, _ if local_volumes.has_local_data(
+                service.spec.task_template
+            ):
+                self._services[service.id] = None
+            case VolumeRecord() as record, VolumeRecord():
+                if all(copy.is_missing for copy in record.copies):
+                    self._names[record.id] = None
+            case Node() as node, Node() as old:
+                if event.action == "remove" or nodes.name_of(node) != nodes.name_of(old):
+                    self._nodes[node.id] = None
             case Cluster() as cluster, Cluster() as old:
-                self._is_released |= cluster.release != old.release
+                self._is_new |= cluster.release != old.release
 
     @property
     def dirty(self) -> bool:
-        return bool(self._services or self._homes or self._names or self._is_released)
+        due = (self._services, self._tasks, self._nodes, self._names)
+        return any(due) or self._is_new or self._migrates
 
     @property
     def wake_at(self) -> dt.datetime | None:
         return None
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
-        if self._is_released:
-            self._is_released = False
-            for service in tx.find(Service):
-                self._note(service)
-        names, self._names = self._names, {}
-        self._homes |= {h.id: None for name in names for h in tx.find(VolumeHome, volume=name)}
-        for id in list(self._services)[:PER_PASS]:
-            if (found := tx.get(Service, id)) is not None and not _check_tasks(tx, found):
-                return
-            del self._services[id]
-            if found is None:
-                self._homes |= {home.id: None for home in tx.find(VolumeHome, service_id=id)}
-        for id in list(self._homes)[:PER_PASS]:
-            del self._homes[id]
-            if (home := tx.get(VolumeHome, id)) is not None:
-                _check_home(tx, home)
+        if self._is_new:
+            self._is_new, self._migrates = False, records.are_stored(tx)
+            found = (
+                s for s in tx.find(Service) if local_volumes.has_local_data(s.spec.task_template)
+            )
+            self._services |= {service.id: None for service in found}
+            self._names |= dict.fromkeys(sorted(earlier_homes.names(tx)) if self._migrates else ())
+        for id in _some(tx, self._nodes):
+            node = tx.get(Node, id)
+            for record in tx.find(VolumeRecord, node_id=id):
+                copy = record.on(id)
+                if node is None or (copy is not None and copy.hostname != nodes.name_of(node)):
+                    self._names[record.id] = None
+        for name in _some(tx, self._names):
+            changes.tidy(tx, name)
+        for id in _some(tx, self._services):
+            self._tasks |= {t.id: None for t in tx.find(Task, service_id=id) if nodes.is_placed(t)}
+        for id in _some(tx, self._tasks):
+            task = tx.get(Task, id)
+            service = tx.get(Service, task.service_id) if task is not None else None
+            if task and service and not service.pending_delete and nodes.is_placed(task):
+                changes.note_running(tx, service, task)
+        if self._migrates and not self._names:
+            self._migrates = _empty_inventories(tx)
 
 
-def _check_tasks(tx: Tx, service: Service) -> bool:
-    """Make the running tasks of `service` and its homes agree. Return False if `tx` is full."""
-    if service.pending_delete or (service.volume_move and service.volume_move.holds_tasks):
-        return True
-    if not local_volumes.with_homes(service, 1):
-        return True
-    tasks = [
-        task
-        for task in tx.find(Task, service_id=service.id)
-        if task.desired_state.to_run and task.status.state.on_node
-    ]
-    places: dict[str, set[str]] = {}
-    for task in tasks:
-        for volume in local_volumes.with_homes(service, task.slot, task.spec):
-            places.setdefault(volume, set()).add(task.node_id)
-    for task in tasks:
+def _some(tx: Tx, due: dict[str, None]) -> Iterator[str]:
+    """Take as many entries out of `due` as one pass has room for."""
+    for id in list(itertools.islice(due, PER_PASS)):
         if tx.is_full:
-            return False
-        node = tx.get(Node, task.node_id)
-        for location in homes.locate_all(tx, service, task.slot, task.spec):
-            home = homes.home_of(tx, service, location.volume)
-            if node is None or (home is not None and not home.node_id):
-                continue
-            is_elsewhere = home is not None and location.node_id not in ("", node.id)
-            if is_elsewhere and homes.policy(tx, service) == local_volumes.HOME:
-                tx.put(replace(task, desired_state=TaskState.SHUTDOWN))
-                break
-            # While tasks on several nodes have the volume, it is open which of them will stay.
-            if len(places[location.volume]) == 1 and not location.doubt:
-                homes.record(tx, service, task, location, node)
-    return True
+            return
+        del due[id]
+        yield id
 
 
-def _check_home(tx: Tx, home: VolumeHome) -> None:
-    """Bring `home` up to date with what the nodes report, or delete it if it means nothing."""
-    volume = home.volume
-    is_unused = tx.get(Service, home.service_id) is None
-    if is_unused and homes.is_void(tx, home) and not homes.holders(tx, volume):
-        tx.delete(VolumeHome, home.id)
-        return
-    left = {id: name for id, name in home.left.items() if not homes.lacks(tx.get(Node, id), volume)}
-    is_new = home.is_new and not homes.has_files(tx.get(Node, home.node_id), volume)
-    tx.put(replace(home, left=left, is_new=is_new))
+def _empty_inventories(tx: Tx) -> bool:
+    """Drop the nodes' lists of volumes, which the records have now. Return True if not done."""
+    for node in tx.find(Node):
+        if tx.is_full:
+            return True
+        if node.volumes is not None:
+            tx.put(replace(node, volumes=VolumeInventory()))
+    return False

@@ -17,9 +17,9 @@ from manager.orchestrator.jobs import iteration
 from manager.orchestrator.reconcile_state import goal, is_active, is_unassigned, key_of
 from manager.orchestrator.update import before_pause
 from manager.specs import constraint
-from manager.specs.homes import is_at_home
 from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.store import Tx, View
+from manager.volume_rules.homes import is_at_home
 
 
 def keep_tasks(tx: Tx, node: Node) -> None:

@@ -20,10 +20,11 @@ from common.model.task import Task, TaskState
 from manager.orchestrator import update
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import may_gain, moves
-from manager.specs import extensions, homes
+from manager.specs import extensions
 from manager.specs.task_dirty import is_dirty
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
+from manager.volume_rules import sharing
 
 # After a node joined, left, or changed its state or labels, move no tasks for this long.
 SETTLE = dt.timedelta(seconds=30)
@@ -150,7 +151,7 @@ class Rebalancer:
 
     def _move(self, tx: Tx, service: Service, limit: int, now: dt.datetime) -> None:
         nodes, tasks = self._nodes(), movable_tasks(tx, service)
-        if not may_gain(nodes, tasks) or homes.stays(tx, service):
+        if not may_gain(nodes, tasks) or sharing.stays(tx, service):
             return
         for move in moves(nodes, tasks, limit):
             if tx.is_full:

@@ -9,14 +9,15 @@ import itertools
 from collections import Counter
 from collections.abc import Callable
 
+from common.model.service import Service
 from common.model.task import TaskState
 from manager.orchestrator import restart
 from manager.orchestrator.reconcile_state import Key, ServiceContext, Slot, TaskPlan, fill_slot
 from manager.orchestrator.slot_tracker import refill
 from manager.scheduler.spread import descriptors
-from manager.specs import defaults, extensions
+from manager.specs import defaults, extensions, local_volumes
 from manager.specs.constraint import label_of
-from manager.specs.local_volumes import Scope, volumes_of
+from manager.specs.local_volumes import ANYWHERE, PER_NODE, Scope, volumes_of
 from manager.store.store import View
 
 # Maximum number of empty slots of a service that one pass fills. The next pass follows at once.
@@ -52,9 +53,11 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
         # The slots with the lowest numbers stay, because a new deployment uses their volumes.
         more = sorted(present, key=_number)[replicas:]
     else:
+        # Slot 1 runs at the home of the volumes.
+        first = [s for s in present if s.key == 1 and replicas and _has_home(context.service)]
         more = surplus(
-            present,
-            replicas,
+            [slot for slot in present if not first or slot.key != 1],
+            replicas - len(first),
             lambda node: tuple(label_of(key, context.node(node)) for key in keys),
             pack=extensions.parse_stored(context.service.spec).pack,
         )
@@ -79,6 +82,11 @@ def plan(context: ServiceContext, task_plan: TaskPlan) -> None:
     unused = (number for number in itertools.count(1) if number not in taken)
     for key in itertools.islice(itertools.chain((slot.key for slot in lost), unused), missing):
         fill_slot(context, task_plan, key, slots.get(key))
+
+
+def _has_home(service: Service) -> bool:
+    label = extensions.parse_stored(service.spec).volumes
+    return label not in (PER_NODE, ANYWHERE) and bool(local_volumes.names_of(service))
 
 
 def _stopped_at(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> dt.datetime:

@@ -47,11 +47,11 @@ from manager.orchestrator.reconcile_state import (
 )
 from manager.specs import defaults
 from manager.specs.defaults import UpdateRules
-from manager.specs.homes import WAITS
 from manager.specs.revisions import FAILED_UPDATE, restored_spec, with_revision
 from manager.specs.task_dirty import is_dirty
 from manager.specs.unfit_nodes import lack_something
 from manager.store.view import View
+from manager.volume_rules.homes import WAITS
 
 # A new task that is not running after this time usually counts as failed (see `_is_overdue`). The
 # time is longer if the service has a long stop grace period.

@@ -1,20 +1,22 @@
 """Places a task where its files are: at the home of its volumes, or on its slot's last node."""
 
 import datetime as dt
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
-from common.model.volume import VolumeHome
+from common.model.volume import VolumeRecord, is_path
 from manager.scheduler.nodeinfo import NodeInfo, spec_key
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.placement import place
-from manager.specs import constraint, defaults, homes, local_volumes
-from manager.specs.homes import Location
+from manager.specs import constraint, defaults, local_volumes
 from manager.specs.local_volumes import HOME
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
+from manager.volume_rules import changes, homes, records, sharing
+from manager.volume_rules.homes import Location
+from manager.volume_rules.nodes import fits, obstacle, was_on_node
 
 SHARERS_MAX = 100  # of the services that are connected by volumes, only so many are considered
 
@@ -28,23 +30,52 @@ def place_with_data(
     """
     if reason := _waits_for_move(tx, service, task):
         return "", reason
-    if moved := homes.moved_out_of_reach(tx, service, task.slot, task.spec):
-        return "", homes.waiting_reason(tx, [moved], task.spec)
     found = homes.locate_all(tx, service, task.slot, task.spec)
-    if not found:
+    tracked = sharing.tracked(tx, service, task.slot, task.spec)
+    writers = homes.second_writer(tx, service, task)
+    if not found and not tracked and not writers:
         last = _last_node(tx, nodes, task, now)
         placed = place(nodes, [task], now, among=last)[0] if last else {}
         return (placed[task.id], "") if placed else None
-    reason = homes.waiting_reason(tx, found, task.spec)
-    node_id = ""
-    if not reason and not (_is_rebalanced(tx, task) and homes.policy(tx, service) != HOME):
-        node_id, reason = _place_at_home(tx, nodes, service, task, found, now)
+    reason, node_id = homes.waiting_reason(tx, found, task.spec), ""
+    twins = {id: homes.second_writer_reason(*writer) for id, writer in writers.items()}
+    if not reason and (at := next((f.node_id for f in found if f.node_id in twins), "")):
+        return "", twins[at]
+    if not reason and not (_is_rebalanced(tx, task) and sharing.policy(tx, service) != HOME):
+        unfit = _unfit(tx, service, task, found, [record for record, _ in tracked]) | twins
+        node_id, reason = _place_at_home(tx, nodes, service, task, found, unfit, now)
     if not node_id and _may_leave(tx, service, task, found):
-        node_id, reason = _place_elsewhere(tx, nodes, task, found, now)
+        node_id, reason = _place_elsewhere(tx, nodes, task, found, twins, now)
     if (node := tx.get(Node, node_id)) is not None:
-        for location in found:
-            homes.record(tx, service, task, location, node)
+        changes.note_task(tx, service, task, node, found)
     return node_id, reason
+
+
+def second_writer_at(view: View, task: Task, node_id: str) -> str:
+    """Return why `task` has to wait, if it would be a second writer of a volume on this node."""
+    service = view.get(Service, task.service_id)
+    if service is None or not local_volumes.has_local_data(task.spec):
+        return ""
+    writer = homes.second_writer(view, service, task).get(node_id)
+    return homes.second_writer_reason(*writer) if writer is not None else ""
+
+
+def _unfit(
+    view: View, service: Service, task: Task, found: list[Location], tracked: list[VolumeRecord]
+) -> dict[str, str]:
+    """Return node id -> why `task` must not run there."""
+    # A node with files that the user has given up would not let the task start empty.
+    unfit = {
+        copy.node_id: f"{copy.hostname} would not start it with a new, empty {location.volume}"
+        for location in found
+        if not location.node_id
+        for copy in location.copies
+    }
+    first = view.find(Task, slot=(service.id, 1)) if task.slot > 1 and not found else ()
+    if any(t.desired_state.to_run and not t.node_id for t in first):
+        for record in tracked if sharing.spread_by(view, service, ()) else ():
+            unfit[record.home] = f"slot 1 needs the home of volume {record.id}"
+    return unfit
 
 
 def _place_at_home(
@@ -53,50 +84,43 @@ def _place_at_home(
     service: Service,
     task: Task,
     found: list[Location],
+    unfit: dict[str, str],
     now: dt.datetime,
 ) -> tuple[str, str]:
     known = [location for location in found if location.node_id]
-    # A node with files that the user has given up would not let the task start empty.
-    unfit = {copy.id: f.volume for f in found if not f.node_id for copy in f.copies}
-    for location in found:
-        if not location.node_id and homes.home_of(view, service, location.volume) is None:
-            gave = (node for node in view.all(Node) if homes.gave_away(node, location.volume))
-            if homes.holders(view, location.volume):
-                unfit |= {node.id: location.volume for node in gave}
-    allowed = _infos(nodes, {known[0].node_id}) if known else nodes.all()
-    allowed = [info for info in allowed if info.id not in unfit]
-    wishes = (
-        () if known else (_last_node(view, nodes, task, now), *_with_sharers(view, nodes, service))
-    )
+    wishes: list[list[NodeInfo]] = []
+    if not known:
+        wishes = [_last_node(view, nodes, task, now)]
+        wishes += _with_sharers(view, nodes, service) if found else ()
     for wish in wishes:
         among = [info for info in wish if info.id not in unfit]
         if among and (placed := place(nodes, [task], now, among=among)[0]):
             return placed[task.id], ""
-    placed, reason = place(nodes, [task], now, among=allowed if known or unfit else None)
+    allowed = None
+    if known or unfit:
+        infos = _infos(nodes, {known[0].node_id}) if known else nodes.all()
+        allowed = [info for info in infos if info.id not in unfit]
+    placed, reason = place(nodes, [task], now, among=allowed)
     if placed:
         return placed[task.id], ""
     if known:
         reason += f"; {known[0].hostname} has its {homes.volumes_text(known)}"
-    if unfit:
-        avoided = homes.names_of(node for id in unfit if (node := view.get(Node, id)) is not None)
-        reason += f"; {avoided} would not start it with a new, empty {min(unfit.values())}"
-    return "", reason
+    return "", "; ".join((reason, *sorted(unfit.values())[:1]))
 
 
 def _may_leave(view: View, service: Service, task: Task, found: list[Location]) -> bool:
     """Whether `task` may run away from its home, which cannot take it now."""
-    if homes.policy(view, service) == HOME:
-        return False
-    for location in found:
-        own = homes.home_of(view, service, location.volume) if location.doubt else None
-        if own is not None and homes.gave_away(view.get(Node, own.node_id), location.volume):
-            # The volume may just have moved back there, which the node has not reported yet.
-            return bool(homes.obstacle(view, own.node_id, task.spec))
     ids = {location.node_id for location in found if location.node_id}
+    # No command moves a directory, so a new constraint is how the user says where it is.
+    are_paths = all(is_path(location.volume) for location in found)
+    if are_paths and not all(fits(view, id, task.spec) for id in ids):
+        return True
+    if sharing.policy(view, service) == HOME:
+        return False
     at_home = [node for id in ids if (node := view.get(Node, id)) is not None]
     if any(node.status.state is NodeState.UNKNOWN for node in at_home):
         return False  # the leader is new
-    if len(ids) != 1 or _is_rebalanced(view, task) or homes.obstacle(view, min(ids), task.spec):
+    if len(ids) != 1 or _is_rebalanced(view, task) or obstacle(view, min(ids), task.spec):
         return True
     # What the home lacks may be held by the task before this one, which stops first.
     before = view.find(Task, slot=(service.id, task.slot))
@@ -110,14 +134,19 @@ def _may_leave(view: View, service: Service, task: Task, found: list[Location]) 
 
 
 def _place_elsewhere(
-    view: View, nodes: NodeSet, task: Task, found: list[Location], now: dt.datetime
+    view: View,
+    nodes: NodeSet,
+    task: Task,
+    found: list[Location],
+    unfit: Container[str],
+    now: dt.datetime,
 ) -> tuple[str, str]:
     """Choose any node, but rather one with an earlier copy of the files than one without."""
-    wanted = [location for location in found if location.node_id or location.doubt]
-    copies = {node.id for location in wanted for node in homes.holders(view, location.volume)}
+    wanted = [records.get(view, at.volume) for at in found if at.node_id or at.doubt]
+    copies = {copy.node_id for record in wanted for copy in records.existing(record)}
     copies = set() if _is_rebalanced(view, task) else copies
-    for among in (_last_node(view, nodes, task, now), _infos(nodes, copies), None):
-        placed, reason = place(nodes, [task], now, among=among)
+    for among in (_last_node(view, nodes, task, now), _infos(nodes, copies), nodes.all()):
+        placed, reason = place(nodes, [task], now, among=[i for i in among if i.id not in unfit])
         if placed:
             return placed[task.id], ""
     return "", homes.waiting_reason(view, found, task.spec) or reason
@@ -125,7 +154,7 @@ def _place_elsewhere(
 
 def _before(view: View, task: Task) -> Task | None:
     earlier = reversed(view.find(Task, slot=(task.service_id, task.slot)))
-    return next(filter(homes.was_on_node, earlier), None)
+    return next(filter(was_on_node, earlier), None)
 
 
 def _is_rebalanced(view: View, task: Task) -> bool:
@@ -146,7 +175,7 @@ def _with_sharers(view: View, nodes: NodeSet, service: Service) -> Iterator[list
     """
     sharers, names = [service], set[str]()
     for sharer in sharers:
-        for name in local_volumes.with_homes(sharer, 1):
+        for name in sharing.with_homes(view, sharer, 1):
             names.add(name)
             others = view.find(Service, volume=name) if len(sharers) < SHARERS_MAX else ()
             known = {each.id for each in sharers}
@@ -155,10 +184,10 @@ def _with_sharers(view: View, nodes: NodeSet, service: Service) -> Iterator[list
                 for other in others
                 if other.id not in known
                 and not other.pending_delete
-                and name in local_volumes.with_homes(other, 1)
+                and name in sharing.with_homes(view, other, 1)
             ]
     if len(sharers) > 1:
-        at = {home.node_id for name in names for home in view.find(VolumeHome, volume=name)}
+        at = {records.get(view, name).home for name in names}
         yield _infos(nodes, at)
         wanted = [text for sharer in sharers for text in constraints(sharer.spec.task_template)]
         yield [i for i in nodes.all() if i.node is not None and constraint.fits(wanted, i.node)]
@@ -171,7 +200,9 @@ def _waits_for_move(view: View, service: Service, task: Task) -> str:
             move = other.volume_move
             if move is None or not move.holds_tasks:
                 continue
-            location = homes.locate(view, service, task.slot, volume.name, task.spec)
+            location = homes.locate(
+                view, service, task.slot, records.get(view, volume.name), task.spec
+            )
             at = location.node_id if location is not None else ""
             if other.id == service.id or at in (move.source, move.destination):
                 return move.waiting_reason

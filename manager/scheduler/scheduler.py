@@ -20,9 +20,9 @@ from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
-from common.model.volume import ClusterVolume, VolumeHome
+from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
-from manager.scheduler.local_data import place_with_data
+from manager.scheduler.local_data import place_with_data, second_writer_at
 from manager.scheduler.node_order_cache import NodeOrderCache
 from manager.scheduler.nodeinfo import SpecKey, spec_key
 from manager.scheduler.nodeset import NodeSet
@@ -105,7 +105,7 @@ class Scheduler:
                     self._retry()
             case ClusterVolume() as volume:
                 self._observe_volume(volume, event)
-            case VolumeHome() | Cluster():
+            case VolumeRecord() | VolumeHome() | Cluster():
                 self._retry()
 
     def _observe_volume(self, volume: ClusterVolume, event: Event) -> None:
@@ -288,7 +288,7 @@ class Scheduler:
                 yield task
 
     def _check(self, tx: Tx, task: Task, now: dt.datetime) -> None:
-        reason = check(self._nodes, task)
+        reason = check(self._nodes, task) or second_writer_at(tx, task, task.node_id)
         if reason:
             self._retry_later(tx, task, reason, now)
         else:

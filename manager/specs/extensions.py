@@ -124,7 +124,7 @@ class ServiceExtensions:
     - `run_of`: the service from which `stack run` has made this job
     - `sources`: a digest of what the image was built from, which only clients read
     - `open_to`: the stacks that may name the service in their own labels
-    - `volumes`: whether tasks wait for the home of their volumes; "" means the cluster's policy
+    - `volumes`: how tasks share volumes, and whether they wait; "" means the cluster's policy
     - `cert`: the secret with the certificate for `routes`; "" means one by ACME
     - `trusted`: the addresses whose X-Forwarded-For the proxy believes
     """
@@ -395,6 +395,15 @@ def volume_policy(name: str, text: str) -> str:
     return text
 
 
+def volume_use(name: str, text: str) -> str:
+    """Check how a service uses its volumes. Raises Invalid."""
+    if text not in ("home", "anywhere", "per-node", "shared"):
+        raise Invalid(
+            f"label {name} = {text[:80]!r} is not known; use home, anywhere, per-node or shared"
+        )
+    return text
+
+
 def strategy(name: str, text: str) -> bool:
     """Whether the strategy is "pack". Raises Invalid if it is unknown."""
     if text not in STRATEGIES:
@@ -525,7 +534,7 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.BACKUP_OF: ("backup_of", text),
     extension_labels.RUN_OF: ("run_of", text),
     extension_labels.SOURCES: ("sources", text),
-    extension_labels.VOLUMES: ("volumes", volume_policy),
+    extension_labels.VOLUMES: ("volumes", volume_use),
     extension_labels.ROUTE: ("routes", route_label.parse),
     extension_labels.ROUTE_CERT: ("cert", text),
     extension_labels.ROUTE_TRUSTED: ("trusted", ranges),

@@ -8,15 +8,23 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import Invalid
+from common.model import extension_labels
 from common.model.mounts import Mount
 from common.model.node import Node, NodeDescription
 from common.model.service import Service
-from common.model.task import ContainerSpec, Platform, Task, TaskSpec, TaskState, TaskStatus
+from common.model.task import Platform, Task, TaskSpec, TaskState, TaskStatus
 from common.model.task_template import context, expand
+from common.model.volume import is_path, path_name
 from manager.specs import defaults, extensions
 from manager.specs.task_dirty import constraints
 
-HOME, ANYWHERE = "home", "anywhere"  # values of the label shoal.volumes
+# Values of the label shoal.volumes
+HOME, ANYWHERE, PER_NODE, SHARED = "home", "anywhere", "per-node", "shared"
+# Each node has these for itself, so a service that mounts them keeps no data there.
+_OF_THE_SYSTEM = (
+    *("/dev/", "/proc/", "/sys/", "/run/", "/var/run/", "/tmp/", "/var/log/", "/lib/modules/"),
+    *("/etc/localtime/", "/etc/timezone/", "/etc/ssl/", "/var/lib/docker/"),
+)
 
 
 class Scope(enum.Enum):
@@ -69,19 +77,90 @@ def volumes_of(
     return list(found.values())
 
 
-def with_homes(service: Service, slot: int, spec: TaskSpec | None = None) -> list[str]:
-    """Return the volumes of the task in `slot` that have a home, or get one with this task.
-
-    Replicas that mount the same name have a volume on each of their nodes, which can have no home.
-    """
-    wishes = extensions.parse_stored(service.spec)
-    if not slot or wishes.backup_of or wishes.run_of:
-        return []
+def most_tasks(service: Service) -> int:
+    """Return how many tasks a replicated service or job may have at a time."""
+    if (autoscale := extensions.parse_stored(service.spec).autoscale) is not None:
+        return autoscale.most
     job = service.spec.mode.replicated_job
-    most = (job.max_concurrent or 1) if job is not None else defaults.replicas(service.spec)
-    most = wishes.autoscale.most if wishes.autoscale is not None else most
-    scopes = (Scope.SLOT, Scope.SERVICE) if most <= 1 or wishes.volumes == HOME else (Scope.SLOT,)
-    return [v.name for v in volumes_of(service, slot, spec) if v.is_plain and v.scope in scopes]
+    return (job.max_concurrent or 1) if job is not None else defaults.replicas(service.spec)
+
+
+def _paths(spec: TaskSpec) -> Iterator[Mount]:
+    for mount in spec.container_spec.mounts if spec.container_spec is not None else ():
+        path = mount.source.rstrip("/")
+        is_data = not f"{path}/".startswith(_OF_THE_SYSTEM) and not path.endswith(".sock")
+        if mount.type == "bind" and not mount.read_only and is_data and path and "{{" not in path:
+            yield mount
+
+
+def has_paths(spec: TaskSpec) -> bool:
+    return any(_paths(spec))
+
+
+def _path_name(service: Service, mount: Mount) -> str:
+    owner = service.spec.labels.get(extension_labels.STACK) or service.spec.name
+    return path_name(owner.lower(), mount.source.rstrip("/"))
+
+
+def paths_of(service: Service, spec: TaskSpec | None = None) -> list[str]:
+    """Return the names of the records for the directories to which bind mounts let it write."""
+    if service.spec.mode.name != "replicated":
+        return []
+    found = _paths(spec or service.spec.task_template)
+    return list(dict.fromkeys(_path_name(service, mount) for mount in found))
+
+
+def names_of(service: Service) -> list[str]:
+    """Return the paths, and the plain volumes of all slots, unless they are named after nodes."""
+    slots = slots_of(service)
+    if not any("{{" in mount.source for mount in volume_mounts(service.spec.task_template)):
+        slots = slots[:1]
+    found = (volume for slot in slots for volume in volumes_of(service, slot))
+    names = (v.name for v in found if v.is_plain and v.scope in (Scope.SERVICE, Scope.SLOT))
+    return [*dict.fromkeys(names), *paths_of(service)]
+
+
+def mounts_of(service: Service, name: str, slot: int, spec: TaskSpec | None = None) -> list[Mount]:
+    """Return the mounts by which the task in `slot` has the volume or directory `name`."""
+    spec = spec or service.spec.task_template
+    if is_path(name):
+        return [mount for mount in _paths(spec) if _path_name(service, mount) == name]
+    return [m for m in volume_mounts(spec) if _name(m.source, service, slot, None)[0] == name]
+
+
+def by_target(service: Service) -> dict[str, str]:
+    """Return path in the container -> volume or directory, for the first slot."""
+    spec, slot = service.spec.task_template, slots_of(service)[0]
+    found = {m.target: _name(m.source, service, slot, None)[0] for m in volume_mounts(spec)}
+    return found | {mount.target: _path_name(service, mount) for mount in _paths(spec)}
+
+
+def find(service: Service, name: str, spec: TaskSpec | None = None) -> NamedVolume | None:
+    """Return the volume `name` as tasks of `service` have it, unless it is named after a node."""
+    if spec is not None and spec is not service.spec.task_template:
+        service = replace(service, spec=replace(service.spec, task_template=spec))
+    slot = slot_with(service, name)
+    found = volumes_of(service, slot) if slot is not None else ()
+    return next((volume for volume in found if volume.name == name), None)
+
+
+def scope_of(service: Service, name: str, spec: TaskSpec | None = None) -> Scope:
+    found = find(service, name, spec)
+    return found.scope if found is not None else Scope.NODE
+
+
+def is_on_each_node(service: Service, name: str, spec: TaskSpec | None = None) -> bool:
+    """Whether the spec itself says that the tasks with `name` need no certain node."""
+    if not slots_of(service)[0]:
+        return True
+    label = extensions.parse_stored(service.spec).volumes
+    is_apart = label in (PER_NODE, ANYWHERE) and most_tasks(service) > 1
+    if is_path(name):
+        return label in (PER_NODE, ANYWHERE)
+    found = find(service, name, spec)
+    if found is None or not found.is_plain or found.scope in (Scope.NODE, Scope.TASK):
+        return True
+    return is_apart and found.scope is Scope.SERVICE
 
 
 def slots_of(service: Service) -> range:
@@ -133,18 +212,6 @@ def backup_obstacle(service: Service) -> str:
     reasons = list(not_in_backups(service).values())
     is_empty = len(reasons) == len(volumes_of(service, slots_of(service)[0]))
     return reasons[0] if reasons and is_empty else ""
-
-
-def shared_at_update(service: Service) -> list[str]:
-    """Return the volumes to which an old and a new task both write during an update."""
-    spec = service.spec
-    if spec.mode.is_job or not defaults.update_rules(spec.update_config).start_first:
-        return []
-    writable = [m for m in volume_mounts(spec.task_template) if not m.read_only]
-    container = replace(
-        spec.task_template.container_spec or ContainerSpec(), mounts=tuple(writable)
-    )
-    return with_homes(service, 1, TaskSpec(container_spec=container))
 
 
 _SLOTS_TRIED = 16  # for templates that choose a name without the slot's number

@@ -16,6 +16,9 @@ ACCESS = "0.3.0"  # first release that knows roles, and the label shoal.open_to
 API_SOCKETS = "0.3.0"  # first release that knows the labels shoal.api…
 SHARED_PORTS = "0.3.0"  # first release that knows the label shoal.publish.over
 SHARED_IMAGES = "0.3.0"  # first release that gets images named shoal.invalid/… from other nodes
+VOLUME_RECORDS = (
+    "0.4.0"  # first release with records of volumes, and shoal.volumes=per-node, shared
+)
 TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit
 
 

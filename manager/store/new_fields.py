@@ -22,7 +22,7 @@ from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
 from common.model.service import Service
 from common.model.task import Task
-from common.model.volume import VolumeHome
+from common.model.volume import VolumeHome, VolumeRecord
 from common.model.volume_outcome import VolumeOutcome
 from common.releases import is_older
 from common.version import VERSION
@@ -56,6 +56,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField("waits_for_homes", "0.3.0", "homes of volumes"),
     ),
     VolumeHome: (NewField("volume", "0.3.0", "homes of volumes"),),
+    VolumeRecord: (NewField("id", "0.4.0", "records of volumes"),),
     Access: (NewField("id", "0.3.0", "access rights"),),
     AccessRoot: (NewField("id", "0.3.0", "access rights"),),
     AuditPage: (NewField("id", "0.3.0", "audit records"),),

@@ -16,15 +16,16 @@ from common.errors import ShoalError
 from common.ids import Ids
 from common.model.service import Service
 from common.model.task import Task
-from common.model.volume import VolumeHome
+from common.model.volume import VolumeHome, VolumeRecord
 from manager.api.services import put_changed, put_new
 from manager.control.chunked import for_each_in_chunks
-from manager.specs import extensions, homes, local_volumes
+from manager.specs import extensions, local_volumes
 from manager.specs.backup_names import backup_name
 from manager.specs.backup_template import template_of
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.volume_backups.backup_spec import backup_job, volumes_of
+from manager.volume_rules import homes, records, users
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ SERVICES_PER_PASS = 20
 class BackupJobs:
     """Loop of the leader that creates, updates and removes the backup jobs."""
 
-    kinds: Kinds = frozenset({Service, Task, VolumeHome})
+    kinds: Kinds = frozenset({Service, Task, VolumeHome, VolumeRecord})
 
     def __init__(self, ids: Ids) -> None:
         self._ids = ids
@@ -74,6 +75,9 @@ class BackupJobs:
                     self._dirty[task.service_id] = None
             case VolumeHome(service_id=id) if id in self._names:
                 self._dirty[id] = None
+            case VolumeRecord() as record:
+                names = {user for copy in record.copies for user in copy.users}
+                self._dirty |= {id: None for id in self._names if self._names[id].lower() in names}
             case Service() as service:
                 if event.action == "remove":
                     self._forget(service)
@@ -128,8 +132,7 @@ class BackupJobs:
             return
         # The job would create an empty volume, and make that the newest backup. `shoal why` reports
         # both cases.
-        stored = (homes.home_of(tx, service, volume) for volume in volumes_of(service))
-        if local_volumes.backup_obstacle(service) or any(home and home.is_lost for home in stored):
+        if local_volumes.backup_obstacle(service) or _lacks_files(tx, service):
             if job is not None:
                 tx.put(replace(job, pending_delete=True))
             return
@@ -157,11 +160,20 @@ def job_of(view: View, service: str, name: str) -> Service | None:
     return None
 
 
+def _lacks_files(view: View, service: Service) -> bool:
+    """Whether the files of a volume of `service` are lost, given up, or perhaps not the newest."""
+    for record in (records.get(view, volume) for volume in volumes_of(service)):
+        own = [copy for copy in record.copies if users.name_of(service) in copy.users]
+        is_given_up = bool(record.key) and not record.home
+        if record.is_outdated or is_given_up or any(copy.is_lost for copy in own):
+            return True
+    return False
+
+
 def _nodes(view: View, service: Service) -> set[str]:
     """Return the ids of the nodes that have the volumes of `service`."""
-    with_homes = local_volumes.with_homes(service, local_volumes.slots_of(service)[0])
-    stored = (homes.home_of(view, service, volume) for volume in with_homes)
-    if at_home := {home.node_id for home in stored if home is not None and home.node_id}:
+    found = homes.locate_all(view, service, local_volumes.slots_of(service)[0])
+    if at_home := {location.node_id for location in found if location.node_id}:
         return at_home
     tasks = view.find(Task, service_id=service.id)
     return {t.node_id for t in tasks if t.node_id and t.desired_state.to_run}

@@ -30,15 +30,16 @@ from manager.local_volumes.changes import Restore, restored_name
 from manager.local_volumes.move_checks import stack_notes
 from manager.local_volumes.prepared import Prepared, Progress
 from manager.local_volumes.volume_moves import VolumeMoves
-from manager.specs import homes, local_volumes
+from manager.specs import local_volumes
 from manager.specs.backup_names import restore_name
 from manager.specs.backup_template import template_of
-from manager.specs.homes import name_of
 from manager.specs.node_release import LOCAL_VOLUMES, VOLUME_HOMES, check_managers, check_release
 from manager.store.store import Store, Tx, View
 from manager.volume_backups import empty_restores
 from manager.volume_backups.backup_jobs import job_of
 from manager.volume_backups.backup_spec import VOLUMES, restore_job, volumes_of
+from manager.volume_rules import homes, records
+from manager.volume_rules.nodes import name_of, obstacle
 
 LOG_LINES = 10  # so many lines from the end of the job's log are shown
 LINE_MAX = 300  # number of bytes that are shown of each
@@ -255,12 +256,11 @@ def _nodes(view: View, service: Service, to: str) -> tuple[Node, Node]:
     found = homes.locate_all(view, service, local_volumes.slots_of(service)[0])
     tasks = [task for task in view.find(Task, service_id=service.id) if task.node_id]
     places = [each.node_id for each in found] if found else [t.node_id for t in reversed(tasks)]
-    stored = (homes.home_of(view, service, each.volume) for each in found if each.doubt)
-    places += [home.node_id for home in stored if home is not None]
+    places += [records.get(view, each.volume).home for each in found if each.doubt]
     old_id, name = next(filter(None, places), ""), service.spec.name
     if not to and not old_id:
         raise Conflict(f"the volumes of service {name} are on no node; choose one with --to NODE")
-    if not to and (why := homes.obstacle(view, old_id, TaskSpec())):
+    if not to and (why := obstacle(view, old_id, TaskSpec())):
         old = name_of(move_plan.source_of(view, old_id))
         raise Conflict(
             f"the volumes of service {name} are on {old}, which {why}; correct that, or restore "

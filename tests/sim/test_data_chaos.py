@@ -11,7 +11,7 @@ import pytest
 
 from manager.dispatcher import volume_fence as leader_fence
 from manager.orchestrator import orchestrator
-from manager.specs import homes
+from manager.volume_rules import sharing
 from tests.support.data_chaos import run
 from worker.agent import volume_fence as agent_fence
 
@@ -35,7 +35,7 @@ def nothing_waits_for_a_volume(patch: Patch) -> None:
 
 
 def tasks_leave_their_home(patch: Patch) -> None:
-    patch.setattr(homes, "cluster_policy", lambda _: homes.ANYWHERE)
+    patch.setattr(sharing, "cluster_policy", lambda _: "anywhere")
 
 
 @pytest.mark.parametrize(

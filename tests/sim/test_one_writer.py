@@ -236,13 +236,13 @@ async def test_start_first_and_running_containers_share_a_volume(world: World) -
     new = await world.runs(service, but=old.id)
     assert world.overlaps == [old.id]
     await world.until_state(old.id, S.SHUTDOWN)
-    await world.runs(await world.deploy("reader"))
+    await world.runs(await world.deploy("reader", labels={"shoal.volumes": "shared"}))
     assert world.overlaps == [old.id, new.id]
 
 
 async def test_a_lost_task_is_replaced_in_its_own_slot(world: World) -> None:
     """In a free slot with a lower number, its successor would not wait for it."""
-    service = await world.deploy(replicas=2)
+    service = await world.deploy(replicas=2, labels={"shoal.volumes": "per-node"})
     await world.until(lambda: len(world.containers()) == 2)
     first = next(task for task in world.active(service) if task.slot == 1)
     await world.until_state(first.id, S.RUNNING)

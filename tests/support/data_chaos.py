@@ -19,7 +19,6 @@ from common.model.service import ReplicatedService, Service, ServiceMode, Update
 from common.model.task import SECOND, ContainerSpec, RestartPolicy, Task, TaskSpec
 from common.protocol.local_volumes import VolumesChanged
 from manager.control.loop import Loop
-from manager.local_volumes.inventories import Inventories
 from manager.orchestrator.home_reconciler import HomeReconciler
 from tests.support import build, cluster_chaos
 from tests.support.agents_world import Machine
@@ -70,11 +69,6 @@ class DataWorld(ClusterWorld):
 
     def _loops(self) -> list[Loop]:
         return [*super()._loops(), HomeReconciler()]
-
-    async def _whole_term(self) -> None:
-        async with asyncio.TaskGroup() as group:
-            group.create_task(super()._whole_term())
-            group.create_task(Inventories(self.store, self.dispatcher.local_volumes).run())
 
     def _starts(self, machine: Machine, task: Task) -> None:
         versions = machine.local_volumes.versions

@@ -37,8 +37,8 @@ from common.wire import rpc, socket_relay
 from common.wire.frames import accept_frames
 from common.wire.transports import abort
 from manager.audit.pages import append_reported
+from manager.local_volumes.kept_volumes import kept_on
 from manager.manager import Manager
-from manager.specs.kept_volumes import kept_on
 from node.host.limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, keep_connection
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER

@@ -14,7 +14,8 @@ from common.model.task import ContainerSpec, NetworkAttachmentConfig, TaskState
 from common.model.volume import VolumeHome
 from manager.api import validate
 from manager.api.runs import put_run
-from manager.specs import local_volumes, runs
+from manager.deployments import runs
+from manager.volume_rules import users
 from tests.support import build
 from tests.support.memory_proposer import memory_store
 
@@ -100,10 +101,10 @@ async def test_a_run_goes_to_the_home_and_gets_none_of_its_own():
     job = await run(await stored(*nodes, db, home(db, "b", "shop_db-1")), "psql")
     assert where(job) == ("node.id in (b)",)
     assert job.spec.task_template.container_spec.mounts[0].source == "shop_db-1"
-    assert local_volumes.with_homes(job, 1) == []
+    assert users.is_visitor(job.spec)
 
 
-async def test_a_run_finds_the_files_of_replicas_which_have_no_home():
+async def test_a_run_finds_the_files_of_replicas():
     web = service(replicas=2)
     nodes = node("a"), node("b", "data"), node("c", "data")
     assert where(await run(await stored(*nodes, web), "ls")) == ("node.id in (b)",)

@@ -1,5 +1,6 @@
 """Tests the warnings about volumes with which a stack behaves unlike Compose on one machine."""
 
+import re
 from typing import Any
 
 import pytest
@@ -37,13 +38,13 @@ async def said(world: World, service: Service, running: Service | None = None) -
     ("settings", "is_split"),
     [
         ({}, True),
-        ({"mount": replace(MEDIA, read_only=True)}, True),  # it misses what another one writes
+        ({"mount": replace(MEDIA, read_only=True)}, False),  # nobody writes to it
         ({"replicas": 1}, False),
         ({"global_": True}, False),
-        ({"labels": {}}, False),
+        ({"labels": {}}, True),
         ({"labels": STACK | {extension_labels.VOLUMES: "home"}}, False),
         ({"labels": STACK | {extension_labels.VOLUMES: "anywhere"}}, False),
-        ({"constraints": ["node.id == n1"]}, False),
+        ({"constraints": ["node.id == n1"]}, True),
         ({"mount": replace(MEDIA, source="media-{{.Task.Slot}}")}, False),
         ({"mount": replace(MEDIA, volume_options=ON_A_SERVER)}, False),
     ],
@@ -52,7 +53,11 @@ async def test_a_volume_that_replicas_split_over_nodes_is_named(
     world: World, settings: dict[str, Any], is_split: bool
 ) -> None:
     text = await said(world, web(**{"replicas": 2} | settings))
-    assert ("volume media" in text and "shoal.volumes: home" in text) if is_split else not text
+    assert (
+        ("volume media" in text and re.search("shoal.volumes(: |=)home", text))
+        if is_split
+        else not text
+    )
 
 
 @pytest.mark.parametrize(

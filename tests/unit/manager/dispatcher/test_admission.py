@@ -11,6 +11,8 @@ from manager.control import loop as control
 from manager.dispatcher.admission import Admission
 from manager.dispatcher.liveness import Liveness
 from manager.dispatcher.twins import Twins
+from manager.dispatcher.volume_reports import VolumeReports
+from manager.dispatcher.volume_requests import VolumeRequests
 from manager.store.store import Store
 from tests.support import build
 from tests.support.memory_proposer import LoopClock, memory_store
@@ -21,6 +23,9 @@ HELLO = Hello(description=NodeDescription(hostname="m1"), address="")
 def _admission(store: Store) -> Admission:
     twins = Twins({}, Liveness(1.0), lambda *_: None)
     return Admission(
+        volume_reports=VolumeReports(
+            store, VolumeRequests(Ids(random.Random(1)), lambda *_: False)
+        ),
         store=store,
         ids=Ids(random.Random(1)),
         heard=lambda _: None,

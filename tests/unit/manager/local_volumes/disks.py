@@ -13,21 +13,27 @@ from msgspec.structs import replace
 from common.errors import Conflict, Unavailable
 from common.ids import Ids
 from common.model.mounts import Mount
-from common.model.node import EngineDescription, Node, NodeState, VolumeInventory
+from common.model.node import EngineDescription, Node, NodeState
 from common.model.service import ReplicatedService, Service, ServiceMode
 from common.model.task import ContainerSpec, Task, TaskState
 from common.model.task_template import context, expand
 from common.protocol import local_volumes as actions
-from common.protocol.local_volumes import LocalVolume, VolumeReply, VolumeRequest
+from common.protocol.local_volumes import (
+    LocalVolume,
+    ReportedVolume,
+    VolumeMark,
+    VolumeReply,
+    VolumeReport,
+    VolumeRequest,
+)
 from common.version import VERSION
 from manager import leader_loops
 from manager.api.volume_homes import VolumeHomes
 from manager.diagnosis.problems import all_problems
+from manager.dispatcher.volume_reports import VolumeReports
 from manager.dry_run.planner import Planner
-from manager.local_volumes.inventories import store_inventory
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.orchestrator.home_reconciler import HomeReconciler
-from manager.store.store import Tx
 from manager.volume_backups.backup_jobs import BackupJobs
 from manager.volume_backups.restores import Restores
 from tests.support import build
@@ -43,11 +49,14 @@ class Disks:
     def __init__(self, world: World) -> None:
         self.world = world
         self.on: dict[str, dict[str, int]] = {node: {} for node in NODES}
+        self.marks: dict[str, dict[str, VolumeMark]] = {node: {} for node in NODES}
+        self.mounted: dict[str, set[str]] = {node: set() for node in NODES}
         self.newest: dict[str, int] = {}  # volume -> the content that its next task has to find
         self.stale: list[str] = []  # starts with empty or older files
         self.report_s = 0.01  # how long the leader has to wait for a node's inventory
         self.refuses: Callable[[VolumeRequest], bool] = lambda _: False
         self._copies: dict[str, int] = {}
+        self._known: dict[str, set[str]] = {}
         self._started: set[str] = set()
         self._numbers = itertools.count(1)
         self._changed = asyncio.Event()
@@ -63,6 +72,7 @@ class Disks:
             ids=ids,
         )
         self.restores = Restores(store=store, moves=self.moves, clock=LoopClock(), ids=ids)
+        self.reports = VolumeReports(store, asks)
         self.homes = VolumeHomes(store)
         self._loops = [HomeReconciler(), BackupJobs(ids)]
 
@@ -70,6 +80,7 @@ class Disks:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.moves.run())
             group.create_task(leader_loops.lead(self.world.store, self._loops, LoopClock()))
+            group.create_task(self.reports.run())
             group.create_task(self._report())
             async for event in self.world.store.events(frozenset({Task})):
                 task = event.object
@@ -87,19 +98,36 @@ class Disks:
                 disk[name] = self.newest[name] = next(self._numbers)
         self._changed.set()
 
-    async def _report(self) -> None:
-        def write(tx: Tx, found: dict[str, tuple[str, ...]]) -> None:
-            for node in tx.find(Node):
-                mounted = node.volumes.mounted if node.volumes else ()
-                inventory = VolumeInventory(plain=found[node.id], mounted=mounted)
-                store_inventory(node.id, inventory, tx)
+    def report(self, node: str) -> VolumeReport:
+        marks, mounted = self.marks[node], sorted(self.mounted[node])
+        for gone in marks.keys() - self.on[node].keys():
+            del marks[gone]
+        plain = (ReportedVolume(name=name, mark=marks.get(name)) for name in self.on[node])
+        return VolumeReport(
+            volumes=(*plain, *(ReportedVolume(name=n, is_plain=False) for n in mounted))
+        )
 
+    async def connect(self, node: str) -> None:
+        self._known[node] = set(self.on[node])
+        await self.reports.connect(node, self.report(node))
+
+    async def _report(self) -> None:
+        for node in NODES:
+            await self.connect(node)
         while True:
             self._changed.clear()
-            found = {node: tuple(sorted(disk)) for node, disk in self.on.items()}
+            found = {node: self.report(node) for node in NODES}
             await asyncio.sleep(self.report_s)
-            await self.world.store.update(lambda tx, found=found: write(tx, found))
+            for node, report in found.items():
+                names = {one.name for one in report.volumes}
+                removed, self._known[node] = self._known[node] - names, names
+                self.reports.take(node, replace(report, removed=tuple(sorted(removed))))
             await self._changed.wait()
+
+    def _rename(self, node: str, name: str, new_name: str) -> None:
+        self.on[node][new_name] = self.on[node].pop(name)
+        if name in self.marks[node]:
+            self.marks[node][new_name] = self.marks[node].pop(name)
 
     async def ask(self, node_id: str, request: VolumeRequest, progress: Any = None) -> VolumeReply:
         node = self.world.store.view().get(Node, node_id)
@@ -115,11 +143,13 @@ class Disks:
             case actions.PLACE:
                 disk[name] = self._copies[request.move_id]
             case actions.SET_ASIDE:
-                disk[request.new_name] = disk.pop(name)
+                self._rename(node_id, name, request.new_name)
+            case actions.MARK:
+                self.marks[node_id] |= request.marks
             case actions.SWAP if request.new_name in disk:
                 if name in disk:
-                    disk[request.old_name] = disk.pop(name)
-                disk[name] = disk.pop(request.new_name)
+                    self._rename(node_id, name, request.old_name)
+                self._rename(node_id, request.new_name, name)
                 self.newest[name] = disk[name]
         self._changed.set()
         found = (LocalVolume(name=name, size=1),) if name in disk else ()
@@ -132,7 +162,7 @@ class Disks:
 
     async def create(self, name: str = "db", *sources: str, **more: Any) -> Service:
         mounts = [Mount(source=s, target=f"/{n}") for n, s in enumerate(sources or ["data"])]
-        container = ContainerSpec(image="db:1", mounts=tuple(mounts))
+        container = ContainerSpec(image="db:1", args=(name,), mounts=tuple(mounts))
         made = await self.world.create(name, container_spec=container, **more)
         await self.rest()
         return made
@@ -152,11 +182,20 @@ class Disks:
         await self.rest()
 
     async def node(self, id: str, **changes: Any) -> None:
+        if changes.get("state") is NodeState.DOWN:
+            self.reports.disconnect(id)
+        elif changes.get("state") is NodeState.READY:
+            await self.connect(id)
         await self.world.node(id, **changes)
         await self.rest()
 
     async def put_files(self, node: str, name: str = "data") -> None:
         self.on[node][name] = self.newest[name] = next(self._numbers)
+        self._changed.set()
+        await self.rest()
+
+    async def mount(self, node: str, name: str = "data") -> None:
+        self.mounted[node].add(name)
         self._changed.set()
         await self.rest()
 

@@ -11,14 +11,12 @@ from cli.output.setbacks import Setbacks
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.model.base import to_builtins
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
-from common.model.node import Availability, Node, NodeState, VolumeInventory
+from common.model.node import Availability, Node, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, TaskState
-from common.model.volume import VolumeHome
-from common.protocol.dispatcher import Hello
+from common.model.volume import VolumeRecord
 from common.protocol.local_volumes import SWAP
 from manager.api.rebalance import Rebalancing
-from manager.dispatcher.node_status import set_ready
 from manager.dry_run.planner import Planner
 from manager.history.timeline import Timeline
 from manager.local_volumes.node_volumes import services_with
@@ -35,6 +33,12 @@ BY_SLOT = "d-{{.Task.Slot}}"
 
 async def upgraded(disks: Disks, release: str = "0.3.0") -> None:
     await disks.world.put(build.cluster(release=release))
+    await disks.rest()
+
+
+async def label(disks: Disks, node_id: str, **labels: str) -> None:
+    node = disks.world.store.view().get(Node, node_id)
+    await disks.world.put(replace(node, spec=replace(node.spec, labels=labels)))
     await disks.rest()
 
 
@@ -183,7 +187,7 @@ async def test_a_constraint_that_excludes_the_home_is_refused(disks: Disks) -> N
     with pytest.raises(Conflict, match=words):
         await disks.create(constraints=away)
     await disks.delete(home)  # the user wants to begin again
-    assert not disks.world.store.view().count(VolumeHome)
+    assert not disks.world.store.view().count(VolumeRecord)
     assert disks.where(await disks.create(constraints=away)) == [other(home)]
 
 
@@ -199,7 +203,7 @@ async def test_services_that_are_constrained_apart_have_a_volume_each(disks: Dis
 async def test_services_that_share_volumes_share_the_node(disks: Disks) -> None:
     def spec(name, *sources, **more):
         mounts = tuple(Mount(source=source, target=f"/{source}") for source in sources)
-        return build.service(name, container_spec=ContainerSpec(image="a", mounts=mounts), **more)
+        return build.service(name, container_spec=ContainerSpec(image=name, mounts=mounts), **more)
 
     all = spec("a", "x"), spec("b", "y"), spec("c", "x", "y", constraints=["node.id==n3"])
     await disks.world.put(*all)
@@ -231,7 +235,7 @@ async def test_scaling_down_keeps_the_lowest_slots_of_a_service_with_homes(disks
 
 
 async def test_replicas_with_one_name_prefer_their_last_nodes(disks: Disks) -> None:
-    web = await disks.create("web", replicas=2)
+    web = await disks.create("web", replicas=2, labels={"shoal.volumes": "per-node"})
     places = disks.where(web)
     await disks.update(web)
     assert (disks.where(web), disks.homes.list()) == (places, [])
@@ -254,7 +258,7 @@ async def test_the_label_home_keeps_all_replicas_with_one_volume(disks: Disks) -
     assert len(set(disks.where(web))) == 1
     with pytest.raises(Conflict, match="shoal volume move VOLUME NODE"):
         await Rebalancing(disks.world.store).service("web", force=True)
-    with pytest.raises(Invalid, match="use home or anywhere"):
+    with pytest.raises(Invalid, match="use home, anywhere, per-node or shared"):
         await disks.update(web, labels={"shoal.volumes": "here"})
 
 
@@ -264,8 +268,8 @@ async def test_a_volume_on_a_file_server_has_no_home(disks: Disks, how) -> None:
     mount = Mount(source="data", target="/d", read_only=True)
     if how == "in the spec":
         mount = replace(mount, volume_options=nfs)
-    for node in disks.world.store.view().find(Node) if how == "on the nodes" else ():
-        await disks.world.put(replace(node, volumes=VolumeInventory(mounted=("data",))))
+    for node in NODES if how == "on the nodes" else ():
+        await disks.mount(node)
     db = await disks.world.create("db", container_spec=ContainerSpec(image="a", mounts=(mount,)))
     await disks.rest()
     [first] = disks.where(db)
@@ -305,10 +309,7 @@ async def lose_disk(disks: Disks, node_id: str) -> None:
     """Let a node go down, and return without its volumes or its containers."""
     await disks.node(node_id, state=DOWN)
     disks.on[node_id].clear()
-    described = disks.world.store.view().get(Node, node_id).description
-    hello = Hello(description=described, address="", volumes=VolumeInventory())
-    await disks.world.store.update(lambda tx: set_ready(tx, node_id, hello))
-    await disks.rest()
+    await disks.node(node_id, state=READY)
 
 
 async def test_a_lost_volume_gets_no_backups_until_it_is_restored(disks: Disks) -> None:
@@ -352,7 +353,7 @@ async def test_a_forgotten_volume_does_not_move_with_another_one(disks: Disks) -
     await disks.update(db, replicas=0)
     await disks.homes.forget("cache")
     await disks.update(db, replicas=1)
-    assert disks.why(db).endswith("delete them there: shoal volume rm cache")
+    assert disks.why(db).endswith("delete them: shoal volume rm --node n1 cache")
     await disks.move("data", other(home))
     assert (disks.where(db), "cache" in disks.on[home]) == ([other(home)], True)
 
@@ -361,8 +362,8 @@ async def test_backups_go_on_without_the_volumes_that_they_cannot_find(disks: Di
     db = await with_backups(disks, "data", "tmp-{{.Task.ID}}", BY_SLOT, replicas=2)
     mounts = disks.world.services.get("db-backup").spec.task_template.container_spec.mounts
     assert [mount.source for mount in mounts] == ["/keys", "data"]
-    assert len(disks.world.services.warnings(db.id)) == 2
-    assert disks.why(db).startswith("gets no backups of d-1 |")
+    assert sum("backups of db leave" in text for text in disks.world.services.warnings(db.id)) == 2
+    assert "gets no backups of d-1 |" in disks.why(db)
 
 
 async def test_an_update_that_its_own_task_blocks_has_a_remedy(disks: Disks) -> None:
@@ -384,7 +385,10 @@ async def test_forgotten_files_are_not_used_when_their_node_returns(disks: Disks
     await disks.node(home, state=READY)
     await disks.update(db, replicas=1)
     [now] = disks.where(db)
-    assert (now != home, disks.why(db), "data" in disks.on[home]) == (True, "", True)
+    assert (now != home, "data" in disks.on[home]) == (True, True)
+    assert f"earlier files of its volume data are on {home} | keep the present" in disks.why(db)
+    await disks.homes.set("data", now)
+    assert disks.why(db) == ""
     # Deleting the new files does not bring the old ones back either.
     await disks.remove(db)
     await disks.delete(now)
@@ -406,7 +410,7 @@ async def test_all_volumes_move_together(disks: Disks, report_s, is_upgraded) ->
     assert not constraints(disks.world.services.get("db").spec.task_template)
     await disks.node(home, availability=Availability.ACTIVE)
     if is_upgraded:  # a late report must not let the tasks leave either
-        await upgraded(disks)
+        await upgraded(disks, "0.4.0")
     await disks.move("old", home)
     assert (disks.where(db), disks.stale) == ([home], [])
 
@@ -431,14 +435,14 @@ async def test_replicas_do_not_return_to_the_node_from_which_their_volume_was_mo
 ) -> None:
     web = await disks.create("web", replicas=2, constraints=["node.hostname==n1"])
     await disks.move("data", "n2")
-    with pytest.raises(Conflict, match="its volume data was moved from n1 to n2"):
+    with pytest.raises(Conflict, match="its volume data is on n2, which does not meet"):
         await disks.update(web, constraints=["node.hostname==n1"])
+    await label(disks, "n2", web="yes")
     await disks.update(web, constraints=["node.labels.web==yes"])
-    n1 = disks.world.store.view().get(Node, "n1")
-    await disks.world.put(replace(n1, spec=replace(n1.spec, labels={"web": "yes"})))
-    await disks.rest()
+    await label(disks, "n1", web="yes")
+    await label(disks, "n2")
     assert "n1" not in disks.where(web)
-    assert "was moved from n1 to n2 | change the constraint" in disks.why(web)
+    assert "waits for n2, which does not meet the constraint" in disks.why(web)
     await disks.update(web, constraints=["node.hostname==n2"])
     assert (disks.where(web), disks.stale) == (["n2", "n2"], [])
 
@@ -460,12 +464,13 @@ async def test_copies_that_other_replicas_made_do_not_hide_the_one_with_the_file
 ) -> None:
     await disks.put_files("n3")
     await disks.create("scanner", replicas=3)
-    assert "its volume data is on n1 and n2 and n3" in disks.why(await disks.create())
+    db = await disks.create()
+    assert disks.where(db) == ["n3"]
+    assert "different files in its volume data on n1 and n2 and n3" in disks.why(db)
 
 
 async def test_a_file_server_on_one_node_does_not_hide_the_files_on_another(disks: Disks) -> None:
-    n1 = disks.world.store.view().get(Node, "n1")
-    await disks.world.put(replace(n1, volumes=VolumeInventory(mounted=("data",))))
+    await disks.mount("n1")
     await disks.put_files("n3")
     db = await disks.create()
     assert "is on n3, and has options or a driver on n1" in disks.why(db)
@@ -477,13 +482,13 @@ async def test_a_file_server_on_one_node_does_not_hide_the_files_on_another(disk
 async def test_a_home_from_before_a_move_is_not_trusted(disks: Disks) -> None:
     """The restore of the cluster from a backup brings such a home back."""
     db = await disks.create()
-    [before] = disks.world.store.view().find(VolumeHome)
-    await disks.move("data", other(before.node_id))
+    [before] = disks.world.store.view().find(VolumeRecord)
+    await disks.move("data", other(before.home))
     await disks.update(db, replicas=0)
     await disks.world.put(before)
     await disks.update(db, replicas=1)
-    assert f"was moved away from {before.node_id}" in disks.why(db)
-    assert f"set-home data {other(before.node_id)}" in disks.why(db)
+    assert f"has newer files on {other(before.home)}" in disks.why(db)
+    assert f"set-home data {other(before.home)}" in disks.why(db)
 
 
 @pytest.mark.parametrize("replicas", [3, 0])
@@ -535,7 +540,8 @@ async def test_a_restore_replaces_a_lost_home(disks: Disks, is_removed, is_pinne
     if not is_removed:
         await disks.node(home, state=READY)
     await disks.update(db)
-    assert (disks.where(db), disks.stale, disks.why(db)) == ([to], [], "")
+    assert (disks.where(db), disks.stale) == ([to], [])
+    assert (f"earlier files of its volume data are on {home}" in disks.why(db)) != is_removed
     job = disks.world.services.get("db-backup")
     assert constraints(job.spec.task_template) == (f"node.id in ({to})",)
 
@@ -583,9 +589,8 @@ async def test_no_remedy_removes_the_constraint_that_keeps_replicas_at_their_fil
 ) -> None:
     web = await disks.create("web", replicas=2, constraints=["node.hostname==n1"])
     await disks.node("n1", availability=Availability.DRAIN)
-    assert disks.why(web).endswith(
-        "| shoal node activate n1; or move the files: shoal volume move --from n1 data NODE"
-    )
+    assert "| shoal node activate n1; or move the files: shoal volume move" in disks.why(web)
+    assert "remove the constraint" not in disks.why(web)
 
 
 @pytest.mark.parametrize("seed", range(12))

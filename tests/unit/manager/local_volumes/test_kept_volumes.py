@@ -3,7 +3,7 @@
 import pytest
 
 from common.model.node import Availability
-from manager.specs.kept_volumes import kept_on
+from manager.local_volumes.kept_volumes import kept_on
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
 
 

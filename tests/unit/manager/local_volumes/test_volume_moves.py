@@ -195,7 +195,7 @@ async def test_a_service_moves_to_the_new_node_of_its_volume(moving: Moving) -> 
 async def test_all_replicas_and_services_with_the_volume_move(moving: Moving) -> None:
     at = ["node.hostname==n1"]
     services = [await moving.service("db", replicas=3, constraints=at)]
-    services.append(await moving.service("web", constraints=at))
+    services.append(await moving.service("web", constraints=at, labels={"shoal.volumes": "shared"}))
     moving.volumes.add("n1")
     await moving.move()
     for service in services:

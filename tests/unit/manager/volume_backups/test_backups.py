@@ -107,7 +107,7 @@ async def test_a_backup_job_is_created_from_its_template(world: World) -> None:
 
 async def test_a_backup_runs_on_schedule_on_each_node_of_the_service(world: World) -> None:
     await world.services.create(backup_template())
-    await world.create("db", replicas=2, **database_settings())
+    await world.create("db", replicas=2, **database_settings(**{"shoal.volumes": "per-node"}))
     made = await wait_for_job(world)
     assert task_states(world, made) == []
     await asyncio.sleep(3700)

@@ -46,7 +46,8 @@ async def test_a_move_of_a_service_starts_no_backup_between_two_scheduled_ones(
 
 async def test_a_node_that_was_away_during_a_backup_makes_it_when_it_returns(world: World) -> None:
     await world.services.create(backup_template())
-    await world.create("db", replicas=2, **database_settings(**{"shoal.loss_grace": "2h"}))
+    labels = {"shoal.loss_grace": "2h", "shoal.volumes": "per-node"}
+    await world.create("db", replicas=2, **database_settings(**labels))
     made = await wait_for_job(world)
     await asyncio.sleep(60)
     node = world.tasks()[0].node_id

@@ -29,14 +29,14 @@ from common.model.task import (
     TaskStatus,
 )
 from common.model.task_template import context, expand
-from common.model.volume import VolumeHome
 from common.releases import is_older
-from manager.specs import constraint, defaults, homes, local_volumes
+from manager.specs import defaults, local_volumes
 from manager.specs.lookup import not_found
 from manager.specs.node_release import check_managers, check_release
 from manager.specs.stacks import of_stack
-from manager.specs.task_dirty import constraints
 from manager.store.view import View
+from manager.volume_rules import homes, records
+from manager.volume_rules.nodes import fits, name_of, obstacle, was_on_node
 
 RUNS = "0.4.0"  # first release whose managers remove runs, and whose nodes wait for their clients
 _NAME_MAX = 63
@@ -161,9 +161,9 @@ def _nodes(view: View, service: Service) -> list[Node]:
     wanted = next(filter(None, _with_files(view, service)), None)
     found = [node for id in wanted or () if (node := view.get(Node, id)) is not None]
     found = found if wanted else view.find(Node)
-    ready = [node for node in found if not homes.obstacle(view, node.id, spec)]
+    ready = [node for node in found if not obstacle(view, node.id, spec)]
     if not ready:
-        reasons = (f"{homes.name_of(n)} {homes.obstacle(view, n.id, spec)}" for n in found[:3])
+        reasons = (f"{name_of(n)} {obstacle(view, n.id, spec)}" for n in found[:3])
         which = f"with the files of service {name}" if wanted else f"for service {name}"
         why = "; ".join(reasons) or "it was removed from the cluster"
         raise Conflict(f"no node {which} takes a task now: {why}")
@@ -185,18 +185,17 @@ def _with_files(view: View, service: Service) -> Iterator[list[str]]:
     if not local_volumes.has_local_data(spec):
         return
     names = [one.name for one in local_volumes.volumes_of(service, slot) if one.is_plain]
-    moved = homes.moved_out_of_reach(view, service, slot, spec)
-    found = [moved] if moved else homes.locate_all(view, service, slot)
+    found = homes.locate_all(view, service, slot)
     if reason := _waiting_reason(view, names, found, spec):
         name = service.spec.name
         raise Conflict(f"service {name} {reason}; see: shoal why {name}")
     yield [location.node_id for location in found if location.node_id][:1]
     # Other volumes and paths exist on each node on which a task has used them.
-    tasks = [t for t in view.find(Task, service_id=service.id) if homes.was_on_node(t)]
+    tasks = [t for t in view.find(Task, service_id=service.id) if was_on_node(t)]
     tasks.sort(key=lambda task: task.slot)
     yield [task.node_id for task in tasks if task.desired_state.to_run]
-    holders = (node for name in names for node in homes.holders(view, name))
-    yield [node.id for node in holders if constraint.fits(constraints(spec), node)]
+    holders = (copy for name in names for copy in records.existing(records.get(view, name)))
+    yield [copy.node_id for copy in holders if fits(view, copy.node_id, spec)]
     yield [task.node_id for task in reversed(tasks)]
 
 
@@ -209,7 +208,7 @@ def _waiting_reason(
                 return other.volume_move.waiting_reason
     for location in found:
         # The service would take files that a run creates for old ones, and leave them behind.
-        is_given_up = location.copies or view.has(VolumeHome, volume=location.volume)
+        is_given_up = location.copies or records.get(view, location.volume).key
         if not location.node_id and not location.doubt and is_given_up:
             return f"has to start first, because its volume {location.volume} needs a new home"
     return homes.waiting_reason(view, found, spec)

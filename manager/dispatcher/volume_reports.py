@@ -1,0 +1,289 @@
+"""Stores what the nodes report of their volumes, and sends them the marks for their copies."""
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from common.backoff import Backoff
+from common.errors import ShoalError, Unavailable
+from common.model.cluster import Cluster
+from common.model.node import Node, VolumeInventory
+from common.model.service import Service
+from common.model.volume import VolumeHome, VolumeRecord, origin_of
+from common.protocol.local_volumes import (
+    MARK,
+    MARKS_MAX,
+    ReportedVolume,
+    VolumeMark,
+    VolumeReport,
+    VolumeRequest,
+)
+from manager.dispatcher.volume_requests import VolumeRequests
+from manager.specs import local_volumes
+from manager.store.store import Event, Store, Tx, View, WatchLagged
+from manager.store.watch import Kinds
+from manager.volume_rules import earlier_homes, records, reports, users
+
+log = logging.getLogger(__name__)
+
+PER_TX = 100  # volumes in one transaction, so that the event loop stays responsive
+RETRY_MIN_S, RETRY_MAX_S = 0.1, 60.0
+
+
+class _Disk:
+    """The volumes of one connected node, as it has reported them."""
+
+    def __init__(self, hello: VolumeReport | VolumeInventory) -> None:
+        self.hello = hello
+        self.volumes = {one.name: one for one in _volumes_of(hello)}
+        self.has_marks = isinstance(hello, VolumeReport)
+        self.unstored: dict[str, None] = {}  # names whose records do not have the last report yet
+        self.unmarked: dict[str, None] = {}  # names whose marks have to be checked
+        self.is_marking = False
+
+
+class VolumeReports:
+    """Keeps the records of volumes and the nodes' disks in agreement, while this manager leads."""
+
+    def __init__(self, store: Store, asks: VolumeRequests) -> None:
+        self._store = store
+        self._asks = asks
+        self._disks: dict[str, _Disk] = {}
+        self._to_store: dict[str, None] = {}  # ids of nodes
+        self._to_mark: dict[str, None] = {}
+        self._reported, self._changed = asyncio.Event(), asyncio.Event()
+
+    async def connect(self, node_id: str, report: VolumeReport | VolumeInventory | None) -> None:
+        """Store the volumes in a node's hello. It must get no task before that.
+
+        Nodes of release 0.3.0 send an inventory, and older ones nothing. Raises the errors of the
+        store.
+        """
+        self._disks.pop(node_id, None)
+        view = self._store.view()
+        if (node := view.get(Node, node_id)) is None or report is None:
+            if node is not None and node.volumes is not None:
+                await self._store.update(partial(_set_unreported, node_id))
+            return
+        disk = self._disks[node_id] = _Disk(report)
+        known = {one.id for one in view.find(VolumeRecord, node_id=node_id) if not one.is_path}
+        names = iter(sorted(known | earlier_homes.names(view, node_id) | disk.volumes.keys()))
+        while some := list(itertools.islice(names, PER_TX)):
+            # Usually nothing has changed, and a transaction would wait for the other managers.
+            view, is_stored = self._store.view(), records.are_stored(view)
+            if not is_stored or any(
+                self._noted(view, node, disk, name, was_away=True) != view.get(VolumeRecord, name)
+                for name in some
+            ):
+                await self._store.update(partial(self._note, node_id, disk, some, was_away=True))
+            await asyncio.sleep(0)
+        if node.volumes != VolumeInventory() or (disk.volumes and not records.are_stored(view)):
+            await self._store.update(partial(_set_reported, node_id, disk))
+        self._check_marks(node_id, disk.volumes)
+
+    def take(self, node_id: str, report: VolumeReport | VolumeInventory | None) -> None:
+        """Take note of a change that a connected node reports."""
+        disk = self._disks.get(node_id)
+        if disk is None or report is None:
+            return
+        volumes = {one.name: one for one in _volumes_of(report)}
+        removed = (
+            report.removed if isinstance(report, VolumeReport) else disk.volumes.keys() - volumes
+        )
+        changed = [name for name, one in volumes.items() if disk.volumes.get(name) != one]
+        disk.unstored |= dict.fromkeys((*changed, *sorted(removed)))
+        for name in list(removed):
+            disk.volumes.pop(name, None)
+        disk.volumes |= volumes
+        self._to_store[node_id] = None
+        self._reported.set()
+
+    def disconnect(self, node_id: str, hello: VolumeReport | VolumeInventory | None = None) -> None:
+        """Forget what a node has reported. Its next hello has all that is not stored yet.
+
+        `hello` is what `connect` got, in case the node has begun another session since.
+        """
+        if (disk := self._disks.get(node_id)) is not None and (
+            hello is None or disk.hello is hello
+        ):
+            del self._disks[node_id]
+
+    async def run(self) -> None:
+        """Run until cancelled. Raises the errors of the store."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._store_reports(), name="volume reports")
+            group.create_task(self._watch(), name="volume records")
+            while True:
+                await self._changed.wait()
+                self._changed.clear()
+                due, self._to_mark = self._to_mark, {}
+                for node_id in due:
+                    if (disk := self._disks.get(node_id)) is not None and not disk.is_marking:
+                        disk.is_marking = True
+                        group.create_task(self._mark(node_id, disk), name="volume marks")
+
+    async def _store_reports(self) -> None:
+        while True:
+            await self._reported.wait()
+            self._reported.clear()
+            due, self._to_store = self._to_store, {}
+            for node_id in due:
+                while (disk := self._disks.get(node_id)) is not None and disk.unstored:
+                    some = _take(disk.unstored, PER_TX)
+                    await self._store.update(partial(self._note, node_id, disk, some))
+                    self._check_marks(node_id, some)
+
+    def _note(
+        self, node_id: str, disk: _Disk, names: list[str], tx: Tx, *, was_away: bool = False
+    ) -> None:
+        node = tx.get(Node, node_id)
+        if node is None or self._disks.get(node_id) is not disk:
+            return
+        renamed = {origin_of(name) for name in names if name in disk.volumes and not was_away}
+        for name in names:
+            # The late report of a move or restore. The volume may be on its way back by now.
+            if name not in disk.volumes and name in renamed and _is_used(tx, name, node_id):
+                continue
+            reports.store(tx, node, self._noted(tx, node, disk, name, was_away=was_away))
+        if records.are_stored(tx):
+            if node.volumes is not None:  # what is left there has not been migrated yet
+                tx.put(replace(node, volumes=earlier_homes.without(node.volumes, set(names))))
+        elif not was_away:
+            change = VolumeReport(
+                volumes=tuple(disk.volumes[name] for name in names if name in disk.volumes),
+                removed=tuple(names),
+            )
+            earlier_homes.note_report(tx, node_id, change, is_complete=False)
+
+    def _noted(
+        self, view: View, node: Node, disk: _Disk, name: str, *, was_away: bool
+    ) -> VolumeRecord:
+        return reports.noted(
+            view,
+            node,
+            name,
+            disk.volumes.get(name),
+            was_away=was_away,
+            has_marks=disk.has_marks,
+            connected=self._disks,
+        )
+
+    async def _watch(self) -> None:
+        kinds: Kinds = frozenset({Cluster, Service, VolumeHome, VolumeRecord})
+        with self._store.watch(kinds=kinds) as watcher:
+            while True:
+                try:
+                    for event in await watcher.next():
+                        self._observe(event)
+                except WatchLagged:
+                    self._check_all(lambda _: True)
+
+    def _observe(self, event: Event) -> None:
+        match event.object, event.old:
+            case VolumeRecord() as record, _:
+                for copy in record.copies:
+                    self._check_marks(copy.node_id, (record.id,))
+            case VolumeHome() as home, _:
+                self._check_names((home.volume,))
+            case Service() as new, Service() as old if (
+                old.spec == new.spec and not new.pending_delete
+            ):
+                pass
+            case Service() as new, old:
+                for service in (one for one in (old, new) if isinstance(one, Service)):
+                    sources = [
+                        m.source for m in local_volumes.volume_mounts(service.spec.task_template)
+                    ]
+                    self._check_names(sources)
+                    if any("{{" in source for source in sources):
+                        self._check_all(partial(users.may_be_named, service))
+            case Cluster() as cluster, Cluster() as old if cluster.release != old.release:
+                # Until now, the store had no place for marks, or for very many names.
+                for node_id, disk in self._disks.items():
+                    disk.unstored |= dict.fromkeys(disk.volumes)
+                    self._to_store[node_id] = None
+                self._reported.set()
+
+    def _check_names(self, names: Sequence[str]) -> None:
+        for node_id in self._disks if names else ():
+            self._check_marks(node_id, names)
+
+    def _check_all(self, fits: Callable[[str], bool]) -> None:
+        for node_id, disk in self._disks.items():
+            self._check_marks(node_id, filter(fits, disk.volumes))
+
+    def _check_marks(self, node_id: str, names: Iterable[str]) -> None:
+        disk = self._disks.get(node_id)
+        if disk is not None and disk.has_marks:
+            disk.unmarked |= {name: None for name in names if name in disk.volumes}
+            if disk.unmarked:
+                self._to_mark[node_id] = None
+                self._changed.set()
+
+    async def _mark(self, node_id: str, disk: _Disk) -> None:
+        """Send the node the marks that differ from its own, until none is left to check."""
+        backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
+        try:
+            while disk.unmarked and self._disks.get(node_id) is disk:
+                marks = self._differing(node_id, disk, _take(disk.unmarked, MARKS_MAX))
+                try:
+                    if marks:
+                        request = VolumeRequest(request_id="", action=MARK, marks=marks)
+                        await self._asks.ask(node_id, request)
+                    await asyncio.sleep(0)
+                except ShoalError as error:
+                    level = logging.INFO if isinstance(error, Unavailable) else logging.WARNING
+                    log.log(level, "cannot mark the volumes of node %s: %s", node_id, error)
+                    disk.unmarked |= dict.fromkeys(marks)
+                    await asyncio.sleep(backoff.next_s())
+        finally:
+            disk.is_marking = False
+
+    def _differing(self, node_id: str, disk: _Disk, names: list[str]) -> dict[str, VolumeMark]:
+        view = self._store.view()
+        node, found = view.get(Node, node_id), {}
+        for name in names:
+            reported = disk.volumes.get(name)
+            # A mark would hide a loss that is not stored yet. The name is checked again after that.
+            if node is None or reported is None or not reported.is_plain or name in disk.unstored:
+                continue
+            if (mark := reports.wanted_mark(view, node, reported)) != (
+                reported.mark or VolumeMark()
+            ):
+                found[name] = mark
+        return found
+
+
+def _take(names: dict[str, None], most: int) -> list[str]:
+    some = list(itertools.islice(names, most))
+    for name in some:
+        del names[name]
+    return some
+
+
+def _volumes_of(report: VolumeReport | VolumeInventory) -> Iterable[ReportedVolume]:
+    if isinstance(report, VolumeReport):
+        return report.volumes
+    return [
+        ReportedVolume(name=name, is_plain=is_plain, stack=report.stacks.get(name, ""))
+        for names, is_plain in ((report.plain, True), (report.mounted, False))
+        for name in names
+    ]
+
+
+def _is_used(tx: Tx, name: str, node_id: str) -> bool:
+    return any(copy.node_id == node_id for copy in records.in_use(tx, records.get(tx, name)))
+
+
+def _set_reported(node_id: str, disk: _Disk, tx: Tx) -> None:
+    volumes = () if records.are_stored(tx) else tuple(disk.volumes.values())
+    earlier_homes.note_report(tx, node_id, VolumeReport(volumes=volumes), is_complete=True)
+
+
+def _set_unreported(node_id: str, tx: Tx) -> None:
+    if (node := tx.get(Node, node_id)) is not None:
+        tx.put(replace(node, volumes=None))

@@ -1,0 +1,15 @@
+"""The rules for local volumes, as functions of the store without I/O.
+
+A local volume is a directory on one node, and a node that lacks it creates an empty one. So the
+cluster keeps one record for each name (`common.model.volume.VolumeRecord`), and promises: a task
+starts without acknowledged files, or beside another writer, only if a command said so beforehand,
+or the user chose it. While files are split, stale or lost, `shoal why` says so.
+
+  records     reads and writes the records; `earlier_homes` does that in the form of release 0.3.0
+  users       which services mount a volume, and which of them would be a second writer
+  sharing     which tasks have to run where the files are
+  homes       where that is, and why a task waits
+  changes     what a placed task, or the user's choice, does to a record
+  reports     what a node's report does to a record, and which mark the node gets
+  hazards     what commands warn of, and `shoal why` reports
+"""

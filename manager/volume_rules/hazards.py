@@ -1,0 +1,317 @@
+"""Finds what endangers the files of a service. Commands warn of it, and `shoal why` reports it."""
+
+import datetime as dt
+from collections.abc import Iterator
+
+import msgspec
+
+from common.model import extension_labels
+from common.model.service import Service
+from common.model.task import TaskSpec
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.specs import local_volumes
+from manager.specs.local_volumes import ANYWHERE, HOME, PER_NODE, SHARED, Scope
+from manager.store.view import View
+from manager.volume_rules import earlier_homes, homes, nodes, records, sharing, users
+from manager.volume_rules.nodes import names_of
+from manager.volume_rules.sharing import Sharing
+
+SHOWN_MAX = 5  # copies, and volumes of slots, that one message names
+_FINISH = "shoal swarm update --upgrade finish; "
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """What is wrong with a service's volumes, and what to do. `text` follows the service's name."""
+
+    text: str
+    remedy: str
+    reasons: tuple[str, ...] = ()
+    severity: str = "error"
+
+
+def lasting(view: View, service: Service) -> Iterator[Finding]:
+    """Yield what stays true of the volumes of `service` until the user acts."""
+    for record in records.of_service(view, service):
+        yield from _of_files(view, service, record)
+        yield from _of_spec(view, service, record)
+
+
+def warnings(view: View, service: Service) -> list[str]:
+    """Return the warnings for the user who has just created or changed `service`."""
+    found = [*lasting(view, service), *_of_change(view, service)][: 2 * SHOWN_MAX]
+    return [f"{service.spec.name} {one.text}; {one.remedy}" for one in found]
+
+
+def label(service: Service, value: str) -> str:
+    """Return how to give `service` the label shoal.volumes."""
+    name = extension_labels.VOLUMES
+    if users.stack_of(service.spec):
+        return f"write {name}: {value} under deploy: labels:"
+    return f"shoal service update --label-add {name}={value} {service.spec.name}"
+
+
+def described(copy: VolumeCopy) -> str:
+    """Return a text such as "m2: 41 MB, last changed 2026-01-31 08:15 UTC"."""
+    facts = [_size(copy.size)] if copy.size >= 0 else ["not measured yet"]
+    if copy.changed_at:
+        moment = dt.datetime.fromtimestamp(copy.changed_at, dt.UTC)
+        facts.append(f"last changed {moment:%Y-%m-%d %H:%M} UTC")
+    if copy.users:
+        facts.append(f"used by {', '.join(copy.users)}")
+    return f"{copy.hostname}: {', '.join(facts)}"
+
+
+def _size(count: int) -> str:
+    for unit, name in ((10**9, "GB"), (10**6, "MB"), (10**3, "kB")):
+        if count >= unit:
+            return f"{count / unit:.1f} {name}"
+    return f"{count} B"
+
+
+def set_home(view: View, volume: str, copy: VolumeCopy) -> str:
+    first = "" if earlier_homes.are_stored(view) else _FINISH
+    return f"{first}shoal volume set-home {volume} {nodes.reference(view, copy)}"
+
+
+def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:
+    """Yield a finding if the files are lost, older, left behind or split."""
+    is_each = sharing.of(view, service, record) is Sharing.EACH
+    if is_each and (record.is_path or _has_own_files(service)):
+        return
+    used, volume = records.in_use(view, record), record.id
+    own = [copy for copy in used if users.name_of(service) in copy.users] or used
+    may_leave = sharing.policy(view, service) != HOME
+    # With the policy `home`, a task waits in these cases, and says why.
+    if record.is_outdated and (may_leave or is_each or not users.is_active(service)):
+        newest = max(record.copies, key=lambda copy: copy.generation)
+        reasons = tuple(map(described, records.existing(record)[:SHOWN_MAX]))
+        text = f"has newer files in its volume {volume} than the cluster's backup knew"
+        yield Finding(text, f"choose the files: {set_home(view, volume, newest)}", reasons)
+        return
+    for copy in own:
+        is_waited_for = users.is_active(service) and not may_leave and copy is own[0]
+        if copy.is_lost and not is_each and not is_waited_for:
+            yield _lost(view, service, record, copy, starts=may_leave)
+    is_alone = is_each and len(users.services_of(view, volume)) == 1
+    left = [copy for copy in record.having(CopyState.LEFT) if not copy.is_missing]
+    if left and own and not record.is_outdated:
+        yield _left(view, volume, own[0], left, may_leave=may_leave)
+    elif len(split := _split(view, record)) > 1 and not record.is_path and not is_alone:
+        yield _split_finding(view, service, record, split)
+
+
+def _has_own_files(service: Service) -> bool:
+    """Whether the user has said that `service` may have other files on each node."""
+    return sharing.label_of(service) in (PER_NODE, ANYWHERE)
+
+
+def _split(view: View, record: VolumeRecord) -> list[VolumeCopy]:
+    """Return the copies that tasks use, except those that are separate on purpose."""
+    services = users.services_of(view, record.id)
+    unsaid = [service for service in services if not _has_own_files(service)]
+    separate = {users.name_of(service) for service in services if service not in unsaid}
+    found = [
+        copy
+        for copy in records.in_use(view, record)
+        if not copy.is_lost and not (copy.users and separate.issuperset(copy.users))
+    ]
+    spread = [s for s in unsaid if sharing.of(view, s, record) is Sharing.EACH]
+    if spread and any(s.spec.mode.name == "replicated" or s not in spread for s in services):
+        places = {t.node_id for s in spread for t in users.tasks_with(view, s, record.id)}
+        found += [c for c in records.existing(record) if c not in found and c.node_id in places]
+    return found
+
+
+def _split_finding(
+    view: View, service: Service, record: VolumeRecord, copies: list[VolumeCopy]
+) -> Finding:
+    users_ = users.services_of(view, record.id)
+    can_meet = not any(
+        sharing.spread_by(view, one, [other for other in users_ if other is not one])
+        for one in users_
+        if not _has_own_files(one)
+    )
+    allowed = [
+        copy
+        for copy in copies
+        if all(nodes.fits(view, copy.node_id, s.spec.task_template) for s in users_)
+    ]
+    allowed.sort(key=lambda copy: bool(nodes.obstacle(view, copy.node_id, TaskSpec())))
+    ways = []
+    if can_meet and allowed:
+        choose = set_home(view, record.id, allowed[0])
+        if not records.are_stored(view) and not choose.startswith(_FINISH):
+            choose = _FINISH + choose  # homes cannot hold the choice for several replicas
+        ways.append(f"copy what you need to one node, and use only its files: {choose}")
+    ways.append(f"if each node may have its own files: {label(service, PER_NODE)}")
+    text = f"has different files in its volume {record.id} on {names_of(copies[:SHOWN_MAX])}"
+    reasons = tuple(map(described, copies[:SHOWN_MAX]))
+    if extension_labels.BACKUP in service.spec.labels and (home := record.on(record.home)):
+        reasons += (f"its backups have only the files on {home.hostname}",)
+    return Finding(text, "; or ".join(ways), reasons, "warning")
+
+
+def _lost(
+    view: View, service: Service, record: VolumeRecord, copy: VolumeCopy, *, starts: bool
+) -> Finding:
+    has_backups = extension_labels.BACKUP_BY in service.spec.labels
+    restore = f"from a backup: shoal volume restore {service.spec.name}; or " * has_backups
+    other = next((one for one in records.in_use(view, record) if not one.is_lost), None)
+    if other is not None or not copy.is_missing:
+        keep = f"keep the present files: {set_home(view, record.id, other or copy)}"
+    else:
+        keep = f"start empty: shoal volume forget {record.id}"
+    return Finding(
+        text=f"has lost the files of its volume {record.id}"
+        + (", and starts with an empty one" if starts else f" on {copy.hostname}"),
+        reasons=(
+            "the volume has gone from its node"
+            + ", and the policy for volumes is anywhere" * starts,
+            *["it gets no backups meanwhile, because they would replace good ones"] * has_backups,
+        ),
+        remedy=restore + keep,
+    )
+
+
+def _left(
+    view: View, volume: str, now: VolumeCopy, left: list[VolumeCopy], *, may_leave: bool
+) -> Finding:
+    why = (
+        "their node could not take the task, and the policy for volumes is anywhere"
+        if may_leave
+        else "they may have writes that the present files lack"
+    )
+    back = next((copy for copy in left if not nodes.obstacle(view, copy.node_id, TaskSpec())), None)
+    ways = [f"go back to them: {set_home(view, volume, back)}"] if back is not None else []
+    ways.append(f"keep the present ones: {set_home(view, volume, now)}")
+    wait = ". To let tasks wait for their files from now on: shoal swarm update --volumes home"
+    return Finding(
+        text=f"runs on {now.hostname}, but the earlier files of its volume {volume} are on "
+        f"{names_of(left[:SHOWN_MAX])}",
+        reasons=(why, *map(described, (now, *left)[:SHOWN_MAX])),
+        remedy="; or ".join(ways if may_leave else reversed(ways)) + wait * may_leave,
+        severity="error" if may_leave else "warning",
+    )
+
+
+def _of_spec(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:
+    """Yield a finding if the spec leaves open who may write to the files, or where they are."""
+    volume, others = record.id, users.services_of(view, record.id)
+    kind = sharing.of(view, service, record)
+    if kind is Sharing.UNSAID and len(_split(view, record)) <= 1 and not _has_own_files(service):
+        one, each = label(service, HOME), label(service, PER_NODE)
+        own = f"if each node may have its own files: {each}"
+        yield Finding(
+            f"has several replicas with volume {volume}: on different nodes they do not share its "
+            "files, and on one node they all write to them",
+            own
+            if record.is_path or sharing.spread_by(view, service, ())
+            else f"to keep them in one directory on one node: {one}; or {own}; or run a database "
+            "with one replica",
+            severity="warning",
+        )
+    if not users.is_active(service) or not users.written(service, volume) or record.is_path:
+        return
+    stack = users.stack_of(service.spec)
+    for other in filter(users.is_active, others):
+        is_twin = users.are_twins(volume, service, other)
+        if other.id == service.id or users.is_allowed(service, other):
+            continue
+        if is_twin and not users.may_write_together(record, service, other):
+            continue  # one of them waits, and says why
+        is_foreign = not stack or stack != users.stack_of(other.spec)
+        names = {users.name_of(service), users.name_of(other)}
+        is_beside = not all(any(name in c.users for c in record.copies) for name in names) or any(
+            names <= set(copy.users) for copy in record.copies
+        )
+        is_beside &= kind is not Sharing.EACH
+        if is_beside and (is_twin or is_foreign) and users.written(other, volume):
+            yield Finding(
+                f"writes to volume {volume}, and so does service {other.spec.name}"
+                + ", with the same image and command" * is_twin,
+                f"if they can share the files: {label(service, SHARED)}; or remove one of them",
+                ("two servers on the same files destroy a database",),
+                "warning",
+            )
+            return
+
+
+def allow_twin(service: Service, other: Service) -> str:
+    """Return the remedy for a task of `service` that waits for `other` to stop."""
+    return (
+        f"if {service.spec.name} replaces it: shoal service rm {other.spec.name}; or, if both can "
+        f"write to the same files: {label(service, SHARED)}"
+    )
+
+
+def _of_change(view: View, service: Service) -> Iterator[Finding]:
+    """Yield what the next tasks of `service` will lack, or wait for."""
+    if not users.is_active(service) and not service.spec.mode.is_job:
+        return
+    spec = service.spec.task_template
+    for record in records.of_service(view, service):
+        volume, others = record.id, users.services_of(view, record.id)
+        for twin in users.twins_of(volume, service, filter(users.is_active, others))[:1]:
+            is_first = any(users.name_of(service) in copy.users for copy in record.copies)
+            is_second = any(users.name_of(twin) in copy.users for copy in record.copies)
+            if not users.may_write_together(record, service, twin) and (is_second or not is_first):
+                yield Finding(homes.second_writer_reason(twin, volume), allow_twin(service, twin))
+        yield from _of_sharing(view, service, record, [o for o in others if o.id != service.id])
+        files = [c for c in records.existing(record) if c.state is not CopyState.OLD]
+        own = [copy for copy in files if users.name_of(service) in copy.users]
+        files = own or files
+        is_bound = sharing.of(view, service, record) is not Sharing.EACH
+        is_out_of_reach = files and not any(nodes.fits(view, c.node_id, spec) for c in files)
+        if is_bound and is_out_of_reach and (own or not record.is_path):
+            yield Finding(
+                f"starts without the files of volume {volume}, because its constraints exclude "
+                + names_of(files[:SHOWN_MAX]),
+                "if it needs them, change the constraints",
+            )
+    yield from _of_new_names(view, service)
+
+
+def _of_sharing(
+    view: View, service: Service, record: VolumeRecord, others: list[Service]
+) -> Iterator[Finding]:
+    kind, volume = sharing.of(view, service, record), record.id
+    if sharing.label_of(service) or record.is_path or len(_split(view, record)) > 1:
+        return
+    if not others and not records.in_use(view, record):
+        return
+    if kind is Sharing.EACH or any(
+        sharing.are_apart(view, service.spec.task_template, o) for o in others
+    ):
+        why = sharing.spread_by(view, service, others) or "its replicas"
+        whose = f" with {others[0].spec.name}" if others else ""
+        yield Finding(
+            f"does not share the files of volume {volume}{whose}: because of {why}, it runs on "
+            "nodes that have a volume of their own",
+            f"if that is meant: {label(service, PER_NODE)}",
+        )
+    elif kind is Sharing.ONE and local_volumes.most_tasks(service) > 1:
+        before = service.previous_spec
+        was_one = before is None or local_volumes.most_tasks(Service(id="", spec=before)) <= 1
+        is_own = local_volumes.scope_of(service, volume) is Scope.SLOT
+        if was_one and not is_own and users.written(service, volume) and records.existing(record):
+            yield Finding(
+                f"has several replicas that all write to the files of volume {volume}",
+                "run a database with one replica",
+            )
+
+
+def _of_new_names(view: View, service: Service) -> Iterator[Finding]:
+    """Yield a finding for each path at which the spec before had another volume."""
+    if service.previous_spec is None:
+        return
+    before = Service(id=service.id, spec=service.previous_spec)
+    now = local_volumes.by_target(service)
+    for target, name in local_volumes.by_target(before).items():
+        old, new = records.get(view, name), now.get(target, "")
+        own = [c for c in records.existing(old) if users.name_of(service) in c.users]
+        if own and name not in now.values() and new:
+            yield Finding(
+                f"gets volume {new} at {target}, without the files of {name}, which stay on "
+                f"{names_of(own[:SHOWN_MAX])}",
+                "if it needs them, use the old name",
+            )

@@ -1,0 +1,224 @@
+"""Decides on which node a task finds the files of its volumes, and why it has to wait.
+
+The scheduler, plans, moves, backups and `shoal why` all ask `locate`. With the policy `home`, a
+task runs only there. With `anywhere`, it leaves if that node cannot take it.
+"""
+
+from collections.abc import Iterator
+
+import msgspec
+
+from common.errors import Conflict
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskSpec
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.specs import constraint, local_volumes
+from manager.specs.local_volumes import HOME, Scope
+from manager.specs.task_dirty import constraints
+from manager.store.view import View
+from manager.volume_rules import nodes, records, sharing, users
+from manager.volume_rules.nodes import names_of, obstacle
+from manager.volume_rules.sharing import Sharing
+
+WAITS = "waits for "  # each result of `waiting_reason` begins like this
+
+
+class Location(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the files of one volume are.
+
+    With `node_id`, they are on that node. With `doubt`, only the user can say which of `copies` has
+    them. With neither, there are no files yet, and `copies` has files that the user has given up.
+    """
+
+    volume: str
+    node_id: str = ""
+    hostname: str = ""
+    doubt: str = ""
+    copies: tuple[VolumeCopy, ...] = ()
+
+
+def locate_all(
+    view: View, service: Service, slot: int, spec: TaskSpec | None = None
+) -> list[Location]:
+    """Return the locations of those volumes at whose home the task in `slot` has to run."""
+    spec, found = spec or service.spec.task_template, []
+    for record, is_bound in sharing.tracked(view, service, slot, spec):
+        if (is_bound or record.is_outdated) and (at := locate(view, service, slot, record, spec)):
+            found.append((record, at))
+    if not any(record.is_path for record, _ in found):
+        return [location for _, location in found]
+    # No command brings directories together. Those that other services use elsewhere do not count.
+    name = users.name_of(service)
+    found.sort(key=lambda pair: not any(name in copy.users for copy in pair[0].copies))
+    first = next((location.node_id for _, location in found if location.node_id), "")
+    return [at if at.node_id in ("", first) else Location(volume=at.volume) for _, at in found]
+
+
+def locate(
+    view: View, service: Service, slot: int, record: VolumeRecord, spec: TaskSpec
+) -> Location | None:
+    """Return where the task in `slot` with `spec` finds the volume of `record`.
+
+    Return None if somebody has created the volume with options or a driver, such as for NFS.
+    """
+    volume, existing = record.id, tuple(records.existing(record))
+    if record.is_outdated:
+        newest = [copy for copy in existing if copy.generation == record.latest]
+        where = names_of(newest) or "a node that has not connected yet"
+        doubt = f"has newer files on {where} than the cluster's backup knew"
+        by_age = sorted(existing, key=lambda copy: -copy.generation)
+        return Location(volume=volume, doubt=doubt, copies=tuple(by_age))
+    if (copy := _copy_for(view, service, slot, record, spec)) is not None:
+        if copy.is_lost and sharing.policy(view, service) == HOME:
+            return Location(volume=volume, doubt=f"is gone from {copy.hostname}", copies=existing)
+        return Location(volume=volume, node_id=copy.node_id, hostname=copy.hostname)
+    if record.is_path:
+        return Location(volume=volume)
+    copies = tuple(copy for copy in existing if nodes.fits(view, copy.node_id, spec))
+    mounted = [c for c in record.having(CopyState.MOUNTED) if nodes.fits(view, c.node_id, spec)]
+    deleted = [c for c in record.having(CopyState.USED) if records.is_void(view, record, c)]
+    found = [copy for copy in copies if copy.state is CopyState.FOUND]
+    if mounted and not copies:
+        return None
+    if deleted and copies:
+        doubt = f"is gone from {deleted[0].hostname}, and may be older on {names_of(copies)}"
+    elif not found:
+        return Location(volume=volume, copies=copies)
+    elif mounted:
+        doubt = f"is on {names_of(copies)}, and has options or a driver on {names_of(mounted)}"
+    elif len(found) == 1 or sharing.of(view, service, record, spec) is Sharing.UNSAID:
+        return Location(volume=volume, node_id=found[0].node_id, hostname=found[0].hostname)
+    else:
+        doubt = f"is on {names_of(found)}"
+    return Location(volume=volume, doubt=doubt, copies=copies)
+
+
+def _copy_for(
+    view: View, service: Service, slot: int, record: VolumeRecord, spec: TaskSpec
+) -> VolumeCopy | None:
+    """Return the copy to which the task in `slot` belongs, even if a constraint excludes it."""
+    copies = _candidates(view, service, record, spec)
+    copies = [copy for copy in copies if nodes.fits(view, copy.node_id, spec)] or copies
+    if len(copies) > 1:  # the volume is split, and nothing moves by itself
+        earlier = filter(nodes.was_on_node, reversed(view.find(Task, slot=(service.id, slot))))
+        last = next((task.node_id for task in earlier), "")
+        copies.sort(key=lambda copy: copy.node_id != last)
+    return next(iter(copies), None)
+
+
+def _candidates(
+    view: View, service: Service, record: VolumeRecord, spec: TaskSpec
+) -> list[VolumeCopy]:
+    """Return the copies that `service` uses, or else those that it would share, the home first.
+
+    Services that are constrained to different nodes are meant to have a copy each.
+    """
+    used = records.in_use(view, record)
+    if own := [copy for copy in used if users.name_of(service) in copy.users]:
+        return own
+
+    def is_apart(copy: VolumeCopy) -> bool:
+        others = (one for user in copy.users for one in view.find(Service, name=user))
+        return not nodes.fits(view, copy.node_id, spec) and (
+            record.is_path
+            or any(not o.pending_delete and sharing.are_apart(view, spec, o) for o in others)
+        )
+
+    return [copy for copy in used if not is_apart(copy)]
+
+
+def is_at_home(view: View, service: Service, task: Task) -> bool:
+    """Whether `task` has the files that a new task in its slot would get."""
+    found = locate_all(view, service, task.slot, task.spec)
+    return all(not at.doubt and at.node_id in ("", task.node_id) for at in found)
+
+
+def waiting_reason(view: View, found: list[Location], spec: TaskSpec) -> str:
+    """Return why a task with `spec` cannot run at the home of its volumes, or ""."""
+    for location in found:
+        if location.doubt:
+            return f"waits for a choice: its volume {location.volume} {location.doubt}"
+    known = [location for location in found if location.node_id]
+    if len({location.node_id for location in known}) > 1:
+        places = ", ".join(f"{location.volume} is on {location.hostname}" for location in known)
+        return f"waits for its volumes to be on one node: {places}"
+    if known and (why := obstacle(view, known[0].node_id, spec)):
+        return f"waits for {known[0].hostname}, which {why} and has its {volumes_text(known)}"
+    return ""
+
+
+def volumes_text(found: list[Location]) -> str:
+    """Return a text such as "volume a" or "volumes a, b"."""
+    return f"volume{'s' * (len(found) > 1)} {', '.join(location.volume for location in found)}"
+
+
+def second_writer(view: View, service: Service, task: Task) -> dict[str, tuple[Service, str]]:
+    """Return node id -> service and volume, where `task` would be a second writer."""
+    volumes = local_volumes.volumes_of(service, task.slot, task.spec)
+    names = [volume.name for volume in volumes if volume.is_plain]
+    if local_volumes.most_tasks(service) <= 1:
+        names += local_volumes.paths_of(service, task.spec)
+    return {
+        node_id: (other, name)
+        for name in names
+        for node_id, other in users.in_the_way(view, service, records.get(view, name))
+    }
+
+
+def second_writer_reason(other: Service, volume: str) -> str:
+    return (
+        f"waits for service {other.spec.name} to stop, which runs the same image and command on "
+        f"its volume {volume}"
+    )
+
+
+def only_on(view: View, node: Node) -> list[str]:
+    """Return the volumes whose files the cluster would lose with `node`."""
+    return [
+        record.id
+        for record in records.on_node(view, node.id)
+        if (copy := record.on(node.id)) is not None and not copy.is_lost
+        if copy.state in (CopyState.USED, CopyState.LEFT)
+        or (copy.state is CopyState.FOUND and users.services_of(view, record.id, node))
+    ]
+
+
+def check_constraints(view: View, service: Service) -> None:
+    """Raise Conflict if a constraint of `service` keeps its tasks away from their files.
+
+    With the policy `anywhere`, this is refused only after a move, whose old constraint is still in
+    the user's compose file.
+    """
+    spec, replicated = service.spec.task_template, service.spec.mode.replicated
+    if not constraints(spec) or (replicated is not None and replicated.replicas == 0):
+        return
+    for record, copy in excluded(view, service):
+        node = view.get(Node, copy.node_id)
+        is_stale = any(nodes.fits(view, id, spec) for id in record.moved_from if view.get(Node, id))
+        if node is None or record.is_path:
+            continue
+        if is_stale or sharing.policy(view, service) == HOME:
+            text = next(t for t in constraints(spec) if not constraint.fits((t,), node))
+            is_unsaid = sharing.of(view, service, record) is Sharing.UNSAID
+            raise Conflict(
+                f"service {service.spec.name}: its volume {record.id} is on {copy.hostname}, which "
+                f"does not meet the constraint {text}; change the constraint, or move the files "
+                f"first: shoal volume move {record.id} NODE; or start empty: shoal volume forget "
+                f"{record.id}"
+                + "; or, if each node has its own files, set shoal.volumes=per-node"
+                * is_unsaid
+            )
+
+
+def excluded(view: View, service: Service) -> Iterator[tuple[VolumeRecord, VolumeCopy]]:
+    """Yield the volumes of `service` whose files its constraints exclude, each with their copy."""
+    spec = service.spec.task_template
+    by_slot = any(v.scope is Scope.SLOT for v in local_volumes.volumes_of(service, 1))
+    for slot in local_volumes.slots_of(service)[: None if by_slot else 1]:
+        for record, is_bound in sharing.tracked(view, service, slot):
+            copies = _candidates(view, service, record, spec)
+            if not record.home and record.moved_from:  # moved by a release that stored no homes
+                copies = [c for c in records.existing(record) if c.state is CopyState.FOUND]
+            if is_bound and copies and not any(nodes.fits(view, c.node_id, spec) for c in copies):
+                yield record, copies[0]

@@ -1,0 +1,61 @@
+"""Names nodes in messages about volumes, and says why one takes no task."""
+
+from collections.abc import Iterable
+
+from common.model.node import Availability, Node, NodeState
+from common.model.task import Task, TaskSpec, TaskState
+from common.model.volume import VolumeCopy
+from manager.specs import constraint
+from manager.specs.task_dirty import constraints
+from manager.store.view import View
+
+
+def name_of(node: Node) -> str:
+    """Return the hostname of `node`, or its id if it has none."""
+    return node.description.hostname or node.id
+
+
+def names_of(copies: Iterable[VolumeCopy]) -> str:
+    """Return the nodes of `copies`, such as "m1 and m2"."""
+    return " and ".join(sorted(copy.hostname for copy in copies))
+
+
+def reference(view: View, copy: VolumeCopy) -> str:
+    """Return what to type for the node of `copy`: its id, if its name is ambiguous."""
+    found = view.find(Node, name=copy.hostname.lower())
+    return copy.hostname if [node.id for node in found] == [copy.node_id] else copy.node_id
+
+
+def is_ready(view: View, node_id: str) -> bool:
+    node = view.get(Node, node_id)
+    return node is not None and node.status.state is NodeState.READY
+
+
+def fits(view: View, node_id: str, spec: TaskSpec) -> bool:
+    """Whether the constraints of `spec` allow a node. They may have allowed a removed one."""
+    node = view.get(Node, node_id)
+    return node is None or constraint.fits(constraints(spec), node)
+
+
+def obstacle(view: View, node_id: str, spec: TaskSpec) -> str:
+    """Return why a node takes no task with `spec`, such as "is down"; "" if it may take one."""
+    node = view.get(Node, node_id)
+    if node is None:
+        return "was removed from the cluster"
+    if node.status.state is not NodeState.READY:
+        return "is down" if node.status.state is NodeState.DOWN else "is not connected yet"
+    if node.spec.availability is not Availability.ACTIVE:
+        return "is drained" if node.spec.availability is Availability.DRAIN else "is paused"
+    unmet = (text for text in constraints(spec) if not constraint.fits((text,), node))
+    return next((f"does not meet the constraint {text}" for text in unmet), "")
+
+
+def was_on_node(task: Task) -> bool:
+    """Whether `task` has a node on which it may have written files, or may do so soon."""
+    state = task.status.state
+    return bool(task.node_id) and state.has_node and state is not TaskState.REJECTED
+
+
+def is_placed(task: Task) -> bool:
+    """Whether `task` runs, or is about to run on its node."""
+    return task.desired_state.to_run and task.status.state.on_node

@@ -1,0 +1,107 @@
+"""Reads and writes the records of local volumes, in whichever form the cluster stores them."""
+
+from msgspec.structs import replace
+
+from common.model.cluster import Cluster
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task
+from common.model.volume import CopyState, VolumeCopy, VolumeHome, VolumeRecord, origin_of
+from common.releases import is_older
+from manager.specs import local_volumes
+from manager.specs.node_release import VOLUME_RECORDS
+from manager.store.view import Tx, View
+from manager.volume_rules import earlier_homes, nodes, users
+
+
+def are_stored(view: View) -> bool:
+    """Whether records are stored whole. Until then, generations and bind mounts are left out."""
+    return all(not is_older(cluster.release, VOLUME_RECORDS) for cluster in view.all(Cluster))
+
+
+def get(view: View, name: str) -> VolumeRecord:
+    """Return the record of the volume `name`. That of an unknown volume has no copies."""
+    return view.get(VolumeRecord, name) or earlier_homes.read(view, name)
+
+
+def put(tx: Tx, record: VolumeRecord) -> None:
+    """Store `record`, or delete it if it says nothing. Writes nothing if nothing changes."""
+    if not are_stored(tx):
+        earlier_homes.write(tx, record)
+        return
+    for home in tx.find(VolumeHome, volume=record.id):
+        tx.delete(VolumeHome, home.id)
+    # Without a record, `get` would conclude from tasks that are still stopping.
+    if record.copies or record.is_shared or (record.key and users.services_of(tx, record.id)):
+        tx.put(record)
+    else:
+        tx.delete(VolumeRecord, record.id)
+
+
+def with_copy(record: VolumeRecord, copy: VolumeCopy) -> VolumeRecord:
+    """Return `record` with `copy` in the place of the one on its node."""
+    copies = (*without(record, copy.node_id).copies, copy)
+    return replace(record, copies=tuple(sorted(copies, key=lambda one: one.node_id)))
+
+
+def without(record: VolumeRecord, node_id: str) -> VolumeRecord:
+    return replace(record, copies=tuple(one for one in record.copies if one.node_id != node_id))
+
+
+def every(view: View) -> list[VolumeRecord]:
+    """Return all records, sorted by name."""
+    names = {record.id for record in view.all(VolumeRecord)} | earlier_homes.names(view)
+    return [get(view, name) for name in sorted(names)]
+
+
+def on_node(view: View, node_id: str) -> list[VolumeRecord]:
+    """Return the records that have a copy on a node, sorted by name."""
+    names = {record.id for record in view.find(VolumeRecord, node_id=node_id)}
+    found = (get(view, name) for name in sorted(names | earlier_homes.names(view, node_id)))
+    return [record for record in found if record.on(node_id) is not None]
+
+
+def of_service(view: View, service: Service) -> list[VolumeRecord]:
+    """Return the records of the plain volumes and the directories that `service` mounts."""
+    return [get(view, name) for name in local_volumes.names_of(service)]
+
+
+def set_aside(view: View, name: str) -> list[VolumeRecord]:
+    """Return the records of the copies of `name` that moves and restores have set aside."""
+    names = {record.id for record in view.find(VolumeRecord, origin=name)}
+    names |= {other for other in earlier_homes.names(view) if origin_of(other) == name}
+    return [get(view, other) for other in sorted(names)]
+
+
+def existing(record: VolumeRecord) -> list[VolumeCopy]:
+    """Return the copies that have files, or had them when their nodes were last heard."""
+    return [c for c in record.copies if not c.is_missing and c.state is not CopyState.MOUNTED]
+
+
+def is_mounted(view: View, name: str, node_id: str) -> bool:
+    """Whether a node has the volume `name` with options or a driver."""
+    copy = get(view, name).on(node_id)
+    return copy is not None and copy.state is CopyState.MOUNTED
+
+
+def is_void(view: View, record: VolumeRecord, copy: VolumeCopy) -> bool:
+    """Whether `copy` has no files that a task has to wait for.
+
+    The user may have deleted them, or the node has rejected the first task before it created the
+    volume. In other cases, the node's report may be late.
+    """
+    node = view.get(Node, copy.node_id)
+    if not copy.is_missing or copy.is_lost or node is None or not nodes.is_ready(view, node.id):
+        return False
+    if node.volumes is None and not record.is_path:
+        return False
+    services = users.services_of(view, record.id, removed=True)
+    services += (service for user in copy.users for service in view.find(Service, name=user))
+    tasks = (task for service in services for task in view.find(Task, service_id=service.id))
+    return not any(task.node_id == node.id and nodes.was_on_node(task) for task in tasks)
+
+
+def in_use(view: View, record: VolumeRecord) -> list[VolumeCopy]:
+    """Return the copies that tasks come back to, the home first. With several, it is split."""
+    found = (copy for copy in record.having(CopyState.USED) if not is_void(view, record, copy))
+    return sorted(found, key=lambda copy: copy.node_id != record.home)

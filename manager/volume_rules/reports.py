@@ -1,0 +1,162 @@
+"""Applies what a node reports of a volume to its record, and decides which mark the node gets."""
+
+from collections.abc import Container
+
+from msgspec.structs import replace
+
+from common.model.node import Node, NodeState
+from common.model.service import Service
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from common.protocol.local_volumes import ReportedVolume, VolumeMark
+from manager.store.view import Tx, View
+from manager.volume_rules import changes, nodes, records, sharing, users
+from manager.volume_rules.changes import AWAY, LEFT, OLD, USED
+from manager.volume_rules.sharing import Sharing
+
+FOUND, MOUNTED = CopyState.FOUND, CopyState.MOUNTED
+
+
+def noted(
+    view: View,
+    node: Node,
+    name: str,
+    reported: ReportedVolume | None,
+    *,
+    was_away: bool,
+    has_marks: bool,
+    connected: Container[str],
+) -> VolumeRecord:
+    """Return the record of the volume `name`, now that `node` has it as `reported`, or lacks it.
+
+    `was_away`: this is from the node's hello, so its disk may be another one. Otherwise, a user has
+    deleted what is missing. `has_marks`: the node's release stores marks. `connected` has the ids
+    of the nodes that have a session.
+    """
+    record = records.get(view, name)
+    mark = reported.mark if reported is not None and reported.mark else VolumeMark()
+    if mark.volume != name or record.key not in ("", mark.key):
+        mark = VolumeMark(is_kept=mark.is_kept and not mark.key)
+    record = _rejoined(view, record, node, mark, connected)
+    copy = record.on(node.id)
+    if copy is not None and copy.state is USED and _is_arriving(view, name, node):
+        return record
+    is_replaced = has_marks and copy is not None and mark.generation < copy.generation
+    if copy is not None and (reported is None or (is_replaced and copy.state is USED)):
+        record = _gone(view, record, copy, was_away=was_away)
+    if reported is not None:
+        record = _present(record, node, reported, mark, was_away=was_away)
+    return record
+
+
+def store(tx: Tx, node: Node, record: VolumeRecord) -> None:
+    """Store a result of `noted`, and stop the tasks that turn out to have the wrong files."""
+    before = records.get(tx, record.id)
+    records.put(tx, record)
+    old, new = before.on(node.id), record.on(node.id)
+    is_lost = new is not None and new.is_lost and not (old is not None and old.is_lost)
+    if is_lost or (record.is_outdated and not before.is_outdated):
+        changes.stop_strays(tx, record.id, is_chosen=False)
+
+
+def _is_arriving(view: View, name: str, node: Node) -> bool:
+    """Whether a move or restore is about to put the files of the volume on `node`."""
+    moves = (service.volume_move for service in view.find(Service, moved_volume=name))
+    return any(m is not None and (m.state, m.destination) == ("placing", node.id) for m in moves)
+
+
+def _rejoined(
+    view: View, record: VolumeRecord, node: Node, mark: VolumeMark, connected: Container[str]
+) -> VolumeRecord:
+    """Give `node` the copy that it had under an earlier id. A clone of a machine gets none."""
+    copy, old = record.on(mark.node_id), view.get(Node, mark.node_id)
+    if copy is None or mark.node_id == node.id or mark.node_id in connected:
+        return record
+    if old and old.status.state is not NodeState.DOWN and copy.hostname != nodes.name_of(node):
+        return record
+    copy = replace(copy, node_id=node.id, hostname=nodes.name_of(node))
+    record = records.with_copy(records.without(record, mark.node_id), copy)
+    return replace(record, home=node.id) if record.home == mark.node_id else record
+
+
+def _gone(view: View, record: VolumeRecord, copy: VolumeCopy, *, was_away: bool) -> VolumeRecord:
+    if copy.state is not USED:
+        return records.without(record, copy.node_id)
+    if copy.is_missing:
+        return record
+    # Who stops the services first, and deletes the volume then, wants to start empty.
+    services = users.services_of(view, record.id)
+    is_needed = any(users.name_of(s) in copy.users and users.is_active(s) for s in services)
+    if was_away or is_needed or copy.is_lost:
+        return records.with_copy(record, replace(copy, is_missing=True, is_lost=True))
+    if len(record.having(USED)) > 1 and copy.node_id != record.home:
+        return records.without(record, copy.node_id)
+    return records.with_copy(record, replace(copy, is_missing=True, generation=0))
+
+
+def _present(
+    record: VolumeRecord, node: Node, reported: ReportedVolume, mark: VolumeMark, *, was_away: bool
+) -> VolumeRecord:
+    copy = record.on(node.id)
+    if copy is None or (copy.state is MOUNTED) == reported.is_plain:
+        state = OLD if mark.latest > mark.generation else FOUND
+        if state is FOUND and was_away and mark.is_kept and record.having(USED):
+            state = LEFT  # tasks have used it of which a restored cluster knows nothing
+        state = state if reported.is_plain else MOUNTED
+        copy = VolumeCopy(node_id=node.id, state=state)
+    if copy.is_lost and copy.generation:
+        copy = replace(copy, is_lost=mark.generation < copy.generation)
+    elif copy.is_lost and copy.is_missing and was_away:  # its disk is back
+        copy = replace(copy, is_lost=False)
+    if copy.state is not USED or (mark.generation >= record.generation and not copy.is_lost):
+        copy = replace(copy, generation=mark.generation)
+    if copy.state is AWAY and was_away:
+        copy = replace(copy, state=LEFT)
+    copy = replace(copy, hostname=nodes.name_of(node), is_missing=False, stack=reported.stack)
+    record = replace(records.with_copy(record, copy), key=record.key or mark.key)
+    if mark.latest > record.generation:
+        record = replace(record, latest=max(record.latest, mark.latest))
+    return _adopted(record)
+
+
+def _adopted(record: VolumeRecord) -> VolumeRecord:
+    """Believe the marks of a volume that the cluster has not used, if its newest copy is there."""
+    is_there = any(copy.generation == record.latest for copy in record.copies)
+    if not record.is_outdated or record.having(USED) or not is_there:
+        return record
+    for copy in record.having(FOUND, OLD):
+        if copy.generation:
+            state = FOUND if copy.generation == record.latest else OLD
+            record = records.with_copy(record, replace(copy, state=state))
+    return replace(record, generation=record.latest, latest=0)
+
+
+def wanted_mark(view: View, node: Node, reported: ReportedVolume) -> VolumeMark:
+    """Return the mark that `node` should store with a volume. An empty one is as good as none."""
+    record, mark = records.get(view, reported.name), reported.mark or VolumeMark()
+    copy = record.on(node.id)
+    is_kept = copy is not None and is_counted_on(view, record, copy)
+    if copy is None or copy.state in (FOUND, MOUNTED) or copy.is_lost or record.is_outdated:
+        return replace(mark, is_kept=is_kept)
+    if not records.are_stored(view):
+        return replace(mark, is_kept=is_kept)
+    return VolumeMark(
+        is_kept=is_kept,
+        volume=record.id,
+        key=record.key,
+        node_id=node.id,
+        generation=record.generation if copy.state is USED else copy.generation,
+        latest=record.generation,
+    )
+
+
+def is_counted_on(view: View, record: VolumeRecord, copy: VolumeCopy) -> bool:
+    """Whether an existing service needs `copy`, or the user may still have to choose it."""
+    services = users.services_of(view, record.id, view.get(Node, copy.node_id))
+    if not services or copy.state is MOUNTED:
+        return False
+    if copy.state in (USED, LEFT, AWAY) or record.is_outdated:
+        return True
+    if any(sharing.of(view, service, record) is Sharing.EACH for service in services):
+        return True
+    used = record.having(USED)
+    return any(one.is_lost for one in used) or (copy.state is FOUND and not used)
