@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from common.clock import Clock
-from common.config import DaemonConfig
+from common.config import SWARM_DIRECTORY, DaemonConfig
 from common.errors import Invalid, NotFound, ShoalError, Unavailable
 from node.host.disk_watch import DiskWatch
 from node.host.machine_watch import Fact, MachineWatch
@@ -90,6 +90,9 @@ class Worker:
             stack.push_async_callback(self.networks.close)
             await self.engine.open()
             stack.push_async_callback(self.engine.close)
+            state = self._config.state_dir
+            in_cluster = await asyncio.to_thread((state / SWARM_DIRECTORY).exists)
+            await self.engine.volumes.protect_older(state / "volumes-marked", in_cluster)
             await self.builds.open()
             stack.push_async_callback(self.builds.close)
             background = BackgroundTasks()

@@ -42,8 +42,8 @@ def _prune_build_cache(client: Client, query: dict[str, object]) -> _Gone:
 
 def _prune(client: Client, kind: str, filters: dict[str, list[str]] | None) -> _Gone:
     answer = client.call("POST", f"/{kind}/prune", query={"filters": filters}, patient=True)
-    for volume, service in answer.get("VolumesKept", {}).items():
-        click.echo(f"Volume {volume} stays, because service {service} needs it.", err=True)
+    for volume in answer.get("VolumesKept", ()):
+        click.echo(f"Volume {volume} stays, because it is kept for a service.", err=True)
     gone = answer.get(f"{kind.capitalize()}Deleted") or []
     names = [item if isinstance(item, str) else _image(item) for item in gone]
     return names, answer.get("SpaceReclaimed", -1)

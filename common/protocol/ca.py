@@ -13,7 +13,6 @@ forward the requests to the leader. But they answer /ca/root themselves, and ref
     POST /raft/leave  (empty)                       a manager leaves the cluster
     POST /node/leave  (empty)                       a node leaves the cluster, or shuts down
     POST /node/pause  (empty)                       a node's daemon ends, and may start again
-    POST /node/kept-volumes  (empty) -> {volume: service}  a node wants to prune its volumes
     POST /raft/read-index  (empty) -> ReadIndex     a manager wants to read the latest state
 """
 

@@ -15,7 +15,6 @@ from node.api.cluster.services import leading_manager
 from node.api.server import api_versions, params
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
-from node.api.system.kept_volumes import kept_volumes
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.volumes.api_view import Shown
 
@@ -57,9 +56,8 @@ class VolumeRoutes:
 
     async def index(self, request: web.Request) -> web.StreamResponse:
         wanted, here = params.filters(request), self._daemon.manager
-        needed: set[str] = set()
-        if "dangling" in wanted:  # scripts remove what this filter lists
-            needed = {*await kept_volumes(self._daemon), *self._daemon.task_needs().volumes}
+        # Scripts remove what the filter `dangling` lists.
+        needed = self._daemon.task_needs().volumes if "dangling" in wanted else frozenset()
         volumes, troubles = await self._daemon.engine.volumes.list_all(wanted, needed)
         volumes = [volume for volume in volumes if _is_visible(volume)]
         if here is None or not api_versions.has_cluster_volumes(request):

@@ -24,7 +24,7 @@ from common.backoff import Backoff
 from common.clock import Clock
 from common.config import BACKUPS_DIRECTORY, DaemonConfig
 from common.crypto.tls import MANAGER, WORKER, Credentials
-from common.errors import Forbidden, NotFound, ShoalError, Unavailable
+from common.errors import Forbidden, ShoalError, Unavailable
 from common.ids import Ids
 from common.model import audit
 from common.model.cluster import Cluster
@@ -761,18 +761,6 @@ class ClusterMembership:
         managers = dict.fromkeys(filter(None, (leader, *self.state.manager_addresses)))
         addresses = map(self._reachable, managers)
         return await api_socket_route.connect(self.trust.client, addresses, task_id)
-
-    async def kept_volumes(self) -> dict[str, str]:
-        """Ask the leader which volumes of this node services need. Raises ShoalError."""
-        failure: ShoalError = Unavailable("it knows no manager")
-        for address in map(self._reachable, self.state.manager_addresses):
-            try:
-                return await self.trust.client.ask(dict[str, str], address, "/node/kept-volumes")
-            except NotFound:
-                failure = Unavailable("install release 0.4.0 on all managers first")
-            except ShoalError as error:
-                failure = error
-        raise failure
 
     def _reachable(self, address: str) -> str:
         """Return the address at which this machine can reach the manager with this `address`.

@@ -310,7 +310,7 @@ def test_no_prune_takes_the_volume_of_a_service_that_waits(cluster):
     cluster.load(images.busybox(cluster.directory / "busybox.tar"))
     for machine in (manager, worker):
         machine.api.post("/volumes/create", {"Name": f"rows-{machine.name}"})
-        (volume(machine, f"rows-{machine.name}") / "row").touch()
+        (volume(machine, f"rows-{machine.name}") / "row").write_text("row")
         shoal(
             manager, "service", "create", "--no-resolve-image", "--name", f"waits-{machine.name}",
             "--mount", f"source=rows-{machine.name},target=/rows", "--stop-signal", "KILL",
@@ -323,20 +323,41 @@ def test_no_prune_takes_the_volume_of_a_service_that_waits(cluster):
             return not machine.api.get("/containers/json", all=1, filters={"name": ["waits"]})
 
         wait_until(is_unused, "the task's container is gone", 60)
-        machine.api.post("/volumes/create", {"Name": "junk"})
-        dangling = shoal(machine, "volume", "ls", "-q", "-f", "dangling=true").split()
-        assert ("junk" in dangling, f"rows-{machine.name}" in dangling) == (True, False)
-        said = shoal(machine, "volume", "prune", "-af")
-        assert f"Volume rows-{machine.name} stays, because service waits-{machine.name}" in said
-        assert not volume(machine, "junk").exists()
-        machine.api.post("/v1.41/volumes/prune")
-        assert (volume(machine, f"rows-{machine.name}") / "row").exists()
+        _prune_around(machine, f"rows-{machine.name}")
 
+    # The leader clears the mark of a volume whose service is gone.
+    shoal(manager, "service", "rm", "waits-m1")
+    wait_until(lambda: "rows-m1" in _dangling(manager), "the volume is unused", 60)
+    assert "rows-m1" in shoal(manager, "volume", "prune", "-af").split()
+    assert not volume(manager, "rows-m1").exists()
+
+    # Without a manager; also after an upgrade from 0.3.0, which has written no marks.
     manager.stop_daemon()
-    for words in (("prune", "-af"), ("ls", "-f", "dangling=true")):
-        assert "cannot ask the cluster" in shoal(worker, "volume", *words, is_refused=True)
-    manager.start_daemon()
-    assert (volume(worker, "rows-m2") / "row").exists()
-    shoal(manager, "service", "rm", "waits-m2")
-    assert "rows-m2" in shoal(worker, "volume", "prune", "-af").split()
-    assert not volume(worker, "rows-m2").exists()
+    _prune_around(worker, "rows-m2")
+    worker.stop_daemon()
+    (worker.state_dir / "volumes-marked").unlink()
+    volume(worker, "rows-m2").with_name("mark.json").unlink()
+    worker.start_daemon()
+    _prune_around(worker, "rows-m2")
+    shoal(worker, "swarm", "leave", "--force")
+    _prune_around(worker, "rows-m2")
+    shoal(worker, "volume", "rm", "rows-m2")
+    assert not volume(worker, "rows-m2").parent.exists()
+
+
+def _dangling(machine):
+    found = machine.api.get("/volumes", filters={"dangling": ["true"]})
+    return [each["Name"] for each in found["Volumes"]]
+
+
+def _prune_around(machine, kept):
+    """Check that each kind of prune takes a new volume, and leaves the volume `kept`."""
+    machine.api.post("/volumes/create", {"Name": "junk"})
+    (volume(machine, "junk") / "file").write_text("12")
+    assert _dangling(machine) == ["junk"]
+    usage = machine.api.get("/v1.52/system/df", type="volume")["VolumeUsage"]
+    assert (usage["TotalSize"], usage["Reclaimable"]) == (5, 2)
+    assert f"Volume {kept} stays" in shoal(machine, "volume", "prune", "-af")
+    assert not volume(machine, "junk").exists()
+    machine.api.post("/v1.41/volumes/prune")
+    assert (volume(machine, kept) / "row").exists()

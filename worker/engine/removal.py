@@ -119,7 +119,7 @@ class Removal:
             await asyncio.to_thread(self._shared.memory.remove, container.id)
         try:
             for name in _anonymous(container) if volumes else ():
-                if not self._references.volume_users(name):
+                if not (self._references.volume_users(name) or self._shared.volumes.is_kept(name)):
                     await self._shared.volumes.remove(name, force=True)
         finally:
             self._lifecycle.publish(container, "destroy")

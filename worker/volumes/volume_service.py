@@ -265,13 +265,30 @@ class Volumes:
         if not (name in self._volumes and self._volumes[name].plain):
             return  # without waiting for the lock, which a driver may hold for long
         async with self._busy.setdefault(name, asyncio.Lock()):
-            if name not in self._volumes:
-                return
-            mark = msgspec.structs.replace(self._marks.get(name, mark_file.KEPT), is_kept=True)
-            try:
-                await self._write_mark(name, mark)
-            except OSError as error:
-                _log.warning("cannot store that a service uses volume %s: %s", name, error)
+            if name in self._volumes:
+                await self._protect(name)
+
+    async def _protect(self, name: str) -> None:
+        mark = msgspec.structs.replace(self._marks.get(name, mark_file.KEPT), is_kept=True)
+        try:
+            await self._write_mark(name, mark)
+        except OSError as error:
+            _log.warning("cannot store that volume %s is kept for a service: %s", name, error)
+
+    async def protect_older(self, stamp: Path, in_cluster: bool) -> None:
+        """At the first start after an upgrade, keep the named plain volumes of a cluster node.
+
+        Release 0.3.0 wrote no marks, so a service may count on any of them. The leader clears the
+        others once it has been upgraded, too. The file `stamp` exists after the first start.
+        """
+        if await asyncio.to_thread(stamp.exists):
+            return
+        for volume in self.records() if in_cluster else ():
+            if volume.plain and ANONYMOUS not in volume.labels and volume.name not in self._marks:
+                await self._protect(volume.name)
+        if not self._unwritten:
+            with contextlib.suppress(OSError):  # the next start tries again
+                await asyncio.to_thread(stamp.touch)
 
     async def set_mark(self, name: str, mark: VolumeMark) -> None:
         """Store the leader's mark of a volume, unless the volume is missing. Raises OSError."""
@@ -543,6 +560,8 @@ class Volumes:
             if volume is None:
                 raise Conflict(f"the copy of volume {name} is gone from this node")
             self._volumes[name] = volume
+            if volume.plain:  # the leader's mark comes later, and one of 0.3.0 sends none
+                await self._protect(name)
             self._report(name)
         self._publish("volume", "create", name, {"driver": LOCAL})
 

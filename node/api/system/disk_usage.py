@@ -116,7 +116,11 @@ class UsageRoutes:
                 used = {"RefCount": len(volumes.users(name)), "Size": await volumes.size(name)}
                 rows.append(volume | {"UsageData": used})
         data = [row["UsageData"] for row in rows]
-        return _sums(rows, [(one["Size"], bool(one["RefCount"])) for one in data])
+        usage, _ = _sums(rows, [(one["Size"], bool(one["RefCount"])) for one in data])
+        for row, one in zip(rows, data, strict=True):
+            if volumes.is_kept(str(row["Name"])) and not one["RefCount"]:  # no prune takes it
+                usage["Reclaimable"] -= max(one["Size"], 0)
+        return usage, rows
 
     async def _cached(self) -> tuple[dict[str, int], list[dict[str, Any]]]:
         """Return the totals and the entries of the build cache.

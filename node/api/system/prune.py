@@ -20,7 +20,6 @@ from node.api.server import api_versions, params
 from node.api.server.backend import Backend
 from node.api.server.params import Filters
 from node.api.server.route import Route, json_response
-from node.api.system.kept_volumes import kept_volumes
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.builder.build_service import Cached
 from worker.images.image_service import Image
@@ -107,8 +106,8 @@ class PruneRoutes:
         """Remove unused anonymous volumes, and with `all` also those with names.
 
         For clients older than API 1.42, `all` is always set. A volume with a damaged record stays,
-        because its labels are unknown. So does one that a service needs: `VolumesKept`, which
-        Docker lacks, has the service's name for each of them.
+        because its labels are unknown. So does one that a service counts on: `VolumesKept`, which
+        Docker lacks, has their names.
         """
         volumes, is_old = self._daemon.engine.volumes, api_versions.of(request) < (1, 42)
         wanted = _filters(request, "label", "label!", *(() if is_old else ("all",)))
@@ -120,20 +119,19 @@ class PruneRoutes:
             if every or ANONYMOUS in (volume["Labels"] or {})
             if _labelled(volume["Labels"] or {}, wanted)
         ]
-        kept = await kept_volumes(self._daemon) if unused else {}
         gone, freed = [], 0
-        for name in (name for name in unused if name not in kept):
+        for name in (name for name in unused if not volumes.is_kept(name)):
             # Skip a volume that was removed or used meanwhile.
             with contextlib.suppress(NotFound, Conflict):
                 size = await volumes.size(name)
                 if name in self._daemon.task_needs().volumes:
                     continue
-                await volumes.remove(name)
+                await volumes.prune(name)
                 gone.append(name)
                 freed += max(size, 0)
         self._tell("volume", freed)
         answer: dict[str, object] = {"VolumesDeleted": gone, "SpaceReclaimed": freed}
-        if stay := {name: kept[name] for name in unused if name in kept}:
+        if stay := [name for name in unused if volumes.is_kept(name)]:
             answer["VolumesKept"] = stay
         return json_response(answer)
 

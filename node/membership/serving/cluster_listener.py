@@ -37,7 +37,6 @@ from common.wire import rpc, socket_relay
 from common.wire.frames import accept_frames
 from common.wire.transports import abort
 from manager.audit.pages import append_reported
-from manager.local_volumes.kept_volumes import kept_on
 from manager.manager import Manager
 from node.host.limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, keep_connection
@@ -129,7 +128,6 @@ class Listener:
                 web.post("/raft/leave", self._raft_leave),
                 web.post("/node/leave", self._node_leave),
                 web.post("/node/pause", self._node_pause),
-                web.post("/node/kept-volumes", self._kept_volumes),
                 web.post(audit.PATH, self._audit),
                 web.post("/raft/read-index", self._read_index),
                 web.get("/raft/stream", self._raft_stream),
@@ -395,15 +393,6 @@ class Listener:
 
         async def do(manager: Manager, _: object) -> None:
             await manager.node_pauses(caller)
-
-        return await self._at_leader(request, object, caller, do)
-
-    async def _kept_volumes(self, request: web.Request) -> web.StreamResponse:
-        caller = self._original(request, *ROLES)
-
-        async def do(manager: Manager, _: object) -> dict[str, str]:
-            # Unlike a view, a transaction sees writes that are under way.
-            return await manager.store.update(lambda tx: kept_on(tx, caller.node_id))
 
         return await self._at_leader(request, object, caller, do)
 

@@ -2,15 +2,21 @@
 
 import pytest
 
-from common.model.node import Availability
-from manager.local_volumes.kept_volumes import kept_on
+from common.model.node import Availability, Node
+from common.protocol.local_volumes import ReportedVolume
+from manager.volume_rules.reports import wanted_mark
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
 
 
 def kept(disks: Disks) -> set[tuple[str, str]]:
     """Return node and name of the volumes that exist, and that a prune leaves."""
     view = disks.world.store.view()
-    return {(n, name) for n in NODES for name in disks.on[n] if name in kept_on(view, n)}
+    return {
+        (n, name)
+        for n in NODES
+        for name in disks.on[n]
+        if wanted_mark(view, view.get(Node, n), ReportedVolume(name=name)).is_kept
+    }
 
 
 @pytest.mark.parametrize("policy", ["home", "anywhere"])
@@ -40,7 +46,6 @@ async def test_a_service_that_is_created_again_keeps_its_home_but_no_other_copy(
     await disks.remove(db)
     await disks.create("DB")
     assert kept(disks) == {(home, "data")}
-    assert kept_on(disks.world.store.view(), home) == {"data": "DB"}
 
 
 async def test_the_copies_among_which_the_user_has_to_choose_stay(disks):

@@ -26,7 +26,6 @@ from common.model.task import (
 from node.api.server.route import API_VERSION_ASKED
 from node.api.system.prune import PruneRoutes
 from node.listeners.leader_proxy import FORWARDED_HEADER
-from node.membership.local_state import LocalNodeState
 from worker.builder.build_service import Cached
 from worker.engine.events import EventBus
 from worker.task_needs import TaskNeeds, needs_of
@@ -97,11 +96,11 @@ async def test_volume_prune_removes_only_anonymous_volumes_by_default(
         {"Name": "nameless", "Labels": {ANONYMOUS: ""}},
         {"Name": "damaged", "Labels": None, "Status": {"Warning": "its labels are lost"}},
     ]
-    volumes = SimpleNamespace(list=lambda: rows, users=lambda _: [], size=size, remove=remove)
-    engine = SimpleNamespace(volumes=volumes, events=EventBus(SystemClock()))
-    routes = PruneRoutes(
-        cast(Any, SimpleNamespace(engine=engine, swarm=LocalNodeState(), task_needs=TaskNeeds))
+    volumes = SimpleNamespace(
+        list=lambda: rows, users=lambda _: [], size=size, prune=remove, is_kept=lambda _: False
     )
+    engine = SimpleNamespace(volumes=volumes, events=EventBus(SystemClock()))
+    routes = PruneRoutes(cast(Any, SimpleNamespace(engine=engine, task_needs=TaskNeeds)))
     query = quote(json.dumps(filters))
     request = make_mocked_request("POST", f"/v{version}/volumes/prune?filters={query}")
     request[API_VERSION_ASKED] = tuple(map(int, version.split(".")))
@@ -262,7 +261,11 @@ async def test_pruning_keeps_what_a_task_needs_that_does_not_run_yet(kind, gone)
             files=SimpleNamespace(size=size),
             references=SimpleNamespace(image_users=lambda _: []),
             volumes=SimpleNamespace(
-                list=lambda: volumes, users=lambda _: [], size=size, remove=remove
+                list=lambda: volumes,
+                users=lambda _: [],
+                size=size,
+                prune=remove,
+                is_kept=lambda _: False,
             ),
             events=EventBus(SystemClock()),
         ),
@@ -277,7 +280,6 @@ async def test_pruning_keeps_what_a_task_needs_that_does_not_run_yet(kind, gone)
         ),
         clock=SystemClock(),
         manager=None,
-        swarm=LocalNodeState(),
         task_needs=lambda: needs_of([task], NodeDescription()),
     )
     request = make_mocked_request("POST", f"/{kind}/prune")

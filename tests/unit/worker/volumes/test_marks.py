@@ -3,13 +3,17 @@
 import asyncio
 import contextlib
 import errno
+import json
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 from msgspec.structs import replace
 
+from common.clock import SystemClock
 from common.disk import files
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.model.node import NodeDescription
@@ -27,8 +31,12 @@ from common.protocol.local_volumes import (
     VolumesChanged,
 )
 from manager.dispatcher import validate
+from node.api.server.route import API_VERSION_ASKED
+from node.api.system.prune import PruneRoutes
 from tests.unit.worker.volumes.test_volume_requests import Node
 from worker.agent import session
+from worker.engine.events import EventBus
+from worker.task_needs import TaskNeeds
 from worker.volumes import report_feed, volume_requests
 from worker.volumes.mark_file import KEPT
 from worker.volumes.report_feed import REPORT_MAX, ReportFeed
@@ -78,7 +86,7 @@ async def test_a_mark_stays_with_its_files_and_goes_with_them(node: Node) -> Non
     await node.ask(OFFER, "data", peer="new")
     await other.ask(FETCH, "data", peer="old")
     await other.ask(PLACE, "data")
-    assert marks(other) == marks(await other.start()) == {"data": None}
+    assert marks(other) == marks(await other.start()) == {"data": KEPT}
 
     with pytest.raises(Conflict):
         await node.volumes.prune("data")
@@ -98,6 +106,32 @@ async def test_a_task_keeps_plain_volumes_and_leaves_the_rest_of_the_mark(node: 
         await node.volumes.protect(name)
     wanted = {"data": replace(OLDER, is_kept=True), "new": KEPT, "memory": None, by_name: KEPT}
     assert marks(node) == marks(await node.start()) == wanted
+
+
+@pytest.mark.parametrize("in_cluster", [True, False])
+async def test_a_cluster_node_keeps_the_volumes_from_before_its_upgrade(
+    node: Node, in_cluster: bool, tmp_path: Path
+) -> None:
+    await node.volumes.create()
+    await node.volumes.protect_older(tmp_path / "stamp", in_cluster)
+    await node.volumes.create("later")
+    await (await node.start()).volumes.protect_older(tmp_path / "stamp", True)
+    assert marks(node) == {"data": KEPT if in_cluster else None, "later": None}
+
+
+async def test_no_prune_takes_a_volume_that_is_marked_while_it_runs(node: Node) -> None:
+    async def size(name: str) -> int:
+        await node.volumes.protect("data")
+        return 1
+
+    await node.volumes.create("junk")
+    node.volumes.size = size
+    engine = SimpleNamespace(volumes=node.volumes, events=EventBus(SystemClock()))
+    request = make_mocked_request("POST", "/volumes/prune")
+    request[API_VERSION_ASKED] = (1, 41)
+    daemon = SimpleNamespace(engine=engine, task_needs=TaskNeeds)
+    told = json.loads((await PruneRoutes(daemon).volumes(request)).text)
+    assert told == {"VolumesDeleted": ["junk"], "SpaceReclaimed": 1, "VolumesKept": ["data"]}
 
 
 @pytest.mark.parametrize("damage", [(b":2,", b":7,"), (b"{", b"\xff")])
