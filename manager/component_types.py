@@ -19,8 +19,8 @@ class Term(msgspec.Struct, frozen=True):
     """The components of a manager that run only while it leads.
 
     Each time that the manager becomes the leader, it creates them again. Each object in `others`
-    has a method `run`. `volume_moves` is one of these objects. The API also uses `volume_moves` and
-    `restores`.
+    has a method `run`. `volume_moves` is one of these objects. The API also uses `volume_moves`,
+    `restores` and `returns`.
     """
 
     dispatcher: Any
@@ -28,6 +28,7 @@ class Term(msgspec.Struct, frozen=True):
     others: Sequence[Any] = ()
     volume_moves: Any = None
     restores: Any = None
+    returns: Any = None
 
 
 class Parts(Protocol):

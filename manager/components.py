@@ -26,6 +26,7 @@ from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.node_listener import takes_connections
 from manager.dispatcher.secret_drivers import asking
 from manager.local_volumes.abandoned_copies import AbandonedCopies
+from manager.local_volumes.returns import Returns
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
@@ -132,4 +133,5 @@ class ManagerParts:
         restores = Restores(
             store=self._store, moves=moves, clock=self._clock, ids=self._ids, logs=dispatcher.logs
         )
-        return Term(dispatcher, loops, others, moves, restores)
+        returns = Returns(store=self._store, moves=moves, ids=self._ids)
+        return Term(dispatcher, loops, others, moves, restores, returns)

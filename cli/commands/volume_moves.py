@@ -113,15 +113,29 @@ def cancel(client: Client, name: str) -> None:
     default="",
     help="Present home; needed if services have volumes of this name on different nodes.",
 )
+@click.option(
+    "--copy",
+    "copies",
+    metavar="COPY",
+    multiple=True,
+    help="Files that a move or restore has set aside on NODE, such as data.before-restore.",
+)
 @click.argument("name")
 @click.argument("node")
 @pass_client
-def set_home(client: Client, source: str, name: str, node: str) -> None:
+def set_home(client: Client, source: str, copies: tuple[str, ...], name: str, node: str) -> None:
     """Let services use the copy of a volume that a node has.
 
     This also applies to the other volumes of these services. Nothing is copied or deleted. Tasks
     that have the volume on another node are replaced.
+
+    If NODE only has a copy that a move or restore has set aside, or with --copy, that copy gets the
+    volume's name again, which undoes the move or restore. Files that NODE has under this name are
+    set aside in turn. The present home may be down.
     """
-    query: dict[str, object] = {"node": node, "from": source}
-    client.call("PUT", f"/shoal/volumes/{name}/home", query=query)
-    click.echo(name)
+    # A leader of an earlier release would ignore `copy`, so that has a route of its own.
+    method, last = ("POST", "return") if copies else ("PUT", "home")
+    query: dict[str, object] = {"node": node, "from": source, "copy": list(copies)}
+    path = f"/shoal/volumes/{name}/{last}"
+    if not Follower(client, name).start(method, path, query, detach=False):
+        click.echo(name)

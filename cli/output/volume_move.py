@@ -24,14 +24,14 @@ class Follower:
         self._id = ""  # stays empty with daemons before release 0.4.0, which need their client
         self._screen = LiveLine()
 
-    def start(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> None:
+    def start(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> bool:
         """Ask for the change, and print its steps. Ctrl-C cancels it.
 
-        With `detach`, return when it has begun. Raises CliError if it fails, or if the connection
-        is lost.
+        With `detach`, return when it has begun. Return False if the daemon had no steps to report.
+        Raises CliError if it fails, or if the connection is lost.
         """
         try:
-            self._show(method, path, {**query, "background": True}, detach=detach)
+            return self._show(method, path, {**query, "background": True}, detach=detach)
         except KeyboardInterrupt:
             click.echo(self._cancel(), err=True)
             raise
@@ -40,11 +40,11 @@ class Follower:
         """Print the steps of the running or last change. Raises CliError as `start` does."""
         self._show("GET", change_path(self._name), {}, detach=False)
 
-    def _show(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> None:
+    def _show(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> bool:
         body = None if method == "GET" else b""
         with self._client.open(method, path, query=query, body=body) as response:
-            if response.status == 204:  # there was nothing to wait for
-                return
+            if response.status == 204:
+                return False
             response.remove_time_limit()
             try:
                 error = self._print((json.loads(line) for line in response if line.strip()), detach)
@@ -55,6 +55,7 @@ class Follower:
                 self._client.delete(change_path(self._name), id=self._id)
         if error:
             raise CliError(error)
+        return True
 
     def _print(self, reports: Iterable[dict[str, Any]], detach: bool) -> str:
         """Print `reports`, and return the error of the last one, or ""."""

@@ -21,7 +21,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_outcome import VolumeOutcome
-from manager.local_volumes import changes, move_plan, outcomes, own_jobs
+from manager.local_volumes import changes, move_plan, outcomes, own_jobs, stored_changes
 from manager.local_volumes.change_log import ChangeLog, replay
 from manager.local_volumes.changes import COPYING, PLACING, SETTING_ASIDE, Change
 from manager.local_volumes.completion import Completion, Stranded, completion_of
@@ -167,7 +167,7 @@ class ChangeRunner:
             stored = one.volume_move if isinstance(one, Service) else None
             if stored is None or stored.id in self._runs:
                 continue
-            if held := move_plan.held_by(view, stored.id):
+            if held := stored_changes.held_by(view, stored.id):
                 prepared = Prepared(
                     change=changes.read(stored),
                     services=tuple(held),
@@ -210,7 +210,7 @@ class ChangeRunner:
         try:
             await self._store.update(partial(_hold, prepared))
         except ShoalError as error:
-            if not move_plan.held_by(self._store.view(), change.id):
+            if not stored_changes.held_by(self._store.view(), change.id):
                 run.log.add(Progress(error=f"{describe(error)}. Nothing was {change.verb}"))
             return replace(change, error=describe(error))
         run.log.add(Progress(has_begun=True))
@@ -257,7 +257,7 @@ class ChangeRunner:
                 return
             if after != change:
                 change = after
-                proceed = partial(move_plan.proceed, move_id=change.id, step=change.stored())
+                proceed = partial(stored_changes.proceed, id=change.id, step=change)
                 await self._store.update(proceed)
                 _tell_delay(run, change)
             if change.error and change.state != COPYING:
@@ -300,7 +300,7 @@ class ChangeRunner:
             # A commit that seemed to fail may have been stored since.
             if (stored := _stored(tx, id)) is not None and stored.state != COPYING:
                 return ""
-            move_plan.proceed(tx, id, None)
+            stored_changes.proceed(tx, id, None)
             error = _failure(tx, prepared, reason, run.completion.give_up(tx))
             outcomes.record(tx, _outcome(run, (), error))
             return error
@@ -314,13 +314,13 @@ class ChangeRunner:
 
 
 def _hold(prepared: Prepared, tx: Tx) -> None:
-    move_plan.hold(tx, prepared.services, prepared.change.stored())
+    stored_changes.hold(tx, prepared.services, prepared.change)
     own_jobs.stop_backups(tx, prepared.users, f"the {prepared.title}")
     outcomes.forget(tx, prepared.change.names)
 
 
 def _stored(view: View, id: str) -> Change | None:
-    found = (service.volume_move for service in move_plan.held_by(view, id))
+    found = (service.volume_move for service in stored_changes.held_by(view, id))
     return next((changes.read(stored) for stored in found if stored is not None), None)
 
 
@@ -331,11 +331,11 @@ def _has_stopped(prepared: Prepared, view: View) -> bool:
     lost.
     """
     change = prepared.change
-    move_plan.check_held(view, prepared.services, change.stored())
+    stored_changes.check_held(view, prepared.services, change)
     node = view.get(Node, change.needed_node)
     if node is None or node.status.state is NodeState.DOWN:
         raise Unavailable(f"node {change.needed_node} was lost")
-    return move_plan.are_stopped(view, prepared.services, change.stored())
+    return stored_changes.are_stopped(view, prepared.services, change)
 
 
 def _tell_delay(run: _Run, change: Change) -> None:

@@ -77,6 +77,11 @@ class Swap(_Change, frozen=True, kw_only=True):
         return tuple(swap.name for swap in self.swaps)
 
     @property
+    def renamed(self) -> tuple[VolumeSwap, ...]:
+        """Return the swaps without those of volumes that keep their files on the destination."""
+        return tuple(s for s in self.swaps if s.new_name != no_other(s.name, self.id))
+
+    @property
     def needed_node(self) -> str:
         """The present files are not needed, so their node may be down."""
         return self.destination
@@ -102,7 +107,14 @@ class Restore(Swap, frozen=True, kw_only=True):
     verb: ClassVar[str] = "restored"
 
 
-Change = Move | Restore
+class Return(Swap, frozen=True, kw_only=True):
+    """Replaces volumes by copies that an earlier change has left on the destination."""
+
+    noun: ClassVar[str] = "return"
+    verb: ClassVar[str] = "changed"
+
+
+Change = Move | Restore | Return
 
 
 def read(stored: VolumeMove) -> Change:
@@ -113,13 +125,20 @@ def read(stored: VolumeMove) -> Change:
     change: Change
     id, source, destination = stored.id, stored.source, stored.destination
     if stored.swaps:
-        change = Restore(id=id, source=source, destination=destination, swaps=stored.swaps)
+        first = stored.swaps[0]
+        kind = Restore if first.new_name == restored_name(first.name, id) else Return
+        change = kind(id=id, source=source, destination=destination, swaps=stored.swaps)
     else:
         volumes = (MovedVolume(name=stored.volume, old_name=stored.old_name), *stored.more)
         change = Move(id=id, source=source, destination=destination, volumes=volumes)
     return msgspec.structs.replace(
         change, state=stored.state, error=stored.error, is_of_one_slot=stored.is_of_one_slot
     )
+
+
+def no_other(volume: str, change_id: str) -> str:
+    """Return the `new_name` for a volume that keeps its files. Nodes skip such a swap."""
+    return f"{volume[:200]}.none-{change_id}"
 
 
 def restored_name(volume: str, restore_id: str) -> str:

@@ -15,8 +15,9 @@ from common.errors import Conflict, ShoalError
 from common.model.node import Node
 from common.model.service import Service
 from common.protocol.local_volumes import DISCARD, PLACE, REMOVE, SET_ASIDE, SWAP
-from manager.local_volumes import move_plan, own_jobs
-from manager.local_volumes.changes import PLACING, SETTING_ASIDE, Change, Move, Restore, Swap
+from manager.local_volumes import move_plan, own_jobs, stored_changes
+from manager.local_volumes.changes import PLACING, SETTING_ASIDE, Change, Move, Restore, Return
+from manager.local_volumes.closing_notes import about_copies, removal
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared
 from manager.store.store import Store, Tx
@@ -63,6 +64,8 @@ def completion_of(prepared: Prepared, store: Store, disks: NodeDisks) -> Complet
             return _OfMove(change, prepared, store, disks)
         case Restore():
             return _OfRestore(change, prepared, store, disks)
+        case Return():
+            return _OfSwap(change, prepared, store, disks)
 
 
 class _OfMove:
@@ -73,7 +76,7 @@ class _OfMove:
         self._disks = disks
 
     def commit(self, tx: Tx, now: dt.datetime) -> None:
-        move_plan.commit(tx, self._prepared.services, self._move.stored(), now)
+        stored_changes.commit_move(tx, self._prepared.services, self._move, now)
 
     async def step(self, state: str) -> str | None:
         move, view, old = self._move, self._store.view(), name_of(self._prepared.source)
@@ -95,15 +98,11 @@ class _OfMove:
         return None
 
     async def closing_notes(self) -> list[str]:
-        old = name_of(self._prepared.source)
-        names = " ".join(volume.old_name for volume in self._move.volumes)
-        return [
-            f"the old copy stays on {old} as {names}; when you do not need it any more, run "
-            f"there: shoal volume rm {names}"
-        ]
+        copies = {volume.name: volume.old_name for volume in self._move.volumes}
+        return about_copies(self._store.view(), self._prepared.source, self._move.names[0], copies)
 
     def finish(self, tx: Tx, now: dt.datetime) -> None:
-        move_plan.proceed(tx, self._move.id, None)
+        stored_changes.proceed(tx, self._move.id, None)
 
     async def take_back(self) -> bool:
         return not self._prepared.users  # otherwise, they are bound to the new node already
@@ -120,15 +119,17 @@ class _OfMove:
 
 
 class _OfSwap:
-    def __init__(self, swap: Swap, prepared: Prepared, store: Store, disks: NodeDisks) -> None:
+    def __init__(
+        self, swap: Restore | Return, prepared: Prepared, store: Store, disks: NodeDisks
+    ) -> None:
         self._swap = swap
         self._prepared = prepared
         self._store = store
         self._disks = disks
 
     def commit(self, tx: Tx, now: dt.datetime) -> None:
-        move_plan.check_held(tx, self._prepared.services, self._swap.stored())
-        move_plan.proceed(tx, self._swap.id, replace(self._swap, state=PLACING).stored())
+        stored_changes.check_held(tx, self._prepared.services, self._swap)
+        stored_changes.proceed(tx, self._swap.id, replace(self._swap, state=PLACING))
 
     async def step(self, state: str) -> str | None:
         node = self._swap.destination
@@ -141,25 +142,30 @@ class _OfSwap:
         return None
 
     async def closing_notes(self) -> list[str]:
-        node = self._prepared.destination
-        kept = [s.old_name for s in self._swap.swaps if await self._disks.look(node.id, s.old_name)]
-        if not kept:
-            return []
-        return [
-            f"the files from before stay on {name_of(node)} in {' '.join(kept)}; when you do not "
-            f"need them any more, run there: shoal volume rm {' '.join(kept)}"
-        ]
+        view, names = self._store.view(), self._swap.names
+        old, new = self._prepared.source, self._prepared.destination
+        swaps = self._swap.swaps
+        kept = {s.name: s.old_name for s in swaps if await self._disks.look(new.id, s.old_name)}
+        if old.id == new.id:
+            return about_copies(view, new, names[0], kept)
+        notes = [f"{name_of(new)} is the home of {', '.join(names)} now"]
+        if kept:
+            notes += [
+                f"the files that {name_of(new)} had under these names are set aside; when you do "
+                f"not need them any more: {removal(view, new, kept.values())}"
+            ]
+        return [*notes, *about_copies(view, old, names[0], {name: name for name in names})]
 
     def finish(self, tx: Tx, now: dt.datetime) -> None:
-        move_plan.rebind(tx, move_plan.held_by(tx, self._swap.id), self._swap.stored(), now)
-        move_plan.proceed(tx, self._swap.id, None)
+        move_plan.rebind(tx, stored_changes.held_by(tx, self._swap.id), self._swap, now)
+        stored_changes.proceed(tx, self._swap.id, None)
 
     async def take_back(self) -> bool:
         node, disks = self._swap.destination, self._disks
         if self._store.view().get(Node, node) is None:
             return True
         try:
-            for one in self._swap.swaps:
+            for one in self._swap.renamed:
                 if await disks.look(node, one.old_name) is not None:
                     await disks.ask(
                         node, SWAP, one.name, new_name=one.old_name, old_name=one.new_name
@@ -183,7 +189,7 @@ class _OfRestore(_OfSwap):
 
     def give_up(self, tx: Tx) -> list[str]:
         node = name_of(self._prepared.destination)
-        remove = f"shoal volume rm --node {node} {' '.join(s.new_name for s in self._swap.swaps)}"
+        remove = removal(tx, self._prepared.destination, (s.new_name for s in self._swap.swaps))
         job = own_jobs.restore_job_of(tx, self._swap.swaps)
         if job is not None and not own_jobs.has_ended(tx, job):
             tx.put(replace(job, pending_delete=True))

@@ -13,9 +13,9 @@ from common.model.service import Service
 from common.model.volume import ClusterVolume
 from common.protocol.local_volumes import LocalVolume
 from manager.dry_run.planner import Planner
-from manager.local_volumes import move_plan
+from manager.local_volumes import move_plan, stored_changes
 from manager.local_volumes.changes import Change
-from manager.specs.local_volumes import NamedVolume, volume_mounts
+from manager.specs.local_volumes import NamedVolume, Scope, volume_mounts, volumes_of
 from manager.store.view import Tx, View
 from manager.volume_rules import records
 from manager.volume_rules.nodes import name_of
@@ -36,8 +36,8 @@ async def check_place(
     def write(tx: Tx) -> None:
         calm = [replace(service, update_status=None) for service in services]
         for service in calm:
-            move_plan.stop(tx, service, change.stored())
-        move_plan.rebind(tx, calm, change.stored(), now)
+            stored_changes.stop(tx, service, change)
+        move_plan.rebind(tx, calm, change, now)
 
     names = {service.spec.name for service in services}
     # If the simulation takes too long, skip this check
@@ -87,6 +87,23 @@ def staying_notes(
                 f"the services also need volume {volume.name}, which has options or a driver; "
                 f"create it on {name_of(new)} first, as it is on {name_of(old)}"
             )
+
+
+def shared_notes(
+    services: Iterable[Service], change: Change, old: Node, new: Node
+) -> Iterator[str]:
+    """Yield a note for each volume that a moving replica has shared with those that stay."""
+    for service in services if change.is_of_one_slot else ():
+        for volume in volumes_of(service, 1, node=old):
+            if (
+                volume.is_plain
+                and volume.scope is Scope.SERVICE
+                and volume.name not in change.names
+            ):
+                yield (
+                    f"volume {volume.name} stays on {name_of(old)} for the other replicas of "
+                    f"{service.spec.name}; on {name_of(new)}, this one does not have those files"
+                )
 
 
 def search_error(view: View, volume: str, found: list[Node], failed: list[str]) -> ShoalError:

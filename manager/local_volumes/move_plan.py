@@ -4,9 +4,6 @@ Does no I/O.
 
 A move changes the home of the volumes (`manager/volume_rules/`). It replaces a constraint that
 names the old node, and adds one only for volumes that have no home.
-
-The state (`changes.py`) is stored in the services. If no service uses the volume, it is stored in
-the result of `state_holder`.
 """
 
 import datetime as dt
@@ -18,15 +15,12 @@ from msgspec.structs import replace
 from common.errors import Conflict
 from common.model.node import Availability, Node, NodeDescription, NodeState
 from common.model.service import (
-    ReplicatedService,
     Service,
-    ServiceMode,
     ServiceSpec,
-    VolumeMove,
 )
-from common.model.task import Placement, Task, TaskState
+from common.model.task import Placement, Task
 from common.model.volume import CopyState
-from manager.local_volumes.changes import PLACING
+from manager.local_volumes.changes import Change
 from manager.local_volumes.own_jobs import is_backup_job
 from manager.specs import constraint, local_volumes, revisions
 from manager.specs.local_volumes import NamedVolume, Scope, slot_with
@@ -222,7 +216,7 @@ def check_constraints(service: Service, source: Node, destination: Node) -> None
 
 
 def moved_spec(
-    view: View, service: Service, move: VolumeMove, source: Node, destination: Node
+    view: View, service: Service, move: Change, source: Node, destination: Node
 ) -> ServiceSpec:
     """Return the spec with which `service` runs on `destination` after `move`.
 
@@ -231,7 +225,7 @@ def moved_spec(
     rollback, the tasks would then wait.
     """
     spec = service.spec
-    slots = {name: slot_with(service, name, source) for name in move.volumes}
+    slots = {name: slot_with(service, name, source) for name in move.names}
     used = {name: slot for name, slot in slots.items() if slot is not None}
     could_run = pins(spec, source) or constraint.fits(constraints(spec.task_template), source)
     if not used or not could_run or source.id == destination.id:
@@ -242,119 +236,26 @@ def moved_spec(
     return _bound(spec, source, destination, add=not has_home)
 
 
-def state_holder(move: VolumeMove) -> Service:
-    """Return a service without tasks, to store the state of `move` if no service uses the volume.
-
-    It is marked as removed, so that users do not see it.
-    """
-    return Service(
-        id=move.id,
-        spec=ServiceSpec(
-            name=f"move of volume {move.volume}",
-            mode=ServiceMode(replicated=ReplicatedService(replicas=0)),
-        ),
-        pending_delete=True,
-    )
-
-
-def hold(tx: Tx, services: Iterable[Service], move: VolumeMove) -> None:
-    """Stop the tasks of `services` while a volume is moved. New tasks have to wait.
-
-    Raises Conflict if a service was removed, or if the volume or a service already takes part in
-    another move.
-    """
-    for name in move.volumes:
-        others = (service.volume_move for service in tx.find(Service, moved_volume=name))
-        if any(other is not None and other.source == move.source for other in others):
-            raise Conflict(
-                f"volume {name} is being moved already; wait until that is done: shoal volume "
-                f"wait {name}"
-            )
-    for service in services:
-        is_new = service.id == move.id  # the result of `state_holder`
-        found = service if is_new else tx.get(Service, service.id)
-        if found is None or found.volume_move is not None or (found.pending_delete and not is_new):
-            raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
-        tx.put(replace(found, volume_move=move))
-        stop(tx, found, move)
-
-
-def stop(tx: Tx, service: Service, move: VolumeMove) -> None:
-    """Stop the tasks of `service` that `move` concerns."""
-    for task in _concerned(tx, service, move):
-        if task.desired_state.to_run:
-            tx.put(replace(task, desired_state=TaskState.SHUTDOWN))
-
-
-def _concerned(view: View, service: Service, move: VolumeMove) -> list[Task]:
-    return [
-        task
-        for task in view.find(Task, service_id=service.id)
-        if not move.is_of_one_slot or any(users.uses(service, task, n) for n in move.volumes)
-    ]
-
-
-def are_stopped(view: View, services: Iterable[Service], move: VolumeMove) -> bool:
-    """Whether no task that `move` concerns uses a node any more, except nodes that are down."""
-    return not any(
-        _uses_node(view, task) for service in services for task in _concerned(view, service, move)
-    )
-
-
-def check_held(view: View, services: Iterable[Service], move: VolumeMove) -> None:
-    """Raise Conflict unless all of `services` still wait for `move`, in the same state."""
-    for service in services:
-        found = view.get(Service, service.id)
-        if found is None or found.volume_move != move:
-            raise Conflict(f"service {service.spec.name} has changed meanwhile")
-
-
-def held_by(view: View, move_id: str) -> list[Service]:
-    """Return the services that take part in the volume move with this id."""
-    return [
-        service
-        for service in view.find(Service)
-        if service.volume_move is not None and service.volume_move.id == move_id
-    ]
-
-
-def commit(tx: Tx, services: Iterable[Service], move: VolumeMove, now: dt.datetime) -> None:
-    """Bind `services` to the new node, which now has a checked copy of the volume.
-
-    Raises Conflict if a node was removed, or if a service cannot move any more.
-    """
-    source, destination = tx.get(Node, move.source), tx.get(Node, move.destination)
-    if source is None or destination is None:
-        raise Conflict("a node of this move was removed; nothing was moved")
-    for service in services:
-        found = tx.get(Service, service.id)
-        if found is None or found.volume_move != move:
-            raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
-        check_constraints(found, source, destination)
-    rebind(tx, held_by(tx, move.id), move, now)
-    proceed(tx, move.id, replace(move, state=PLACING))
-
-
-def rebind(tx: Tx, services: Iterable[Service], move: VolumeMove, now: dt.datetime) -> None:
+def rebind(tx: Tx, services: Iterable[Service], move: Change, now: dt.datetime) -> None:
     """Make the new node the home of the volumes, and correct the constraints of `services`."""
     source, destination = source_of(tx, move.source), tx.get(Node, move.destination)
     if destination is None:
         return
-    for name in move.volumes:
+    for name in move.names:
         changes.relocate(tx, name, destination, key=move.id, source=move.source, is_new=True)
     for service in services:
         _respecify(tx, service, move, source, destination, now)
 
 
 def _respecify(
-    tx: Tx, service: Service, move: VolumeMove, source: Node, destination: Node, now: dt.datetime
+    tx: Tx, service: Service, move: Change, source: Node, destination: Node, now: dt.datetime
 ) -> None:
     def follow(spec: ServiceSpec) -> ServiceSpec:
         return moved_spec(tx, replace(service, spec=spec), move, source, destination)
 
     changed, spec = service, follow(service.spec)
     if spec != service.spec:
-        cause = f"{'restore' if move.swaps else 'move'} of volume {move.volume}"
+        cause = f"{move.noun} of volume {move.names[0]}"
         changed = revisions.with_revision(service, spec, cause, now, revisions.author(tx))
         # Remove tasks with the old spec; the orchestrator creates new ones
         for task in _waiting(tx, service):
@@ -373,25 +274,12 @@ def source_of(view: View, node_id: str) -> Node:
     return Node(id=node_id, description=NodeDescription(hostname=next(names, "")))
 
 
-def proceed(tx: Tx, move_id: str, step: VolumeMove | None) -> None:
-    """Store the next state of the move of a volume. If `step` is None, the move is complete."""
-    for service in held_by(tx, move_id):
-        _store(tx, service, move_id, step)
-
-
-def _store(tx: Tx, service: Service, move_id: str, step: VolumeMove | None) -> None:
-    if step is None and service.id == move_id:
-        tx.delete(Service, service.id)
-    else:
-        tx.put(replace(service, volume_move=step))
-
-
 def _nodes(view: View, service: Service, volume: str, source: Node) -> set[str]:
     """Return the ids of the nodes on which tasks of `service` have a volume of this name now."""
     return {
         task.node_id
         for task in view.find(Task, service_id=service.id)
-        if _uses_node(view, task)
+        if uses_node(view, task)
         and any(
             found.name == volume
             for found in local_volumes.volumes_of(service, task.slot, task.spec, source)
@@ -399,7 +287,8 @@ def _nodes(view: View, service: Service, volume: str, source: Node) -> set[str]:
     }
 
 
-def _uses_node(view: View, task: Task) -> bool:
+def uses_node(view: View, task: Task) -> bool:
+    """Whether `task` may still write on a node that is not down."""
     node = view.get(Node, task.node_id) if task.status.state.on_node else None
     return node is not None and node.status.state is not NodeState.DOWN
 

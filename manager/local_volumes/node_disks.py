@@ -55,6 +55,6 @@ class NodeDisks:
             if await self.look(node.id, name) is None:
                 return name
         raise Conflict(
-            f"node {name_of(node)} keeps {NAMES_MAX} volumes {base}-…; remove some of them there: "
-            f"shoal volume rm {base}"
+            f"node {name_of(node)} keeps {NAMES_MAX} volumes {base}-…; remove some of them: "
+            f"shoal volume rm --node {name_of(node)} {base}"
         )

@@ -23,7 +23,7 @@ from common.protocol.local_volumes import FETCH, LIST, OFFER, LocalVolume, Volum
 from manager.api.nodes import find_node
 from manager.dispatcher.volume_requests import VolumeRequests
 from manager.dry_run.planner import Planner
-from manager.local_volumes import move_checks, move_plan
+from manager.local_volumes import move_checks, move_plan, stored_changes
 from manager.local_volumes.change_runner import ChangeRunner
 from manager.local_volumes.changes import Change, Move
 from manager.local_volumes.node_disks import NodeDisks
@@ -43,7 +43,7 @@ ROOM = 1.05  # a copy on another file system may need this many times the space
 
 
 class VolumeMoves:
-    """Moves local volumes while this manager leads. Restores share its `runner` and `disks`."""
+    """Moves local volumes while this manager leads. Other changes share `runner` and `disks`."""
 
     def __init__(
         self,
@@ -123,8 +123,9 @@ class VolumeMoves:
         staying = [other for other in load.volumes if not move_plan.can_go(other)]
         notes = [*move_checks.staying_notes(view, staying, load.services, old, new)]
         await self.check_place(load.services, move, old, new)
+        notes += move_checks.shared_notes(load.services, move, old, new)
         notes += move_checks.stack_notes(load.services, old, new)
-        held = load.services or (move_plan.state_holder(move.stored()),)
+        held = load.services or (stored_changes.state_holder(move),)
         for service in held:
             new_fields.check_used(
                 replace(service, volume_move=move.stored()), view.all(Cluster), view.all(Node)
@@ -177,7 +178,7 @@ class VolumeMoves:
             if reply.volumes:
                 raise Conflict(
                     f"node {name_of(new)} has a volume {volume.name} already; if it is not needed, "
-                    f"remove it there: shoal volume rm {volume.name}"
+                    f"remove it: shoal volume rm --node {name_of(new)} {volume.name}"
                 )
             free = reply.free_bytes
         if (size := sum(volume.size for volume in volumes)) * ROOM > free:

@@ -151,11 +151,7 @@ class Restores:
         held, notes = tuple(services.values()), []
         if old.id != node.id:
             await self._moves.check_place(held, restore, old, node)
-            notes = [
-                f"{name_of(node)} is the home of {', '.join(volumes)} now; {name_of(old)} keeps "
-                "its files, but does not get the service back",
-                *stack_notes(held, old, node),
-            ]
+            notes = [*stack_notes(held, old, node)]
         return Prepared(
             change=restore,
             services=held,

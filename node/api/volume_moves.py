@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 
 from aiohttp import web
 
-from common.errors import Invalid
+from common.errors import Conflict, Invalid
 from common.model.base import Model, to_builtins
 from node.api.cluster.services import leading_manager
 from node.api.server import params
@@ -20,7 +20,11 @@ class VolumeMoveRoutes:
 
     def routes(self) -> list[Route]:
         return [
-            Route("PUT", "/shoal/volumes/{name}/home", self.set_home, on_leader=True),
+            Route("PUT", "/shoal/volumes/{name}/home", self.set_home, on_leader=True, endless=True),
+            # Earlier releases ignore `copy`, but refuse this path.
+            Route(
+                "POST", "/shoal/volumes/{name}/return", self.set_home, on_leader=True, endless=True
+            ),
             Route("POST", "/shoal/volumes/{name}/move", self.move, on_leader=True, endless=True),
             Route(
                 "POST", "/shoal/services/{id}/restore", self.restore, on_leader=True, endless=True
@@ -30,11 +34,26 @@ class VolumeMoveRoutes:
         ]
 
     async def set_home(self, request: web.Request) -> web.StreamResponse:
-        """Let services use the volume that `node` has. `from` chooses among several homes."""
+        """Let services use the volume that `node` has. `from` chooses among several homes.
+
+        Each `copy` names files that were set aside. If a move or restore is undone, and
+        `background` is given, the progress is sent as for a move.
+        """
         if not (node := request.query.get("node", "")):
             raise Invalid("parameter node is missing: give the name or id of the volume's node")
         name, source = request.match_info["name"], request.query.get("from", "")
-        await leading_manager(self._daemon).api.homes.set(name, node, source)
+        manager, background = leading_manager(self._daemon), params.flag(request, "background")
+        copies = request.query.getall("copy", [])
+        steps = await manager.returns.go_back(name, node, source, copies, background=background)
+        if steps is None:
+            await manager.api.homes.set(name, node, source)
+        elif background:
+            return await json_objects(request, _steps(steps))
+        else:
+            async with contextlib.aclosing(steps):
+                async for step in steps:
+                    if step.error:
+                        raise Conflict(step.error)
         return web.Response(status=204)
 
     async def move(self, request: web.Request) -> web.StreamResponse:

@@ -153,7 +153,7 @@ def test_a_volume_moves_with_its_service(cluster):
     new.start_daemon()
     cluster.wait_ready(3)
     said = shoal(manager, "volume", "move", "data", "m3")
-    assert "shoal volume rm data.moved-to-m3" in said
+    assert "shoal volume rm --node m2 data.moved-to-m3" in said
     wait_until(lambda: runs_on(manager) == ["m3"], "db runs on the new node", 30)
     left = numbers(old, "data.moved-to-m3")
     wait_until(lambda: numbers(new)[-1] > left[-1], "db writes there", 10)
@@ -163,6 +163,15 @@ def test_a_volume_moves_with_its_service(cluster):
     assert (volume(new) / "sparse").stat().st_blocks < 1000
     assert new.api.get("/volumes/data")["Labels"] == {"team": "shop"}
     assert [v["Name"] for v in old.api.get("/volumes")["Volumes"]] == ["data.moved-to-m3"]
+
+    new.kill()
+    assert "no copy data.x" in shoal(
+        manager, "volume", "set-home", "--copy", "data.x", "data", "m2", is_refused=True
+    )
+    assert "m2 is the home of data now" in shoal(manager, "volume", "set-home", "data", "m2")
+    wait_until(lambda: runs_on(manager) == ["m2"], "db is back with the old copy", 30)
+    wait_until(lambda: numbers(old)[-1] > left[-1], "db continues these files", 10)
+    assert numbers(old)[: len(left)] == left
 
 
 def test_volumes_are_backed_up_and_restored(cluster):
@@ -246,6 +255,11 @@ def test_volumes_are_backed_up_and_restored(cluster):
     assert (shop / "orders").read_text() == "three"
     assert (volume(node, "shop.before-restore") / "orders").read_text() == "lost"
     wait_until(lambda: "shop-restore" not in services(manager), "the job goes", 20)
+    for orders in ("lost", "three"):  # undoes the restore, and then that
+        undo = said.partition("files from before: shoal ")[2].splitlines()[0]
+        said = shoal(manager, *undo.split())
+        wait_until(lambda: runs_on(manager, "shop") == ["m2"], "shop runs again", 30)
+        assert (shop / "orders").read_text() == orders
 
     shoal(manager, "service", "update", "--detach", "--constraint-rm", "node.hostname==m2", "shop")
     (shop / "orders").write_text("four")

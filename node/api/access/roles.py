@@ -52,6 +52,7 @@ _ADMIN = """
     PUT /volumes/{name}, DELETE /volumes/{name}, PUT /shoal/volumes/{name}/home,
     DELETE /shoal/volumes/{name}/home, POST /shoal/volumes/{name}/move,
     GET /shoal/volumes/{name}/change, DELETE /shoal/volumes/{name}/change,
+    POST /shoal/volumes/{name}/return,
     POST /shoal/services/{id}/restore, GET /swarm, POST /swarm/init, POST /swarm/join,
     POST /swarm/leave, POST /swarm/unlock, GET /swarm/unlockkey, POST /swarm/update,
     GET /shoal/swarm/backup, POST /shoal/swarm/backup-key, POST /shoal/swarm/restore,

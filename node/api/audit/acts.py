@@ -29,6 +29,7 @@ ALWAYS = {
     ("GET", "/containers/{id}/attach/ws"),
     ("POST", "/networks/prune"),
     ("POST", "/shoal/volumes/{name}/move"),
+    ("POST", "/shoal/volumes/{name}/return"),
     ("POST", "/shoal/services/{id}/restore"),
     ("DELETE", "/shoal/volumes/{name}/change"),
     ("POST", "/shoal/stacks/{name}/run"),

@@ -152,7 +152,7 @@ class Disks:
                 self._rename(node_id, request.new_name, name)
                 self.newest[name] = disk[name]
         self._changed.set()
-        found = (LocalVolume(name=name, size=1),) if name in disk else ()
+        found = tuple(LocalVolume(name=one, size=1) for one in disk if name in ("", one))
         return VolumeReply(request_id="", volumes=found, free_bytes=10**9)
 
     # What users do. Each step lasts until the cluster is at rest.

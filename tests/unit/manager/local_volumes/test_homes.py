@@ -405,7 +405,7 @@ async def test_all_volumes_move_together(disks: Disks, report_s, is_upgraded) ->
     await disks.node(home, availability=Availability.DRAIN)
     await disks.update(db)  # cannot finish before the move
     said = await disks.move("data", to)
-    assert said[-1].endswith(f"rm data.moved-to-{to} wal.moved-to-{to} old.moved-to-{to}")
+    assert said[-1].endswith(f" data.moved-to-{to} wal.moved-to-{to} old.moved-to-{to}")
     assert (disks.where(db), disks.where(archive)) == ([to], [to])
     assert not constraints(disks.world.services.get("db").spec.task_template)
     await disks.node(home, availability=Availability.ACTIVE)
@@ -536,7 +536,7 @@ async def test_a_restore_replaces_a_lost_home(disks: Disks, is_removed, is_pinne
     with pytest.raises(Conflict, match="shoal volume restore db --to NODE"):
         await disks.restore()
     to = other(home)
-    assert f"{to} is the home of data, wal now" in (await disks.restore(to))[-1]
+    assert f"{to} is the home of data, wal now" in await disks.restore(to)
     if not is_removed:
         await disks.node(home, state=READY)
     await disks.update(db)
@@ -551,7 +551,7 @@ async def test_backups_use_the_names_that_the_tasks_have(disks: Disks) -> None:
     mounts = disks.world.services.get("db-backup").spec.task_template.container_spec.mounts
     assert [mount.source for mount in mounts] == ["/keys", "d-1", "db-{{.Node.Hostname}}"]
     [home] = disks.where(db)
-    assert (await disks.restore())[-1].endswith(f"rm d-1.before-restore db-{home}.before-restore")
+    assert (await disks.restore())[-1].endswith(f" d-1.before-restore db-{home}.before-restore")
     assert disks.where(db) == [home]
     with pytest.raises(Conflict, match="cannot be backed up: each replica has its own volume"):
         await disks.create("ring", "r-{{.Task.Slot}}", replicas=2, labels=HOURLY)

@@ -4,8 +4,9 @@ import pytest
 
 from common.errors import Conflict
 from common.model.mounts import Mount
-from common.model.service import Service, VolumeMove
+from common.model.service import MovedVolume, Service
 from common.model.task import ContainerSpec
+from manager.local_volumes.changes import Move
 from manager.local_volumes.move_plan import check_constraints, moved_spec
 from manager.specs.task_dirty import constraints
 from manager.store.tables import Tables
@@ -14,7 +15,7 @@ from tests.support import build
 
 OLD = build.node("old", id="1", labels={"disk": "ssd"})
 NEW = build.node("new", id="2", labels={"disk": "ssd", "zone": "b"})
-MOVE = VolumeMove(id="m", volume="data", source="1", destination="2", old_name="", state="")
+MOVE = Move(id="m", source="1", destination="2", volumes=(MovedVolume(name="data", old_name=""),))
 
 
 def after_move(service: Service) -> tuple[str, ...]:

@@ -33,7 +33,7 @@ from common.protocol.local_volumes import (
 )
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.dry_run.planner import Planner
-from manager.local_volumes import move_plan
+from manager.local_volumes import stored_changes
 from manager.local_volumes.prepared import Prepared
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.specs.task_dirty import constraints
@@ -41,6 +41,7 @@ from manager.store.store import View
 from tests.support import build
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import LoopClock
+from tests.unit.manager.local_volumes.disks import Disks, other
 from tests.unit.manager.orchestrator.conftest import World
 
 CURRENT = EngineDescription(engine_version="0.2.0")
@@ -95,7 +96,9 @@ class Volumes:
                 volumes[request.name] = volumes.pop(request.new_name)
         if request.action in self.away:
             raise Unavailable("the connection to the node is lost")
-        found = (volumes[request.name],) if request.name in volumes else ()
+        found = tuple(
+            replace(v, name=name) for name, v in volumes.items() if request.name in ("", name)
+        )
         return VolumeReply(request_id="", volumes=found, free_bytes=self.free_bytes)
 
     def world_runs(self) -> list[str]:
@@ -189,7 +192,7 @@ async def test_a_service_moves_to_the_new_node_of_its_volume(moving: Moving) -> 
     assert moving.volumes.ran[:3] == [[], [], []]  # no task runs before the copy is complete
     assert sorted(moving.volumes.on["n1"]) == ["data.moved-to-n3"]
     assert said[0] == "stopping service db"
-    assert said[-2].endswith("shoal volume rm data.moved-to-n3")
+    assert said[-2].endswith("shoal volume rm --node n1 data.moved-to-n3")
 
 
 async def test_all_replicas_and_services_with_the_volume_move(moving: Moving) -> None:
@@ -421,13 +424,13 @@ async def test_the_move_of_an_unused_volume_fails_if_the_new_node_is_removed(
     moving: Moving, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     moving.volumes.add("n1")
-    commit = move_plan.commit
+    commit = stored_changes.commit_move
 
     def commit_and_remove(tx: Any, *arguments: Any) -> None:
         commit(tx, *arguments)
         tx.delete(Node, "n3")
 
-    monkeypatch.setattr(move_plan, "commit", commit_and_remove)
+    monkeypatch.setattr(stored_changes, "commit_move", commit_and_remove)
     assert (await moving.move())[-1].startswith("node n3 was removed. Nothing was moved")
     await wait_for_end_of_move(moving)
     assert sorted(moving.volumes.on["n1"]) == ["data"]
@@ -473,13 +476,13 @@ async def test_a_move_whose_new_node_is_stored_continues_without_its_client(
     moving.volumes.add("n1")
     prepared = await moving.moves.prepare("data", "n3")
     client = asyncio.get_running_loop().create_task(_read_all(moving.moves.carry_out(prepared)))
-    commit = move_plan.commit
+    commit = stored_changes.commit_move
 
     def commit_and_cancel(*arguments: Any) -> None:
         commit(*arguments)
         client.cancel()
 
-    monkeypatch.setattr(move_plan, "commit", commit_and_cancel)
+    monkeypatch.setattr(stored_changes, "commit_move", commit_and_cancel)
     await moving.runs(service, "n3")
     assert client.cancelled()
     assert ("n3", DISCARD) not in moving.volumes.asked
@@ -544,8 +547,8 @@ async def test_a_move_is_refused_if_a_service_cannot_move_with_the_volume(moving
     assert "--constraint-add node.hostname==n1 web" in await refusal(moving)
     await moving.world.services.remove(spread.id)
     large = await moving.service(constraints=["node.hostname==n1"], cpus=3)
-    other = await moving.world.create("other", constraints=["node.hostname==n3"], cpus=2)
-    await moving.runs(other, "n3")
+    busy = await moving.world.create("other", constraints=["node.hostname==n3"], cpus=2)
+    await moving.runs(busy, "n3")
     assert "service db cannot run on n3: no suitable node" in await refusal(moving)
     paused = moving.world.services.get(large.id)
     await moving.world.put(replace(paused, update_status=UpdateStatus(state="paused")))
@@ -634,3 +637,10 @@ async def test_no_outcome_is_stored_while_a_manager_may_not_know_it(moving: Movi
     assert (await moving.move())[-2].endswith("data.moved-to-n3")
     with pytest.raises(NotFound):
         moving.moves.runner.follow("data")
+
+
+async def test_the_move_of_one_replica_names_the_shared_volume_that_stays(disks: Disks) -> None:
+    queue = await disks.create("queue", "part-{{.Task.Slot}}", "logs", replicas=2)
+    old = disks.where(queue)[1]
+    said = await disks.move("part-2", other(*disks.where(queue)))
+    assert any(line.startswith(f"volume logs stays on {old} for the other") for line in said)

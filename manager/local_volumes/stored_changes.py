@@ -1,0 +1,121 @@
+"""Stores the state of a change of volumes in its services, and stops their tasks. Does no I/O."""
+
+import datetime as dt
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from common.errors import Conflict
+from common.model.node import Node
+from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
+from common.model.task import Task, TaskState
+from manager.local_volumes.changes import PLACING, Change, Move
+from manager.local_volumes.move_plan import check_constraints, rebind, uses_node
+from manager.store.view import Tx, View
+from manager.volume_rules import users
+
+
+def state_holder(change: Change) -> Service:
+    """Return a service without tasks, to store the state of `change` if no service uses the volume.
+
+    It is marked as removed, so that users do not see it.
+    """
+    return Service(
+        id=change.id,
+        spec=ServiceSpec(
+            name=f"move of volume {change.names[0]}",
+            mode=ServiceMode(replicated=ReplicatedService(replicas=0)),
+        ),
+        pending_delete=True,
+    )
+
+
+def hold(tx: Tx, services: Iterable[Service], change: Change) -> None:
+    """Stop the tasks of `services` during `change`. New tasks have to wait.
+
+    Raises Conflict if a service was removed, or if the volume or a service already takes part in
+    another move.
+    """
+    for name in change.names:
+        others = (service.volume_move for service in tx.find(Service, moved_volume=name))
+        if any(other is not None and other.source == change.source for other in others):
+            raise Conflict(
+                f"volume {name} is being moved already; wait until that is done: shoal volume "
+                f"wait {name}"
+            )
+    for service in services:
+        is_new = service.id == change.id  # the result of `state_holder`
+        found = service if is_new else tx.get(Service, service.id)
+        if found is None or found.volume_move is not None or (found.pending_delete and not is_new):
+            raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
+        tx.put(replace(found, volume_move=change.stored()))
+        stop(tx, found, change)
+
+
+def stop(tx: Tx, service: Service, change: Change) -> None:
+    """Stop the tasks of `service` that `change` concerns."""
+    for task in _concerned(tx, service, change):
+        if task.desired_state.to_run:
+            tx.put(replace(task, desired_state=TaskState.SHUTDOWN))
+
+
+def _concerned(view: View, service: Service, change: Change) -> list[Task]:
+    return [
+        task
+        for task in view.find(Task, service_id=service.id)
+        if not change.is_of_one_slot or any(users.uses(service, task, n) for n in change.names)
+    ]
+
+
+def are_stopped(view: View, services: Iterable[Service], change: Change) -> bool:
+    """Whether no task that `change` concerns uses a node any more, except nodes that are down."""
+    return not any(
+        uses_node(view, task) for service in services for task in _concerned(view, service, change)
+    )
+
+
+def check_held(view: View, services: Iterable[Service], change: Change) -> None:
+    """Raise Conflict unless all of `services` still wait for `change`, in the same state."""
+    for service in services:
+        found = view.get(Service, service.id)
+        if found is None or found.volume_move != change.stored():
+            raise Conflict(f"service {service.spec.name} has changed meanwhile")
+
+
+def held_by(view: View, id: str) -> list[Service]:
+    """Return the services that take part in the change with this id."""
+    return [
+        service
+        for service in view.find(Service)
+        if service.volume_move is not None and service.volume_move.id == id
+    ]
+
+
+def commit_move(tx: Tx, services: Iterable[Service], change: Move, now: dt.datetime) -> None:
+    """Bind `services` to the new node, which now has a checked copy of the volume.
+
+    Raises Conflict if a node was removed, or if a service cannot move any more.
+    """
+    source, destination = tx.get(Node, change.source), tx.get(Node, change.destination)
+    if source is None or destination is None:
+        raise Conflict("a node of this move was removed; nothing was moved")
+    for service in services:
+        found = tx.get(Service, service.id)
+        if found is None or found.volume_move != change.stored():
+            raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
+        check_constraints(found, source, destination)
+    rebind(tx, held_by(tx, change.id), change, now)
+    proceed(tx, change.id, replace(change, state=PLACING))
+
+
+def proceed(tx: Tx, id: str, step: Change | None) -> None:
+    """Store the next state of a change. If `step` is None, it is complete."""
+    for service in held_by(tx, id):
+        _store(tx, service, id, step)
+
+
+def _store(tx: Tx, service: Service, id: str, step: Change | None) -> None:
+    if step is None and service.id == id:
+        tx.delete(Service, service.id)
+    else:
+        tx.put(replace(service, volume_move=step and step.stored()))

@@ -1,0 +1,102 @@
+"""Chooses among the copies that moves and restores have set aside on a node."""
+
+import datetime as dt
+import re
+from collections.abc import Collection, Iterable, Sequence
+
+from common.errors import Conflict, Invalid, NotFound
+from common.model.volume import origin_of
+from common.protocol.local_volumes import LocalVolume
+
+_NUMBER = re.compile(r"-\d+$")  # tells several copies of one kind apart
+
+
+class OldCopies:
+    """The volumes of the node `node`, seen as copies that services can go back to."""
+
+    def __init__(self, node: str, volumes: Iterable[LocalVolume]) -> None:
+        self._node = node
+        self._volumes = {volume.name: volume for volume in volumes}
+
+    def has(self, name: str) -> bool:
+        return name in self._volumes
+
+    def of(self, volume: str) -> list[str]:
+        """Return the complete copies of `volume`. Those of failed restores may lack files."""
+        names = (name for name in sorted(self._volumes) if origin_of(name) == volume)
+        return [name for name in names if not name.startswith(f"{volume}.restored-")]
+
+    def check_unused(self, *names: str) -> None:
+        """Raise Conflict if a standalone container has one of these volumes."""
+        for name in filter(self.has, names):
+            for container in self._volumes[name].containers:
+                raise Conflict(
+                    f"container {container} on {self._node} has volume {name}; remove the "
+                    "container first"
+                )
+
+    def choose(self, volumes: Sequence[str], named: Collection[str]) -> dict[str, str | None]:
+        """Return the copy for each of `volumes`, which belong together.
+
+        The user asks for the first volume, and has chosen the copies `named`. A volume may be its
+        own copy; None means that the node has none. Raises Conflict, Invalid and NotFound.
+        """
+        chosen: dict[str, str | None] = {}
+        for name in dict.fromkeys(named):
+            volume = name if name in volumes else origin_of(name)
+            if volume not in volumes or not self.has(name):
+                raise self._unknown(name, volume if volume in volumes else volumes[0])
+            if volume in chosen:
+                raise Invalid(f"{chosen[volume]} and {name} are both copies of {volume}; give one")
+            chosen[volume] = name
+        first = volumes[0]
+        if first not in chosen:
+            chosen[first] = first if self.has(first) else self._only(first, self.of(first))
+        for volume in volumes:
+            if volume not in chosen:
+                chosen[volume] = self._beside(first, chosen[first] or first, volume)
+        return {volume: chosen[volume] for volume in volumes}
+
+    def _beside(self, first: str, copy: str, volume: str) -> str | None:
+        """Return the copy of `volume` that was set aside together with `copy` of `first`."""
+        suffix = copy.removeprefix(first)
+        own, theirs = (self._of_kind(name, suffix) for name in (volume, first))
+        if not own:
+            if not self.has(volume) and (others := self.of(volume)):
+                raise self._several(volume, others, f"fit {copy}")
+            return volume if self.has(volume) else None
+        # If the user has removed some of them, equal numbers no longer mean the same moment.
+        if suffix in own and own == theirs:
+            return volume + suffix
+        raise self._several(volume, [volume + one for one in own], f"fit {copy}")
+
+    def _of_kind(self, volume: str, suffix: str) -> list[str]:
+        suffixes = (name.removeprefix(volume) for name in self.of(volume))
+        return [one for one in suffixes if _NUMBER.sub("", one) == _NUMBER.sub("", suffix)]
+
+    def _only(self, volume: str, copies: Sequence[str]) -> str | None:
+        if len(copies) > 1:
+            raise self._several(volume, copies, "to use")
+        return next(iter(copies), None)
+
+    def _several(self, volume: str, copies: Sequence[str], purpose: str) -> Conflict:
+        return Conflict(
+            f"it is not clear which files of volume {volume} {purpose}; "
+            f"add one of these:{self._listed(copies)}"
+        )
+
+    def _unknown(self, name: str, volume: str) -> NotFound:
+        copies = self.of(volume)
+        others = f"; it has these:{self._listed(copies)}" if copies else ", nor any other"
+        return NotFound(f"node {self._node} has no copy {name} of volume {volume}{others}")
+
+    def _listed(self, copies: Iterable[str]) -> str:
+        return "".join(f"\n  --copy {name}{_facts(self._volumes[name])}" for name in copies)
+
+
+def _facts(volume: LocalVolume) -> str:
+    facts = [f"{volume.size:,} bytes"] if volume.size >= 0 else []
+    if volume.changed_at:
+        when = dt.datetime.fromtimestamp(volume.changed_at, dt.UTC)
+        facts.append(f"last changed {when:%Y-%m-%d %H:%M:%S} UTC")
+    return f"  ({', '.join(facts)})" if facts else ""

@@ -1,0 +1,198 @@
+"""Tests how `volume set-home` undoes moves and restores."""
+
+import asyncio
+import contextlib
+import copy
+import random
+
+import pytest
+
+from common.errors import ShoalError
+from common.ids import Ids
+from common.model.node import Availability, Node, NodeState
+from common.model.service import Service
+from common.protocol.local_volumes import SWAP, LocalVolume
+from manager.local_volumes.returns import Returns
+from manager.specs.task_dirty import constraints
+from manager.volume_rules.old_copies import OldCopies
+from tests.unit.manager.local_volumes.disks import Disks, other
+from tests.unit.manager.local_volumes.test_homes import with_backups
+from tests.unit.manager.local_volumes.test_volume_moves import Moving, moving, said_by
+
+__all__ = ["moving"]
+
+IDS = Ids(random.Random(3))
+
+
+async def set_home(disks: Disks, volume: str, node: str, *copies: str) -> list[str]:
+    """Do what the route does."""
+    returns = Returns(store=disks.world.store, moves=disks.moves, ids=IDS)
+    steps = await returns.go_back(volume, node, "", copies, background=True)
+    if steps is None:
+        await disks.homes.set(volume, node)
+    said = await said_by(steps) if steps is not None else []
+    await disks.rest()
+    return said
+
+
+async def undo(disks: Disks, said: list[str]) -> list[str]:
+    """Run the command that a change has printed for that."""
+    [line] = (line for line in said if line.startswith("to undo"))
+    *flags, volume, node = line.partition("set-home")[2].split()
+    return await set_home(disks, volume, node, *flags[1::2])
+
+
+def started_with(disks: Disks) -> dict[str, int]:
+    """Return a dict that gets the content with which each volume is mounted from now on."""
+    found, start = {}, disks._start
+
+    def note(task) -> None:
+        mounts = task.spec.container_spec.mounts
+        found.update({m.source: disks.on[task.node_id].get(m.source) for m in mounts})
+        start(task)
+
+    disks._start = note
+    return found
+
+
+@pytest.mark.parametrize("home", ["up", "down", "removed"])
+@pytest.mark.parametrize("is_pinned", [False, True])
+@pytest.mark.parametrize("change", ["move", "restore"])
+async def test_a_service_returns_to_the_node_with_its_old_files(
+    disks: Disks, change: str, is_pinned: bool, home: str
+) -> None:
+    db = await with_backups(disks, "data", "wal", constraints=["node.hostname==n1"] * is_pinned)
+    [old] = disks.where(db)
+    before, new = dict(disks.on[old]), other(old)
+    await (disks.move("data", new) if change == "move" else disks.restore(new))
+    if home != "up":
+        await disks.node(new, state=NodeState.DOWN)
+    if home == "removed":
+        await disks.world.store.update(lambda tx: tx.delete(Node, new))
+        await disks.rest()
+    newer, found = dict(disks.on[new]), started_with(disks)
+    await set_home(disks, "wal", old)
+    assert (disks.where(db), found, disks.on[new]) == ([old], before, newer)
+    pins = constraints(disks.world.services.get("db").spec.task_template)
+    assert pins == ("node.hostname==n1",) * is_pinned
+    await disks.update(db)
+    assert disks.where(db) == [old]
+    assert home != "up" or disks.why(db) == ""
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_the_printed_command_undoes_each_change_and_no_files_vanish(
+    disks: Disks, seed: int
+) -> None:
+    rng = random.Random(seed)
+    db = await with_backups(disks, "data", "wal", constraints=["node.hostname==n1"] * (seed % 2))
+    found, said = started_with(disks), []
+    earlier: tuple[list[str], dict[str, int]] = ([], {})
+    for _ in range(8):
+        [at] = disks.where(db)
+        files = {name: disks.on[at][name] for name in ("data", "wal")}
+        count = sum(map(len, disks.on.values()))
+        to, kind = rng.choice(sorted(disks.on)), rng.choice(["move", "restore", "undo", "undo"])
+        if kind == "undo" and said:
+            said = await undo(disks, said)
+            assert (disks.where(db), {name: found[name] for name in files}) == earlier
+        elif kind == "move" and "data" not in disks.on[to]:
+            said = await disks.move("data", to)
+        else:
+            said = await disks.restore(to)
+        earlier = [at], files
+        assert sum(map(len, disks.on.values())) >= count
+        assert disks.why(db) == ""
+
+
+async def test_a_volume_without_a_service_returns_before_its_node_has_reported(
+    disks: Disks,
+) -> None:
+    await disks.put_files("n1")
+    disks.report_s, files = 100, dict(disks.on["n1"])
+    await disks.move("data", "n2")
+    await set_home(disks, "data", "n1")
+    assert disks.on["n1"] == files
+    await asyncio.sleep(300)
+    assert disks.where(await disks.create()) == ["n1"]
+
+
+async def test_bad_input_changes_nothing_and_says_what_to_type(disks: Disks) -> None:
+    db = await with_backups(disks, "data", "wal", cpus=3, constraints=["node.hostname==n1"])
+    await disks.restore()
+    await disks.move("data", "n2")
+
+    async def refusal(volume: str, node: str, *copies: str) -> str:
+        before = copy.deepcopy(disks.on), disks.world.tasks(db.id)
+        with pytest.raises(ShoalError) as caught:
+            await set_home(disks, volume, node, *copies)
+        assert (disks.on, disks.world.tasks(db.id)) == before
+        return str(caught.value)
+
+    both = "\n  --copy data.before-restore  (1 bytes)\n  --copy data.moved-to-n2  (1 bytes)"
+    assert (await refusal("data", "n1")).endswith(both)
+    assert (await refusal("data", "n1", "data.moved")).endswith(both)
+    assert "shoal volume homes" in await refusal("date", "n1")
+    assert "no copy data.moved-to-n2 of volume date" in await refusal(
+        "date", "n1", "data.moved-to-n2"
+    )
+    assert "give one" in await refusal("data", "n1", "data.moved-to-n2", "data.before-restore")
+    assert "shoal volume move data n3" in await refusal("data", "n3")
+    assert "n9" in await refusal("data", "n9")
+    await disks.node("n1", availability=Availability.DRAIN)
+    assert "--availability active n1" in await refusal("data", "n1", "data.moved-to-n2")
+    await disks.node("n1", availability=Availability.ACTIVE)
+    await disks.world.create("big", cpus=3, constraints=["node.hostname==n1"])
+    await disks.rest()
+    assert "db cannot run on n1" in await refusal("data", "n1", "data.moved-to-n2")
+    await disks.delete("n1", "wal.moved-to-n2")
+    assert "--copy wal.before-restore" in await refusal("data", "n1", "data.moved-to-n2")
+    await disks.delete("n1", "wal.before-restore")
+    assert "shoal volume create wal" in await refusal("data", "n1", "data.moved-to-n2")
+
+
+@pytest.mark.parametrize("change", ["move", "restore"])
+async def test_a_refused_swap_gives_all_names_back(disks: Disks, change: str) -> None:
+    db = await with_backups(disks, "data", "wal", constraints=["node.hostname==n1"])
+    await (disks.move("data", "n2") if change == "move" else disks.restore("n2"))
+    before = dict(disks.on["n1"])
+    disks.refuses = lambda request: (request.action, request.name) == (SWAP, "wal")
+    assert (await set_home(disks, "data", "n1"))[-1].endswith("Nothing was changed")
+    assert (disks.on["n1"], disks.where(db), disks.why(db)) == (before, ["n2"], "")
+
+
+async def test_the_next_leader_finishes_a_return_whose_swap_was_not_answered(
+    moving: Moving,
+) -> None:
+    service = await moving.service(constraints=["node.hostname==n1"])
+    moving.volumes.add("n1")
+    moving.volumes.add("n1", "data.before-restore", size=5)
+    moving.volumes.away.add(SWAP)
+    returns = Returns(store=moving.world.store, moves=moving.moves, ids=IDS)
+    steps = await returns.go_back("data", "n1", "", ["data.before-restore"], background=True)
+    async with contextlib.aclosing(steps):
+        await anext(steps)
+    await asyncio.sleep(10)
+    assert moving.world.store.view().get(Service, service.id).volume_move.state == "placing"
+    await moving.lead()
+    moving.volumes.away.clear()
+    await moving.runs(service, "n1")
+    sizes = {name: volume.size for name, volume in moving.volumes.on["n1"].items()}
+    assert sizes == {"data": 5, "data.before-undo": 1000}
+    assert "the return of volume data" in (await said_by(moving.moves.runner.follow("db")))[0]
+
+
+def test_copies_with_equal_numbers_belong_together_only_if_none_was_removed() -> None:
+    def choose(*names: str) -> object:
+        copies = OldCopies("n1", (LocalVolume(name=name, changed_at=86400) for name in names))
+        return copies.choose(["data", "wal"], ["data.before-restore"])["wal"]
+
+    names = (
+        "data.before-restore",
+        "data.before-restore-2",
+        "wal.before-restore",
+        "wal.restored-a1",
+    )
+    assert choose(*names, "wal.before-restore-2") == "wal.before-restore"
+    with pytest.raises(ShoalError, match=r"wal\.before-restore  \(last changed 1970-01-02 00:00"):
+        choose(*names)
