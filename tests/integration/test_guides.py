@@ -49,7 +49,9 @@ def load_stand_ins(cluster):
     cluster.machines[0].api.load(
         image("registry:2", server, [str(program), "serve", "/config.yml"])
     )
-    tools = {f"bin/{name}": File(b"#!/bin/sh\n", 0o755) for name in ("restic", "pg_dumpall")}
+    # A restore that writes no files is refused.
+    restic = b'#!/bin/sh\n[ "$1" != restore ] || echo rows >/volumes/data/dump.sql\n'
+    tools = {"bin/restic": File(restic, 0o755), "bin/pg_dumpall": File(b"#!/bin/sh\n", 0o755)}
     cluster.load(image("postgres:17", tools, ["sleep", "1d"]))
     for name in ("restic/restic:latest", "backup:1"):
         cluster.load(image(name, tools, ["true"]))
