@@ -47,6 +47,8 @@ class VolumeMark(msgspec.Struct, frozen=True, kw_only=True):
     node_id: str = ""  # the id that the node had then
     generation: int = 0  # of these files
     latest: int = 0  # the volume's generation at that time; if it is higher, the files are older
+    # The node could not read the mark, so the fields above say nothing about the files
+    is_unreadable: bool = False
 
 
 class ReportedVolume(msgspec.Struct, frozen=True, kw_only=True):

@@ -34,6 +34,7 @@ def noted(
     """
     record = records.get(view, name)
     mark = reported.mark if reported is not None and reported.mark else VolumeMark()
+    has_marks &= not mark.is_unreadable  # a damaged file is no reason to stop a database
     if mark.volume != name or record.key not in ("", mark.key):
         mark = VolumeMark(is_kept=mark.is_kept and not mark.key)
     record = _rejoined(view, record, node, mark, connected)

@@ -14,6 +14,7 @@ from common.protocol.local_volumes import VolumeMark
 
 MARK_FILE = "mark.json"
 KEPT = VolumeMark(is_kept=True)
+UNREADABLE = VolumeMark(is_kept=True, is_unreadable=True)
 
 _log = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ def read(directory: Path) -> VolumeMark | None:
         _log.warning(
             "cannot read %s, so no prune takes its volume: %s", directory / MARK_FILE, error
         )
-        return KEPT
+        return UNREADABLE
 
 
 def write(directory: Path, mark: VolumeMark) -> None:

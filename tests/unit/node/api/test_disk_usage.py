@@ -28,6 +28,7 @@ async def test_disk_usage_leaves_out_objects_that_are_removed_meanwhile(tmp_path
         volumes=SimpleNamespace(
             list=lambda: [{"Name": one} for one in ("gone", "here")],
             users=lambda name: [],
+            is_kept=lambda name: False,
             size=size,
         ),
     )

@@ -38,7 +38,7 @@ from worker.agent import session
 from worker.engine.events import EventBus
 from worker.task_needs import TaskNeeds
 from worker.volumes import report_feed, volume_requests
-from worker.volumes.mark_file import KEPT
+from worker.volumes.mark_file import KEPT, UNREADABLE
 from worker.volumes.report_feed import REPORT_MAX, ReportFeed
 
 pytestmark = pytest.mark.real_time
@@ -141,7 +141,7 @@ async def test_an_unreadable_mark_only_keeps_its_volume(
     await node.ask(MARK, marks={"data": OLDER})
     path = node.directory / "data/mark.json"
     path.write_bytes(damaged := path.read_bytes().replace(*damage))
-    assert marks(await node.start()) == {"data": KEPT}
+    assert marks(await node.start()) == {"data": UNREADABLE}
     await node.ask(MARK, marks={"data": NEWER})
     assert marks(await node.start()) == {"data": NEWER}
     assert path.with_name("mark.json.damaged").read_bytes() == damaged
@@ -163,7 +163,7 @@ async def test_a_full_disk_neither_stops_a_task_nor_exposes_its_volume(node: Nod
     await node.volumes.prune("done")
     assert marks(node) == {"data": replace(OLDER, is_kept=True), "new": KEPT}
     await node.volumes.protect("data")
-    assert marks(await node.start()) == {"data": replace(OLDER, is_kept=True), "new": KEPT}
+    assert marks(await node.start()) == {"data": replace(OLDER, is_kept=True), "new": UNREADABLE}
 
 
 @pytest.mark.parametrize("seed", range(5))
