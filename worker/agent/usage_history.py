@@ -169,8 +169,10 @@ class UsageHistory:
     def _load(self) -> None:
         try:
             try:
-                if data := self._path.read_bytes():  # a power failure can leave an empty file
+                if data := self._path.read_bytes():
                     self.hour.unpack(data)
+                else:  # a power failure can leave it so
+                    log.info("%s is empty: the charts of the last hour start again", self._path)
             except (ValueError, msgspec.MsgspecError) as error:
                 stored.put_aside(self._path, error, "The charts of the last hour start again.")
         except FileNotFoundError:
