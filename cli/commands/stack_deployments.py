@@ -277,6 +277,7 @@ def rollback(
     else:
         found = client.post(path, request, dryRun=True)
         show_parts(found["Parts"], "Nothing differs", verbose=waiting.verbose)
+        fmt.show_warnings(found)
         show_plan(found["Plan"], "table")
     if not waiting.is_quiet:
         click.echo(_DATA)

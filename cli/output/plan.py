@@ -41,6 +41,7 @@ def show_plan(plan: dict[str, Any], output: str) -> None:
     if output == "json":
         click.echo(json.dumps(plan))
         return
+    fmt.show_warnings(plan)
     steps = plan["Steps"]
     rows = [_row(step) for step in steps[:STEPS_SHOWN]]
     if rows:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from common.clock import Clock
 from common.ids import Ids
+from manager.api import service_warnings
 from manager.api.accesses import Accesses
 from manager.api.cluster import Clusters, NewRoot
 from manager.api.deployments import Deployments
@@ -52,7 +53,7 @@ class Api:
         self.volumes = Volumes(store, ids)
         self.homes = VolumeHomes(store)
         self.rebalancing = Rebalancing(store)
-        self.planner = Planner(store, clock)
+        self.planner = Planner(store, clock, service_warnings.warnings)
         self.cluster = Clusters(
             store=store,
             clock=clock,

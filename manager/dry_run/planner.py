@@ -32,6 +32,7 @@ from manager.store.store import Store, Tx, View
 from manager.volume_rules import records, sharing, users
 
 ACTIONS = ("create", "replace", "move", "stop", "wait")
+Warnings = Callable[[View, Service], Iterable[str]]
 
 
 class Step(Model, frozen=True, kw_only=True):
@@ -57,12 +58,15 @@ class Plan(Model, frozen=True, kw_only=True):
     # These fields have no defaults, because the API leaves out fields that equal their default.
     steps: tuple[Step, ...]
     counts: dict[str, int]
+    warnings: tuple[str, ...] = ()  # those that the real change would give
 
 
 class Planner:
     """Calculates dry runs, one at a time."""
 
-    def __init__(self, store: Store, clock: Clock) -> None:
+    def __init__(self, store: Store, clock: Clock, warnings: Warnings = lambda *_: ()) -> None:
+        """`warnings` returns what a real change says of a service."""
+        self._warnings = warnings
         self._store = store
         self._clock = clock
         self._alone = asyncio.Lock()
@@ -96,10 +100,14 @@ class Planner:
         simulation.services.clear()
         simulation.write(lambda tx: _repeat(tx, written))
         changed = _changed(before, simulation.view)
+        shown = self._store.shown
+        wanted = shown(simulation.view)
+        services = filter(None, (wanted.get(Service, id) for id in changed))
+        warnings = [text for one in services for text in self._warnings(wanted, one)]
         simulation.speed_up_updates(changed)
         simulation.run()
-        shown = self._store.shown
-        return compare(shown(before), shown(simulation.view), {*simulation.services, *changed})
+        plan = compare(shown(before), shown(simulation.view), {*simulation.services, *changed})
+        return replace(plan, warnings=tuple(warnings))
 
 
 def compare(before: View, after: View, service_ids: Iterable[str]) -> Plan:

@@ -189,6 +189,7 @@ export interface Plan {
     Reason?: string;
   }[];
   Counts: Record<string, number>;
+  Warnings?: string[];
 }
 
 /** A local volume of a node. A size of -1 is unknown. */

@@ -77,9 +77,22 @@ export function ValueDialog(props: {
 }
 
 export function PlanSteps({ plan }: { plan: Plan }): JSX.Element {
-  if (plan.Steps.length === 0) return <p>No task would change.</p>;
+  const warnings = (plan.Warnings ?? []).map((text) => (
+    <p key={text}>
+      <b>Warning:</b> {text}
+    </p>
+  ));
+  if (plan.Steps.length === 0) {
+    return (
+      <>
+        {warnings}
+        <p>No task would change.</p>
+      </>
+    );
+  }
   return (
     <>
+      {warnings}
       <ul class="plan">
         {plan.Steps.slice(0, STEPS_SHOWN).map((step) => (
           <li key={`${step.Service}.${step.Slot}.${step.ToNode}.${step.FromNode}`}>

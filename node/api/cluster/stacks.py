@@ -82,8 +82,9 @@ class StackRoutes:
         parts: list[StackPart] = []
         planner = leading_manager(self._daemon).api.planner
         plan = await planner.plan(lambda tx: parts.extend(change(tx)))
-        warnings = await self._with_losses((), spec) if spec is not None else []
-        return json_response({"Parts": parts, "Plan": to_builtins(plan), "Warnings": warnings})
+        warnings = await self._with_losses(plan.warnings, spec) if spec else plan.warnings
+        shown = to_builtins(replace(plan, warnings=()))
+        return json_response({"Parts": parts, "Plan": shown, "Warnings": warnings})
 
     async def history(self, request: web.Request) -> web.StreamResponse:
         """List the deployments of a stack, newest first."""
