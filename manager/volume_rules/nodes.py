@@ -16,8 +16,9 @@ def name_of(node: Node) -> str:
 
 
 def names_of(copies: Iterable[VolumeCopy]) -> str:
-    """Return the nodes of `copies`, such as "m1 and m2"."""
-    return " and ".join(sorted(copy.hostname for copy in copies))
+    """Return the nodes of `copies`, such as "m1, m2 and m3"."""
+    names = sorted(copy.hostname for copy in copies)
+    return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
 def reference(view: View, copy: VolumeCopy) -> str:

@@ -31,7 +31,7 @@ from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import Task, TaskState
-from common.model.volume import ClusterVolume, VolumeHome
+from common.model.volume import ClusterVolume, CopyState, VolumeHome
 from common.protocol.endpoint_table import NetworkChange, OverlayNetwork
 from manager.audit.pages import records_of
 from manager.backup.restore import make_log, read_backup
@@ -43,6 +43,7 @@ from manager.raft.storage import FileDisk
 from manager.specs import extensions, revisions
 from manager.store.store import View
 from manager.store.tables import KINDS
+from manager.volume_rules.records import get as volume_record
 from node.membership.credentials.identity import IdentityFiles
 from tests.support import build
 from tests.support.fake_shim import Kept, fake_engine
@@ -154,6 +155,9 @@ async def test_a_stack_with_its_home_certificate_access_and_audit_log_can_be_rea
     [stack], [home], [node] = view.find(Stack), view.find(VolumeHome), view.find(Node)
     assert (stack.spec.name, "shop.test:8000" in stack.source) == ("shop", True)
     assert (home.volume, home.service, home.node_id) == ("shop_rows", "shop_api", node.id)
+    record = volume_record(view, "shop_rows")
+    [copy] = record.having(CopyState.USED)
+    assert (record.home, copy.users, copy.is_missing) == (node.id, ("shop_api",), False)
 
     [account], [certificate] = view.find(AcmeAccount), view.find(Certificate)
     assert (certificate.id, certificate.directory) == ("shop.test", account.directory)

@@ -466,7 +466,7 @@ async def test_copies_that_other_replicas_made_do_not_hide_the_one_with_the_file
     await disks.create("scanner", replicas=3)
     db = await disks.create()
     assert disks.where(db) == ["n3"]
-    assert "different files in its volume data on n1 and n2 and n3" in disks.why(db)
+    assert "different files in its volume data on n1, n2 and n3" in disks.why(db)
 
 
 async def test_a_file_server_on_one_node_does_not_hide_the_files_on_another(disks: Disks) -> None:
