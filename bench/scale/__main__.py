@@ -10,6 +10,7 @@
     h  10 % of 1,000 nodes lost at once
     i  rolling updates: 1,000 tasks one at a time, and 10,000 tasks 100 at a time
     l  list 100,000 tasks
+    v  a node's report and a placement among 10,000 volumes, compared with 100 volumes
 
 The real store, orchestrator, allocator and scheduler run in one process. The agents are simulated,
 and the Raft log is only a function call (`cluster.py`). a, b, c, d and f are measured in four
@@ -35,6 +36,7 @@ import uvloop
 
 from bench.scale import churn as living
 from bench.scale import scheduling as placing
+from bench.scale import volumes
 from bench.scale.cluster import template
 from bench.scale.scheduling import Load, Row
 from node.host.malloc import freeze
@@ -77,6 +79,7 @@ def cases(part: int) -> dict[str, dict[str, Measure]]:
             "100": lambda: living.rolling_update("i", many // 10, nodes, 100),
         },
         "l": {"list": lambda: living.lists("l", many)},
+        "v": {"changes": lambda: volumes.changes("v", 10_000 // part)},
     }
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from manager.dispatcher.volume_requests import VolumeRequests
 from manager.specs import local_volumes
 from manager.store.store import Event, Store, Tx, View, WatchLagged
 from manager.store.watch import Kinds
-from manager.volume_rules import earlier_homes, records, reports, users
+from manager.volume_rules import earlier_homes, records, reports
 
 log = logging.getLogger(__name__)
 
@@ -180,7 +180,7 @@ class VolumeReports:
                     for event in await watcher.next():
                         self._observe(event)
                 except WatchLagged:
-                    self._check_all(lambda _: True)
+                    self._check_all(("",))
 
     def _observe(self, event: Event) -> None:
         match event.object, event.old:
@@ -199,8 +199,8 @@ class VolumeReports:
                         m.source for m in local_volumes.volume_mounts(service.spec.task_template)
                     ]
                     self._check_names(sources)
-                    if any("{{" in source for source in sources):
-                        self._check_all(partial(users.may_be_named, service))
+                    if starts := tuple(s.partition("{{")[0] for s in sources if "{{" in s):
+                        self._check_all(starts)
             case Cluster() as cluster, Cluster() as old if cluster.release != old.release:
                 # Until now, the store had no place for marks, or for very many names.
                 for node_id, disk in self._disks.items():
@@ -212,9 +212,9 @@ class VolumeReports:
         for node_id in self._disks if names else ():
             self._check_marks(node_id, names)
 
-    def _check_all(self, fits: Callable[[str], bool]) -> None:
+    def _check_all(self, starts: tuple[str, ...]) -> None:
         for node_id, disk in self._disks.items():
-            self._check_marks(node_id, filter(fits, disk.volumes))
+            self._check_marks(node_id, [name for name in disk.volumes if name.startswith(starts)])
 
     def _check_marks(self, node_id: str, names: Iterable[str]) -> None:
         disk = self._disks.get(node_id)
