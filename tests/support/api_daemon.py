@@ -59,7 +59,7 @@ async def _archive(directory: Path) -> AsyncGenerator[bytes, None]:
     yield lab_images.archive(directory / "web.tar", "web:latest", [], {"Cmd": ["sh"]}).read_bytes()
 
 
-async def _at_once(*_: object) -> None: ...
+async def _at_once(*_: object, **__: object) -> None: ...
 
 
 def manager_on(store: Any, ids: Ids) -> Any:
@@ -86,7 +86,7 @@ def manager_on(store: Any, ids: Ids) -> Any:
         ),
         volume_moves=SimpleNamespace(move=_refuse, runner=ChangeRunner(store, None, LoopClock())),
         restores=SimpleNamespace(restore=_refuse),
-        returns=SimpleNamespace(go_back=_refuse),
+        returns=SimpleNamespace(go_back=_at_once),
         node_id="n1",
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),
         history=SimpleNamespace(timeline=Timeline()),
