@@ -322,6 +322,7 @@ def test_no_prune_takes_the_volume_of_a_service_that_waits(cluster):
     cluster.up(3, managers=1)
     manager, worker, _ = cluster.machines
     cluster.load(images.busybox(cluster.directory / "busybox.tar"))
+    _clear(manager, worker)
     for machine in (manager, worker):
         machine.api.post("/volumes/create", {"Name": f"rows-{machine.name}"})
         (volume(machine, f"rows-{machine.name}") / "row").write_text("row")
@@ -357,6 +358,21 @@ def test_no_prune_takes_the_volume_of_a_service_that_waits(cluster):
     _prune_around(worker, "rows-m2")
     shoal(worker, "volume", "rm", "rows-m2")
     assert not volume(worker, "rows-m2").parent.exists()
+
+
+def _clear(manager, worker):
+    """Remove the services and volumes that the other tests have left on the shared lab."""
+    for name in services(manager):
+        if not name.endswith("-backup"):  # it goes with its service
+            manager.api.delete(f"/services/{name}")
+    for machine in (manager, worker):
+
+        def is_empty(machine=machine):
+            machine.api.post("/containers/prune")
+            machine.api.post("/v1.41/volumes/prune")
+            return not machine.api.get("/volumes")["Volumes"]
+
+        wait_until(is_empty, "the volumes of other tests are gone", 60)
 
 
 def _dangling(machine):
