@@ -26,7 +26,9 @@ from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.node_listener import takes_connections
 from manager.dispatcher.secret_drivers import asking
 from manager.local_volumes.abandoned_copies import AbandonedCopies
+from manager.local_volumes.owners import VolumeOwners
 from manager.local_volumes.returns import Returns
+from manager.local_volumes.sizes import StoredSizes
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
@@ -108,6 +110,7 @@ class ManagerParts:
             ConstraintEnforcer(),
             VolumeEnforcer(),
             HomeReconciler(),
+            VolumeOwners(),
             Reaper(),
             GarbageCollector(),
             Autoscaler(dispatcher.usage),
@@ -127,6 +130,7 @@ class ManagerParts:
             moves,
             route_checks,
             AbandonedCopies(self._store, dispatcher.local_volumes),
+            StoredSizes(self._store, dispatcher.local_volumes),
             BeforeCommands(self._store, dispatcher.execs),
             Issuer(store=self._store, clock=self._clock, authority=self._authority, probe=probe),
         ]

@@ -387,13 +387,25 @@ def logs(
 
 
 @stack.command("rm")
+@click.option(
+    "-v",
+    "--volumes",
+    is_flag=True,
+    help="Also remove the stack's volumes and their files on all nodes, once its tasks have ended.",
+)
 @click.argument("names", metavar="STACK...", nargs=-1, required=True)
 @pass_client
-def remove(client: Client, names: tuple[str, ...]) -> None:
-    """Remove stacks and all their objects, except volumes."""
-    for_each(
-        names, lambda name: show_parts(client.delete(f"/shoal/stacks/{name}")["Parts"]), say=None
-    )
+def remove(client: Client, volumes: bool, names: tuple[str, ...]) -> None:
+    """Remove stacks and all their objects, except volumes.
+
+    --volumes keeps external volumes, and those that other services use. If it cannot remove one,
+    the exit code is 1; repeat the command later to finish.
+    """
+    from cli.commands import stack_removal
+
+    client.check_shoal()
+    act = stack_removal.with_volumes if volumes else stack_removal.without_volumes
+    for_each(names, functools.partial(act, client), say=None)
 
 
 def _of_files(read: Callable[P, T]) -> Callable[P, T]:

@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from cli.commands import volume_moves
+from cli.commands import volume_copies, volume_moves
 from cli.commands.prune import volumes as prune
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
@@ -92,15 +92,36 @@ def update(client: Client, availability: str, name: str) -> None:
 
 @volume.command("ls")
 @click.option("--cluster", is_flag=True, help="List only cluster volumes, with their status.")
+@click.option(
+    "--all-nodes",
+    is_flag=True,
+    help="List the copies of named volumes on all nodes, with their states, sizes and users.",
+)
 @list_options
 @pass_client
 def list_volumes(
-    client: Client, cluster: bool, wanted: tuple[str, ...], quiet: bool, output: str
+    client: Client,
+    cluster: bool,
+    all_nodes: bool,
+    wanted: tuple[str, ...],
+    quiet: bool,
+    output: str,
 ) -> None:
     """List the volumes of this node.
 
     On managers, cluster volumes are listed, too.
+
+    With --all-nodes, the filters are name, node, service, stack and state. STATE is home (services
+    run where this copy is), in use (by tasks away from a home), per node, left behind (tasks had to
+    go on without it), older, set aside (by a move or restore), lost, mounted (it has
+    options or a driver), or unclaimed (no service has its home there). A size with ~ is the last
+    one known. Services in parentheses were removed.
     """
+    if all_nodes:
+        if cluster:
+            raise click.UsageError("--cluster and --all-nodes exclude each other; give one of them")
+        volume_copies.show_all(client, types.filters(wanted), quiet=quiet, output=output)
+        return
     answer = client.get("/volumes", filters=types.filters(wanted))
     for warning in answer.get("Warnings") or ():
         click.echo(f"WARNING: {warning}", err=True)
@@ -130,11 +151,31 @@ def inspect(client: Client, output: str, volumes: tuple[str, ...]) -> None:
     is_flag=True,
     help="Ignore volumes that do not exist, and forget a cluster volume even if it is in use.",
 )
+@click.option("--node", metavar="NODE", help="Remove the copy on NODE, through any manager.")
+@click.option(
+    "--all-nodes",
+    is_flag=True,
+    help="Remove the copies on all nodes, also those that a move or restore has set aside.",
+)
 @click.argument("volumes", nargs=-1, required=True)
 @pass_client
-def remove(client: Client, force: bool, volumes: tuple[str, ...]) -> None:
-    """Remove unused volumes and their files."""
-    for_each(volumes, lambda name: client.delete(f"/volumes/{name}", force=force))
+def remove(
+    client: Client, force: bool, node: str | None, all_nodes: bool, volumes: tuple[str, ...]
+) -> None:
+    """Remove unused volumes and their files (default: those of this node).
+
+    With --node or --all-nodes, the containers of ended tasks that have the volume are removed, too.
+    Nothing is removed if a service needs the files and is not scaled to 0, if a move holds them, or
+    if one of their nodes is away.
+    """
+    if node is not None and all_nodes:
+        raise click.UsageError("--node and --all-nodes exclude each other; give one of them")
+    if node == "":
+        raise click.UsageError("--node is empty; give the name or id of a node")
+    if node is None and not all_nodes:
+        for_each(volumes, lambda name: volume_copies.remove_here(client, name, force=force))
+    else:
+        for_each(volumes, lambda name: volume_copies.remove(client, name, node=node, force=force))
 
 
 @volume.command()

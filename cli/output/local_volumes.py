@@ -35,7 +35,7 @@ def stored_copies(client: Client, **filters: str) -> list[dict[str, Any]] | None
         if not is_too_old(error):
             raise
         return None
-    return [copy for copy in found if copy["State"] not in ("lost", "not created")]
+    return [copy for copy in found if copy["State"] != "lost"]
 
 
 def is_too_old(error: ApiError) -> bool:

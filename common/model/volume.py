@@ -210,6 +210,9 @@ class VolumeRecord(Object, frozen=True, kw_only=True):
     # Services with the same image and command that already wrote side by side before release 0.4.0
     together: tuple[str, ...] = ()
     moved_from: tuple[str, ...] = ()  # ids of the nodes from which it was moved or restored away
+    # The stack whose file defines it, for `stack rm --volumes`, also after the stack's removal. "":
+    # the file has since called it external, which changes no label. None: only the labels can say.
+    owner: str | None = None
 
     def on(self, node_id: str) -> VolumeCopy | None:
         return next((copy for copy in self.copies if copy.node_id == node_id), None)

@@ -15,6 +15,7 @@ from common.model.task import Task, TaskState
 from common.releases import is_older
 from manager.api.list_filters import Filters, Test, one_of, select
 from manager.api.manager_status import Managers
+from manager.api.node_removal import leaving_with
 from manager.ca import revocation
 from manager.specs.lookup import check_version, resolve
 from manager.store.store import Store, Tx, View
@@ -109,12 +110,14 @@ class Nodes:
         """Return what the user has to know after the removal of a node. Raises as `get` does."""
         view = self._store.view()
         node = find_node(view, ref)
+        volumes = leaving_with(view, node)
         if not any(revocation.was_manager(cluster, node.id) for cluster in view.find(Cluster)):
-            return []
+            return volumes
         return [
+            *volumes,
             f"node {node.description.hostname or node.id} was a manager, so it may still have the "
             "key of the cluster's root certificate and the join tokens. To lock it out "
-            "permanently, run: shoal swarm ca --rotate"
+            "permanently, run: shoal swarm ca --rotate",
         ]
 
     def _shown(self, node: Node) -> Node:

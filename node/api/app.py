@@ -47,6 +47,7 @@ from node.api.system.metrics import MetricsRoutes
 from node.api.system.prune import PruneRoutes
 from node.api.system.system import SystemRoutes
 from node.api.system.unsupported import RefusedRoutes
+from node.api.volume_copies import VolumeCopyRoutes
 from node.api.volume_moves import VolumeMoveRoutes
 from node.api.volumes import VolumeRoutes
 from node.host.limits import API_BODY_LIMIT
@@ -82,6 +83,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         ShareRoutes(daemon),
         NetworkRoutes(daemon),
         VolumeRoutes(daemon),
+        VolumeCopyRoutes(daemon),
         VolumeMoveRoutes(daemon),
         SwarmRoutes(daemon),
         BackupRoutes(daemon),

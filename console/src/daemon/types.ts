@@ -200,6 +200,17 @@ export interface NodeVolume {
   Containers: string[];
 }
 
+/** One copy of a named volume. Without `IsMeasured`, size and time are the last ones known. */
+export interface VolumeCopy extends NodeVolume {
+  Node: string;
+  NodeID: string;
+  NodeState: string;
+  State: string;
+  ChangedAt: string | null;
+  IsMeasured: boolean;
+  RemovedServices: string[];
+}
+
 export interface StackSummary {
   Name: string;
   Services: number;

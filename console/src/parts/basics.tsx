@@ -30,10 +30,10 @@ export function When({ at }: { at: string | null | undefined }): JSX.Element {
   );
 }
 
-const GOOD = new Set(["succeeded", "running", "ready", "active", "completed", "complete", "healthy"]);
+const GOOD = new Set(["succeeded", "running", "ready", "active", "completed", "complete", "healthy", "home", "in use", "per node"]);
 const BAD = new Set(["failed", "rejected", "down", "paused", "rollback_paused", "unhealthy", "error", "lost"]);
 
-const OVER = new Set(["shutdown", "remove", "orphaned", "overtaken"]);
+const OVER = new Set(["shutdown", "remove", "orphaned", "overtaken", "older", "set aside", "unclaimed", "mounted"]);
 
 /** Return the class for a state: green: good, red: bad, yellow: in between, grey: ended. */
 export function colourOf(state: string): string {

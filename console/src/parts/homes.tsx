@@ -5,16 +5,16 @@ import { useCluster } from "../cluster";
 import { get } from "../daemon/api";
 import type { VolumeHome } from "../daemon/types";
 import { hrefOf } from "../route";
-import { Empty, ErrorText, State } from "./basics";
+import { ErrorText, State } from "./basics";
 import { useLoaded } from "./load";
 import { Table } from "./table";
 
 /** Lists the homes for which `only` is true. They are loaded again when `when` or a problem changes. */
-export function Homes(props: { only(home: VolumeHome): boolean; when: unknown; empty?: string }): JSX.Element | null {
+export function Homes(props: { only(home: VolumeHome): boolean; when: unknown }): JSX.Element | null {
   const { problems } = useCluster();
   const { data, error } = useLoaded(() => get<VolumeHome[]>("/shoal/volume-homes"), [props.when, problems]);
   const homes = (data ?? []).filter(props.only);
-  if (error === "" && homes.length === 0) return data !== undefined && props.empty ? <Empty>{props.empty}</Empty> : null;
+  if (error === "" && homes.length === 0) return null;
   return (
     <section>
       <h2>Volume homes</h2>

@@ -111,10 +111,10 @@ export function Node({ name }: { name: string }): JSX.Element {
         </section>
       )}
       <Homes only={(home) => home.NodeID === node.ID} when={node} />
-      {node.State === "ready" && may("admin") && (
+      {may("view") && (
         <section>
           <h2>Local volumes</h2>
-          <VolumeTable nodes={[node]} />
+          <VolumeTable key={node.ID} nodeId={node.ID} />
         </section>
       )}
       {change !== undefined && (

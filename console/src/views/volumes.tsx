@@ -1,72 +1,123 @@
-// Lists the local volumes of all nodes, and which node is the home of each.
+// Lists the copies of volumes on all nodes, and which node is the home of each.
 
 import type { JSX } from "preact";
-import { byName, useCluster } from "../cluster";
-import { get } from "../daemon/api";
-import type { NodeRow, NodeVolume } from "../daemon/types";
-import { Empty, ErrorText } from "../parts/basics";
-import { sizeOf, usersOf } from "../parts/format";
+import { useCluster } from "../cluster";
+import { filters, get } from "../daemon/api";
+import type { VolumeCopy } from "../daemon/types";
+import { Ago, Empty, ErrorText, State } from "../parts/basics";
+import { bytes } from "../parts/format";
 import { Homes } from "../parts/homes";
-import { messageOf, useLoaded } from "../parts/load";
+import { useLoaded } from "../parts/load";
 import { Table } from "../parts/table";
-import { useRights } from "../rights";
 import { hrefOf } from "../route";
 
-const AT_ONCE = 3; // number of nodes to ask at a time, so that other views still get a connection
+const MEANINGS: Record<string, string> = {
+  home: "Services run where this copy is.",
+  "in use": "Tasks that run away from a home use this copy.",
+  "per node": "Its services have their own files on each node.",
+  "left behind": "Tasks had to go on without these files.",
+  older: "Other files were chosen.",
+  "set aside": "A move or restore has kept these files under this name.",
+  lost: "The files are gone from this node.",
+  mounted: "It has options or a driver, so its files may be elsewhere.",
+  unclaimed: "No service has its home here.",
+};
 
 export function Volumes(): JSX.Element {
-  const { nodes, services } = useCluster();
-  const isAdmin = useRights().may("admin");
-  const all = byName(nodes.values());
-  const silent = all.filter((node) => node.State !== "ready").map((node) => node.Name);
+  const { services } = useCluster();
   return (
     <>
       <h1>Volumes</h1>
-      <Homes only={() => true} when={services} empty={isAdmin ? "" : "No service has a local volume with a home."} />
-      {isAdmin && (
-        <section>
-          <h2>Local volumes</h2>
-          {silent.length > 0 && <p class="note">Not listed, because they do not answer: {silent.join(", ")}</p>}
-          <VolumeTable nodes={all.filter((node) => node.State === "ready")} />
-        </section>
-      )}
+      <section>
+        <h2>Copies on all nodes</h2>
+        <VolumeTable />
+      </section>
+      <Homes only={() => true} when={services} />
     </>
   );
 }
 
-type Row = NodeVolume & { node: NodeRow };
-
-async function volumesOf(nodes: NodeRow[]): Promise<{ rows: Row[]; errors: string[] }> {
-  const [left, rows, errors] = [[...nodes], [] as Row[], [] as string[]];
-  async function ask(): Promise<void> {
-    for (let node = left.shift(); node !== undefined; node = left.shift()) {
-      try {
-        for (const volume of await get<NodeVolume[]>(`/shoal/nodes/${node.ID}/volumes`)) rows.push({ ...volume, node });
-      } catch (error) {
-        errors.push(`${node.Name}: ${messageOf(error).replaceAll(node.ID, node.Name)}`);
-      }
-    }
-  }
-  await Promise.all(Array.from({ length: AT_ONCE }, ask));
-  return { rows: byName(rows), errors };
+interface Listed {
+  Volumes: VolumeCopy[];
+  Warnings: string[] | null;
 }
 
-export function VolumeTable({ nodes }: { nodes: NodeRow[] }): JSX.Element {
-  const { data } = useLoaded(() => volumesOf(nodes), [nodes.map((node) => node.ID).join()]);
-  if (data === undefined) return <Empty>Loading …</Empty>;
+const userNames = (copy: VolumeCopy): string[] => [
+  ...copy.Services,
+  ...copy.Containers.map((name) => `container ${name}`),
+  ...copy.RemovedServices.map((name) => `${name} (removed)`),
+];
+
+function Users({ copy }: { copy: VolumeCopy }): JSX.Element {
+  const parts = userNames(copy).map((name, place) => (
+    <span key={name}>
+      {place > 0 && ", "}
+      {place < copy.Services.length ? <a href={hrefOf("services", name)}>{name}</a> : name}
+    </span>
+  ));
+  return parts.length > 0 ? <>{parts}</> : <>–</>;
+}
+
+/** Lists the copies on one node, or on all. Nodes measure their volumes only when the page opens. */
+export function VolumeTable({ nodeId }: { nodeId?: string }): JSX.Element {
+  const { services, problems } = useCluster();
+  const by = nodeId === undefined ? undefined : filters({ node: [nodeId] });
+  const stored = useLoaded(() => get<Listed>("/shoal/volumes", { filters: by }), [services, problems]);
+  const live = useLoaded(() => get<Listed>("/shoal/volumes", { filters: by, size: true }), []);
+  if (stored.data === undefined) return stored.error === "" ? <Empty>Loading …</Empty> : <ErrorText error={stored.error} />;
+  const keyOf = (copy: VolumeCopy): string => `${copy.NodeID}/${copy.Name}`;
+  const measured = new Map(live.data?.Volumes.filter((copy) => copy.IsMeasured).map((copy) => [keyOf(copy), copy]));
+  const rows = stored.data.Volumes.map((copy) => {
+    const { Size, ChangedAt, IsMeasured, Containers } = (copy.State !== "lost" && measured.get(keyOf(copy))) || copy;
+    return { ...copy, Size, ChangedAt, IsMeasured, Containers };
+  });
   return (
     <>
-      <ErrorText error={data.errors.join("\n")} />
-      <Table<Row>
+      <ErrorText error={stored.error || live.error} />
+      {live.data?.Warnings?.map((text) => (
+        <p key={text} class="note">
+          {text}
+        </p>
+      ))}
+      <Table<VolumeCopy>
         name="volumes"
-        rows={data.rows}
-        keyOf={(row) => `${row.node.ID}/${row.Name}`}
-        empty={data.errors.length === 0 ? "There are none." : ""}
+        rows={rows}
+        keyOf={keyOf}
+        empty="There are none."
         columns={[
-          { title: "Volume", value: (row) => row.Name },
-          { title: "Node", value: ({ node }) => node.Name, cell: ({ node }) => <a href={hrefOf("nodes", node.Name)}>{node.Name}</a> },
-          { title: "Size", value: (row) => row.Size, cell: sizeOf },
-          { title: "Used by", value: usersOf, isWide: true },
+          { title: "Volume", value: (copy) => copy.Name },
+          {
+            title: "Node",
+            value: (copy) => copy.Node,
+            cell: (copy) => (
+              <>
+                {copy.NodeState === "removed" ? copy.Node : <a href={hrefOf("nodes", copy.Node)}>{copy.Node}</a>}{" "}
+                {copy.NodeState !== "ready" && <State name="down">{copy.NodeState}</State>}
+              </>
+            ),
+          },
+          {
+            title: "State",
+            value: (copy) => copy.State,
+            cell: (copy) => (
+              <span title={MEANINGS[copy.State]}>
+                <State name={copy.State} />
+              </span>
+            ),
+          },
+          {
+            title: "Size",
+            value: (copy) => copy.Size,
+            cell: (copy) =>
+              copy.Size < 0 ? "–" : copy.IsMeasured ? bytes(copy.Size) : <span title="The last size known">~{bytes(copy.Size)}</span>,
+          },
+          {
+            title: "Changed",
+            value: (copy) => Date.parse(copy.ChangedAt ?? "") || 0,
+            cell: (copy) => (copy.ChangedAt === null ? "–" : <Ago at={copy.ChangedAt} />),
+            isWide: true,
+          },
+          { title: "Used by", value: (copy) => userNames(copy).join(", "), cell: (copy) => <Users copy={copy} />, isWide: true },
         ]}
       />
     </>

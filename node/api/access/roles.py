@@ -21,7 +21,7 @@ _VIEW = """
     GET /shoal/problems, GET /shoal/history, GET /shoal/watch, GET /shoal/usage,
     GET /shoal/usage-history, GET /shoal/route-traffic, GET /shoal/certificates,
     GET /shoal/stacks/{name}/deployments, GET /shoal/stacks/{name}/deployments/{number},
-    GET /shoal/acme, GET /shoal/volume-homes, GET /shoal/audit
+    GET /shoal/acme, GET /shoal/volume-homes, GET /shoal/volumes, GET /shoal/audit
 """
 _DEPLOY = """
     POST /services/create, POST /services/{id}/update, DELETE /services/{id},
@@ -35,7 +35,7 @@ _DEPLOY = """
     POST /shoal/exec/{id}/resize, GET /shoal/exec/{id}/json,
     POST /containers/{id}/exec, POST /exec/{id}/start, POST /exec/{id}/resize, GET /exec/{id}/json,
     POST /auth, GET /distribution/{name:.+}/json,
-    POST /build, POST /session, POST /shoal/images/share
+    POST /build, POST /session, POST /shoal/images/share, DELETE /shoal/volumes/{name}
 """
 _ADMIN = """
     POST /containers/create, DELETE /containers/{id}, POST /containers/{id}/start,

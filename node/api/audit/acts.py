@@ -28,6 +28,7 @@ ALWAYS = {
     ("GET", "/containers/{id}/export"),
     ("GET", "/containers/{id}/attach/ws"),
     ("POST", "/networks/prune"),
+    ("DELETE", "/shoal/volumes/{name}"),
     ("POST", "/shoal/volumes/{name}/move"),
     ("POST", "/shoal/volumes/{name}/return"),
     ("POST", "/shoal/services/{id}/restore"),

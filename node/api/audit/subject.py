@@ -12,10 +12,12 @@ from aiohttp import web
 
 from common.errors import ShoalError
 from common.model.extension_labels import STACK
+from common.model.volume import VolumeRecord
 from node.api.server.backend import Backend
 
 _PARAMETERS = (
     "name", "fromImage", "repo", "tag", "image", "path", "signal", "force", "slot", "node", "to",
+    "all", "stack",
 )  # fmt: skip
 _FIELDS = ("Image", "Container", "Service", "User", "Privileged", "ForceNewCluster")
 
@@ -51,6 +53,8 @@ def look_up(daemon: Backend, kind: str, ref: str) -> Subject:
             named = view.find(stored.type, name=ref) if "name" in stored.indexes else []
             if (object := view.get(stored.type, ref) or next(iter(named), None)) is not None:
                 return Subject(name_of(object), object.id, stack_of(view, object))
+            if kind == "volume" and (record := view.get(VolumeRecord, ref)) is not None:
+                return Subject(ref, stack=stack_of(view, record))
     return Subject(ref)
 
 

@@ -1,0 +1,78 @@
+"""Routes that list and remove the copies of local volumes on all nodes."""
+
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from common.apart import calculate
+from common.errors import Invalid
+from common.model.base import Model, to_builtins
+from common.model.caller import acting_as, restricted_caller
+from common.model.volume import VolumeHome, VolumeRecord
+from node.api.cluster.services import leading_manager
+from node.api.server import params
+from node.api.server.backend import Backend
+from node.api.server.route import Route, json_response
+from node.api.server.streaming import json_objects
+
+_STEPS_A_RECORD = 20
+
+
+class VolumeCopyRoutes:
+    def __init__(self, daemon: Backend) -> None:
+        self._daemon = daemon
+
+    def routes(self) -> list[Route]:
+        return [
+            Route("GET", "/shoal/volumes", self.index, on_leader=True, stale=True),
+            Route("DELETE", "/shoal/volumes/{name}", self.remove, on_leader=True),
+        ]
+
+    async def index(self, request: web.Request) -> web.StreamResponse:
+        """List the copies of named volumes. With `size`, ask the nodes to measure them."""
+        # Imported on first use, because only managers need them.
+        from manager.local_volumes import copies, sizes
+
+        manager, caller = leading_manager(self._daemon), restricted_caller()
+        filters, is_live = params.filters(request), params.strict_flag(request, "size")
+        with acting_as(None):  # one record has the copies of all stacks; `select` hides the others
+            view = manager.store.view()
+        steps = (view.count(VolumeRecord) + view.count(VolumeHome)) * _STEPS_A_RECORD
+        found = await calculate(steps, lambda: copies.select(view, filters, caller))
+        warnings: list[str] = []
+        if is_live and manager.is_leader:
+            found, warnings = await sizes.with_sizes(manager.dispatcher.local_volumes, found)
+        if caller is not None and not caller.has_stack(""):
+            found = [replace(copy, containers=()) for copy in found]
+        return json_response({"Volumes": found, "Warnings": warnings or None})
+
+    async def remove(self, request: web.Request) -> web.StreamResponse:
+        """Remove the copy on `node`, or with `all` every copy: with `stack`, those of that stack.
+
+        With `force`, a missing volume is no error. Sends a JSON object for each copy, and one with
+        `IsDone` if all are gone.
+        """
+        from manager.local_volumes.removal import NoSuchVolume, VolumeRemoval
+
+        node, stack = request.query.get("node", ""), request.query.get("stack", "")
+        if bool(node) == params.strict_flag(request, "all"):
+            raise Invalid("give one of the parameters node=NODE and all=1")
+        manager, force = leading_manager(self._daemon), params.strict_flag(request, "force")
+        caller = restricted_caller()
+        removal = VolumeRemoval(manager.store, manager.dispatcher.local_volumes, caller)
+        with acting_as(None):  # services of other stacks count, too; `removal` checks the rights
+            try:
+                found = await removal.prepare(request.match_info["name"], node=node, stack=stack)
+            except NoSuchVolume:
+                if not force:
+                    raise
+                found = []
+            return await json_objects(request, _steps(removal.carry_out(found)))
+
+
+async def _steps(found: AsyncGenerator[Model, None]) -> AsyncIterator[dict[str, object]]:
+    async with contextlib.aclosing(found) as steps:
+        async for step in steps:
+            yield to_builtins(step)
