@@ -1,4 +1,4 @@
-# A small shop: nginx, an app with a migration and a worker, PostgreSQL and Redis.
+# A small shop: nginx, an app with uploads, a migration and a worker, PostgreSQL and Redis.
 # README.md says how to deploy it.
 services:
   web:
@@ -41,15 +41,20 @@ services:
       db: {condition: service_healthy}
     networks: [back]
 
+  # Shares `uploads` with the app, so the worker and all replicas of the app run on one node.
   worker:
     <<: *code
     command: python worker.py
+    volumes:
+      - uploads:/uploads
     depends_on:
       migrate: {condition: service_completed_successfully}
     networks: [back]
 
   app:
     <<: *code
+    volumes:
+      - uploads:/uploads
     depends_on:
       migrate: {condition: service_completed_successfully}
     networks: [front, back]
@@ -133,6 +138,7 @@ networks:
 volumes:
   db:
   redis:
+  uploads:
 
 configs:
   nginx:

@@ -1,7 +1,10 @@
 """Takes orders with `examples/shop` through the changes and failures of a cluster's life."""
 
+import json
 from collections.abc import Iterator, Set
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -11,7 +14,7 @@ from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.routes import Client
 from tests.support import docker_cli
-from tests.support.shop import COMPOSE_FILE, SHOAL, Customers, Shop, item
+from tests.support.shop import COMPOSE_FILE, REPLICAS, SHOAL, Customers, Shop, item
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
@@ -54,11 +57,13 @@ def test_no_acknowledged_order_is_lost(shop: Shop) -> None:
     with Customers(shop.cluster, shop.port) as customers:
         update_and_roll_back_the_app(shop, customers)
         update_the_databases(shop, customers)
+        customers.put(first, "/notes/1", "Enjoy")
         drain_and_move(shop, customers, first, second)
         cut(shop, customers, second)
         cut_the_power(shop, customers, second)
         lost = back_up_and_restore(shop, customers, second, first)
         check_orders(shop, customers, lost)
+        check_notes(shop, {"1": "Enjoy"})
     assert "PANIC" not in shop.run("service", "logs", shop.service("db"))
     for machine in shop.cluster.machines:
         assert "Traceback" not in machine.log.read_text()
@@ -76,6 +81,26 @@ def check_orders(shop: Shop, customers: Customers, lost: Set[int] = frozenset())
         "the worker has confirmed the orders",
         60,
     )
+
+
+def check_notes(shop: Shop, notes: dict[str, str]) -> None:
+    """Check that each replica of the app has the notes, and the worker's card for each."""
+    tasks = shop.running("app")
+    assert [shop.machine_of(task) for task in tasks] == [shop.place("worker")] * REPLICAS["app"]
+    for task in tasks:
+        for order, note in notes.items():
+            assert ask_replica(shop, task, f"/notes/{order}") == note
+            card = partial(ask_replica, shop, task, f"/cards/{order}")
+            wait_until(lambda card=card: bool(card()), "the worker has made the card", 60)
+            assert card() == f"| {note:^32} |\n"
+
+
+def ask_replica(shop: Shop, task: dict[str, Any], path: str) -> str:
+    """Return a page of this very replica. Raises LabError."""
+    machine, container = shop.machine_of(task), task["Status"]["ContainerStatus"]["ContainerID"]
+    pid = machine.api.get(f"/containers/{container}/json")["State"]["Pid"]
+    get = "busybox", "wget", "-qO-", f"http://127.0.0.1:8000{path}"
+    return json.loads(machine.exec("nsenter", f"--net=/proc/{pid}/ns/net", *get))
 
 
 def stored_orders(shop: Shop, customers: Customers) -> set[int]:
@@ -192,10 +217,19 @@ def back_up_and_restore(shop: Shop, customers: Customers, home: Machine, to: Mac
 
 
 @pytest.mark.parametrize("shop", ["shoal"], indirect=True)
-def test_the_shop_answers_under_its_host_name(shop: Shop) -> None:
-    shop.deploy(files=(COMPOSE_FILE.with_name("https.yaml"),), SHOP_HOST="shop.test")
-    for machine in shop.cluster.machines:
-        client = Client(shop.cluster, machine.ip)
-        wait_until(lambda c=client: c.get("shop.test/orders").status == 200, "it answers", 120)
+def test_uploads_under_the_host_name_reach_each_replica_and_the_worker(shop: Shop) -> None:
+    https, notes = COMPOSE_FILE.with_name("https.yaml"), {}
+    for release in ("1", "2"):
+        shop.deploy(files=(https,), SHOP_HOST="shop.test", SHOP_RELEASE=release)
+        for machine in shop.cluster.machines:
+            client = Client(shop.cluster, machine.ip)
+            wait_until(lambda c=client: c.get("shop.test/orders").status == 200, "it answers", 120)
+            order = f"{release}-{machine.name}"
+            notes[order] = f"Greetings from {machine.name}"
+            assert client.get(f"shop.test/notes/{order}", put=notes[order]).status == 201
+        check_notes(shop, notes)
+    assert client.get(f"shop.test/notes/{order}", put=notes[order]).status == 201
+    assert client.get(f"shop.test/notes/{order}", put="another note").status == 409
+    assert shop.service("uploads") not in shop.shoal("why")
     shop.run("service", "update", "-d", "--label-rm", "shoal.route", shop.service("web"))
     shop.run("service", "rm", "shoal-proxy")

@@ -30,6 +30,9 @@ def compose_file(directory: Path) -> Path:
             {"source": source, "target": f"/app/{path.relative_to(app)}"}
             for source, path in sources.items()
         ]
+    for name in ("app", "worker"):  # Docker Swarm would give each node uploads of its own
+        del services[name]["volumes"]
+    del services["app"]["deploy"]["labels"], tree["volumes"]["uploads"]
     for service in services.values():
         if check := service.get("healthcheck"):  # Docker 20.10 has no start_interval
             del check["start_interval"]

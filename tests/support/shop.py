@@ -30,13 +30,15 @@ def for_docker(image: str) -> dict[str, Any]:
     """Return the compose file for `docker stack deploy`, with `image` in place of the build.
 
     That command has no conditions in `depends_on`, so the migration is a job that is repeated until
-    the database answers.
+    the database answers. It also creates one service after the other, so the app needs a label:
+    its replicas would spread before the cluster knows that the worker shares their volume.
     """
     tree: dict[str, Any] = yaml.safe_load(COMPOSE_FILE.read_text())
     for name in BUILT:
         service = tree["services"][name]
         del service["build"], service["depends_on"]
         service["image"] = image
+    tree["services"]["app"]["deploy"]["labels"] = {"shoal.volumes": "home"}
     del tree["services"]["migrate"]["restart"]
     again = {"condition": "on-failure", "delay": "1s"}
     tree["services"]["migrate"]["deploy"] = {"mode": "replicated-job", "restart_policy": again}
@@ -72,6 +74,10 @@ class Customers:
     def get(self, machine: Machine, path: str) -> Any:
         """Return a page of the shop. Raises LabError."""
         return self._threads.submit(self._request, machine, "GET", path, None, 200).result()
+
+    def put(self, machine: Machine, path: str, body: str) -> None:
+        """Upload something. Raises LabError."""
+        self._threads.submit(self._request, machine, "PUT", path, body, 201).result()
 
     def wait_served(self) -> None:
         """Wait until a new order is acknowledged at each machine."""

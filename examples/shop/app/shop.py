@@ -1,6 +1,9 @@
 """Takes orders: stores each in PostgreSQL, and adds it to the orders to ship in Redis.
 
 PUT /orders/ID    the body names the item; safe to repeat. 201 means that both have it on disk
+PUT /notes/ID     the body is a note for the order; safe to repeat. 201 means that it is on disk
+GET /notes/ID     that note
+GET /cards/ID     the gift card that the worker has made of it
 GET /orders       the stored orders, as JSON: id -> item
 GET /to-ship      the ids of the orders to ship
 GET /confirmed    the ids of the orders that the worker has confirmed
@@ -9,13 +12,17 @@ GET /             the release of the app
 
 import json
 import os
+import re
 import signal
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 from storage import redis, sql
+from uploads import UPLOADS, store
 
-ITEM_MAX = 1000  # bytes
+BODY_MAX = 1000  # bytes
+FILE = re.compile(r"/(note|card)s/([\w-]{1,64})")
 
 
 class Shop(BaseHTTPRequestHandler):
@@ -24,11 +31,18 @@ class Shop(BaseHTTPRequestHandler):
     def do_PUT(self) -> None:
         path, _, order = self.path.rpartition("/")
         size = self.headers.get("Content-Length", "")
-        if path != "/orders" or not order:
-            return self.answer(404, "use PUT /orders/ID")
-        if not size.isdecimal() or not 0 < int(size) <= ITEM_MAX:
-            return self.answer(400, f"name the item in the body, in 1 to {ITEM_MAX} bytes")
-        item = self.rfile.read(int(size)).decode(errors="replace")
+        if not size.isdecimal() or not 0 < int(size) <= BODY_MAX:
+            return self.answer(400, f"send a body of 1 to {BODY_MAX} bytes")
+        body = self.rfile.read(int(size))
+        if len(body) < int(size):
+            return self.answer(400, "the body is not complete")
+        if path == "/orders" and order:
+            return self.take_order(order, body.decode(errors="replace"))
+        if path == "/notes" and (file := self.file()):
+            return self.take_note(file, body)
+        return self.answer(404, "use PUT /orders/ID or PUT /notes/ID")
+
+    def take_order(self, order: str, item: str) -> None:
         try:
             stored = sql(
                 "INSERT INTO orders (id, item) VALUES ($1, $2)"
@@ -43,6 +57,15 @@ class Shop(BaseHTTPRequestHandler):
             return self.unavailable(error)
         return self.answer(201, order)
 
+    def take_note(self, file: Path, note: bytes) -> None:
+        try:
+            store(file, note)
+        except FileExistsError:
+            return self.answer(409, "this order has another note")
+        except OSError as error:
+            return self.unavailable(error)
+        return self.answer(201, file.stem)
+
     def do_GET(self) -> None:
         try:
             if self.path == "/":
@@ -56,10 +79,17 @@ class Shop(BaseHTTPRequestHandler):
             elif self.path == "/confirmed":
                 found = sql("SELECT json_agg(id) FROM orders WHERE confirmed_at IS NOT NULL")
                 self.answer(200, json.loads(found or "[]"))
+            elif (file := self.file()) and file.exists():
+                self.answer(200, file.read_bytes().decode(errors="replace"))
             else:
                 self.answer(404, "no such page")
         except OSError as error:
             self.unavailable(error)
+
+    def file(self) -> Path | None:
+        """Return the file of the note or card that the request names."""
+        found = FILE.fullmatch(self.path)
+        return UPLOADS / f"{found[2]}.{found[1]}" if found else None
 
     def unavailable(self, error: OSError) -> None:
         self.log_error("%s", error)
