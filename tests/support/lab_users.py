@@ -273,7 +273,8 @@ class Owner(User):
             names = " ".join(volumes).replace("shard", "shard-{{.Task.Slot}}")
             return {
                 "image": images.web_name(1),
-                "command": ["sh", "-c", _WRITER.replace("$", "$$")],
+                # With equal commands, they would wait for each other because of /acknowledged.
+                "command": ["sh", "-c", _WRITER.replace("$", "$$"), volumes[0]],
                 "healthcheck": {"disable": True},
                 "environment": {"RELEASE": str(self._release), "VOLUMES": names},
                 "volumes": [
