@@ -38,6 +38,7 @@ from worker.volumes.disk_errors import disk_errors
 from worker.volumes.driver_registry import DriverRegistry
 from worker.volumes.mount_refs import Mounted, MountRefs, MountSource
 from worker.volumes.report_feed import ReportFeed, reported
+from worker.volumes.uninterrupted import uninterrupted
 
 _NAME = re.compile(r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}\Z")
 # Some drivers accept options in the name of a volume, so these names may have more characters.
@@ -264,7 +265,7 @@ class Volumes:
         """
         if not (name in self._volumes and self._volumes[name].plain):
             return  # without waiting for the lock, which a driver may hold for long
-        async with self._busy.setdefault(name, asyncio.Lock()):
+        async with self._locked(name):
             if name in self._volumes:
                 await self._protect(name)
 
@@ -285,14 +286,14 @@ class Volumes:
             return
         for volume in self.records() if in_cluster else ():
             if volume.plain and ANONYMOUS not in volume.labels and volume.name not in self._marks:
-                await self._protect(volume.name)
+                await self.protect(volume.name)
         if not self._unwritten:
             with contextlib.suppress(OSError):  # the next start tries again
                 await asyncio.to_thread(stamp.touch)
 
     async def set_mark(self, name: str, mark: VolumeMark) -> None:
         """Store the leader's mark of a volume, unless the volume is missing. Raises OSError."""
-        async with self._busy.setdefault(name, asyncio.Lock()):
+        async with self._locked(name):
             if name in self._volumes:
                 await self._write_mark(name, mark)
 
@@ -306,12 +307,9 @@ class Volumes:
             return
         self._unwritten.add(name)
         self._marks[name] = msgspec.structs.replace(known or VolumeMark(), is_kept=mark.is_kept)
-        try:
-            await run_in_thread_shielded(mark_file.write, self.root / name, mark)
-            self._marks[name] = mark
-            self._unwritten.remove(name)
-        finally:
-            self._report(name)
+        await run_in_thread_shielded(mark_file.write, self.root / name, mark)
+        self._marks[name] = mark
+        self._unwritten.remove(name)
 
     # --- what is mounted
 
@@ -551,18 +549,20 @@ class Volumes:
         Raises Conflict if there is no copy, or if another volume with this name was created
         meanwhile.
         """
-        async with self._busy.setdefault(name, asyncio.Lock()):
+        async with self._locked(name):
             if name in self._volumes:
                 if await asyncio.to_thread(self._directories.moved_by, name) == move_id:
                     return
                 raise Conflict(f"a volume {name} was created here during the move; remove it")
-            volume = await run_in_thread_shielded(self._directories.place, move_id)
-            if volume is None:
-                raise Conflict(f"the copy of volume {name} is gone from this node")
-            self._volumes[name] = volume
-            if volume.plain:  # the leader's mark comes later, and one of 0.3.0 sends none
-                await self._protect(name)
-            self._report(name)
+            await uninterrupted(self._place(name, move_id))
+
+    async def _place(self, name: str, move_id: str) -> None:
+        volume = await run_in_thread_shielded(self._directories.place, move_id)
+        if volume is None:
+            raise Conflict(f"the copy of volume {name} is gone from this node")
+        self._volumes[name] = volume
+        if volume.plain:  # the leader's mark comes later, and one of 0.3.0 sends none
+            await self._protect(name)
         self._publish("volume", "create", name, {"driver": LOCAL})
 
     async def rename(self, name: str, new_name: str) -> None:
@@ -576,7 +576,7 @@ class Volumes:
             volume = self._find(name)
             if new_name in self._volumes:
                 raise Conflict(f"volume {new_name} already exists; remove it")
-            await self._rename(volume, new_name)
+            await uninterrupted(self._rename(volume, new_name))
 
     async def swap(self, name: str, new: str, old: str) -> None:
         """Rename volume `name` to `old`, and volume `new` to `name`.
@@ -589,13 +589,18 @@ class Volumes:
             if new not in self._volumes:
                 self._find(name)
                 return
-            if name in self._volumes:
-                if old in self._volumes:
-                    raise Conflict(f"volume {old} already exists; remove it")
-                await self._rename(self._volumes[name], old)
-            labels = self._volumes[old].labels if old in self._volumes else {}
-            restored = msgspec.structs.replace(self._volumes[new], labels=labels)
-            await self._rename(restored, name)
+            if name in self._volumes and old in self._volumes:
+                raise Conflict(f"volume {old} already exists; remove it")
+            await uninterrupted(self._swap(name, new, old))
+
+    async def _swap(self, name: str, new: str, old: str) -> None:
+        if name in self._volumes:
+            await self._rename(self._volumes[name], old)
+        volume = self._volumes[new]
+        labels = self._volumes.get(old, volume).labels
+        await self._rename(msgspec.structs.replace(volume, labels=labels), name)
+        if volume.plain:  # as in `_place`
+            await self._protect(name)
 
     @contextlib.asynccontextmanager
     async def _locked(self, *names: str) -> AsyncIterator[None]:
@@ -655,19 +660,22 @@ class Volumes:
             if name in self._volumes:
                 with disk_errors(f"remove volume {name}"):
                     await run_in_thread_shielded(self._unmount, name)
-                    volume = self._volumes.pop(name)
-                    try:
-                        await run_in_thread_shielded(self._directories.remove, name)
-                    except OSError:
-                        self._volumes[name] = volume
-                        raise
-                del self._uses[name]
-                self._unfinished.pop(name, None)
-                self._marked.discard(name)
-                self._marks.pop(name, None)
-                self._unwritten.discard(name)
-                self._report(name)
+                    await uninterrupted(self._delete(name))
         self._publish("volume", "destroy", name, {"driver": driver})
+
+    async def _delete(self, name: str) -> None:
+        volume = self._volumes.pop(name)
+        try:
+            await run_in_thread_shielded(self._directories.remove, name)
+        except OSError:
+            self._volumes[name] = volume
+            raise
+        del self._uses[name]
+        self._unfinished.pop(name, None)
+        self._marked.discard(name)
+        self._marks.pop(name, None)
+        self._unwritten.discard(name)
+        self._report(name)
 
     async def _remove_at_driver(self, driver: str, name: str, force: bool) -> None:
         try:

@@ -23,6 +23,7 @@ from common.protocol.local_volumes import (
     MARK,
     OFFER,
     PLACE,
+    REMOVE,
     SET_ASIDE,
     SWAP,
     ReportedVolume,
@@ -38,6 +39,7 @@ from worker.agent import session
 from worker.engine.events import EventBus
 from worker.task_needs import TaskNeeds
 from worker.volumes import report_feed, volume_requests
+from worker.volumes.directories import Directories
 from worker.volumes.mark_file import KEPT, UNREADABLE
 from worker.volumes.report_feed import REPORT_MAX, ReportFeed
 
@@ -201,6 +203,51 @@ async def test_reports_lead_to_the_state_on_disk_and_never_show_half_a_rename(
             known = {n: mark for n, mark in known.items() if n not in message.report.removed}
             assert known in (*states, at_the_end)
     assert known == at_the_end
+
+
+@pytest.mark.parametrize(
+    ("step", "action", "name", "more", "after"),
+    [
+        ("remove", REMOVE, "data", {}, {"other"}),
+        ("rename", SET_ASIDE, "data", {"new_name": "old"}, {"old", "other"}),
+        ("rename", SWAP, "data", {"new_name": "other", "old_name": "old"}, {"data", "old"}),
+        ("place", PLACE, "moved", {}, {"data", "moved", "other"}),
+    ],
+)
+async def test_a_request_that_is_cancelled_during_its_work_on_disk_can_be_repeated(
+    node: Node, step: str, action: str, name: str, more: dict[str, str], after: set[str]
+) -> None:
+    source = await Node(node.directory.with_name("source"), node.others).start()
+    await source.volumes.create("moved")
+    await source.ask(OFFER, "moved", peer="old")
+    await node.ask(FETCH, "moved", peer="source")
+    await node.volumes.create("other")
+    await node.ask(MARK, marks={"data": NEWER})
+    loop, work = asyncio.get_running_loop(), getattr(Directories, step)
+
+    async def cancel() -> None:
+        asking.cancel()
+        await asyncio.sleep(0.01)  # it has to reach the task that does the work
+
+    def interrupted(*arguments: object) -> object:
+        asyncio.run_coroutine_threadsafe(cancel(), loop).result()
+        return work(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Directories, step, interrupted)
+        asking = loop.create_task(node.ask(action, name, **more))
+        await asyncio.wait([asking])
+    assert asking.cancelled()
+    assert (await node.ask(action, name, **more)).error == ""
+    assert marks(node).keys() == after
+    assert marks(node) == marks(await node.start())
+
+
+async def test_a_copy_that_gets_its_name_back_keeps_its_labels_and_is_kept(node: Node) -> None:
+    await node.volumes.create("rows.moved-to-m2", labels={"team": "shop"})
+    await node.ask(SWAP, "rows", new_name="rows.moved-to-m2", old_name="rows.before-undo")
+    assert node.volumes.record("rows").labels == {"team": "shop"}
+    assert marks(node)["rows"] == KEPT
 
 
 async def test_an_older_leader_gets_whole_inventories_but_none_for_a_mark(node: Node) -> None:
