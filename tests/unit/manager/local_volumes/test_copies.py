@@ -283,6 +283,15 @@ async def test_the_removal_of_a_home_is_warned_of_and_its_volume_can_be_removed(
     assert (await shop.cluster.run("volume ls --all-nodes -q")).stdout == ""
 
 
+@on_a_server
+@pytest.mark.parametrize("command", ["stack rm -v shop", "volume rm --all-nodes shop_data"])
+async def test_a_user_s_own_copy_with_a_similar_name_stays(shop, command):
+    for name in ("before-upgrade", "restored-monday", "before-undo-2", "restored-" + "a" * 25):
+        await shop.create("m1", f"shop_data.{name}")
+    await shop.cluster.run("service scale -d shop_db=0", command)
+    assert shop.all() == ["shop_data.before-upgrade@m1", "shop_data.restored-monday@m1"]
+
+
 def record(name, *nodes, key=""):
     found = (VolumeCopy(node_id=node, hostname=node, state=CopyState.FOUND) for node in nodes)
     return VolumeRecord(id=name, copies=tuple(found), key=key)
