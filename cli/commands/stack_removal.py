@@ -53,7 +53,7 @@ def with_volumes(client: Client, stack: str) -> None:
             raise
     _wait_ended(client, stack)
     copies = client.get("/shoal/volumes", filters={"stack": [stack]})["Volumes"]
-    errors = []
+    errors, may_pass = [], False
     for name in dict.fromkeys(copy["Volume"] for copy in copies if copy["Stack"] == stack):
         its = [copy for copy in copies if copy["Volume"] == name and copy["Stack"] == stack]
         if users := sorted({service for copy in its for service in copy["Services"]}):
@@ -64,9 +64,11 @@ def with_volumes(client: Client, stack: str) -> None:
             click.echo(fmt.printable(f"- remove volume {_places(its)}"))
         except ApiError as error:
             errors.append(str(error))
+            may_pass |= error.status != HTTPStatus.FORBIDDEN
     _note_others(before, stack)
-    if errors:
+    if may_pass:
         errors.append(f"not all volumes are gone; to finish: shoal stack rm --volumes {stack}")
+    if errors:
         raise ApiError(HTTPStatus.CONFLICT, "\nError: ".join(errors))
 
 

@@ -160,7 +160,7 @@ class VolumeRemoval:
         there = [copy for copy in found if not _is_missing(self._store.view(), copy)]
         there, silent = await sizes.with_sizes(self._asks, there)
         if silent:
-            raise Conflict(f"{silent[0]}; nothing of volume {name} was removed")
+            raise Conflict(f"volume {name} was not removed, because {silent[0]}")
         for copy in there:
             if copy.containers and self._caller is not None:
                 what = f"remove volume {copy.name} on {copy.node}, which a standalone container has"

@@ -65,7 +65,10 @@ async def with_sizes(asks: Asks, shown: Sequence[ShownCopy]) -> tuple[list[Shown
             wanted.setdefault(copy.node_id, []).append(copy.name)
     found, errors = await measure(asks, wanted)
     names = {copy.node_id: copy.node for copy in shown}
-    warnings = [f"{names[id]} has not measured its volumes: {why}" for id, why in errors.items()]
+    warnings = [
+        f"{names[id]} has not described its volumes: {why.replace(id, names[id])}"
+        for id, why in errors.items()
+    ]
     return [copies.measured(one, found.get((one.node_id, one.name))) for one in shown], warnings
 
 

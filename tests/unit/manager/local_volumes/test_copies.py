@@ -132,7 +132,7 @@ async def test_the_list_has_each_copy_with_its_state_size_and_users(shop):
         "shop_data m2 older 1kB -",
         "shop_data.moved-to-m1 m3 set aside - -",
     ]
-    assert "m3 has not measured its volumes" in result.stderr
+    assert "m3 has not described its volumes" in result.stderr
     for options, lines in {
         "-q": ["notes", "shop_data", "shop_data.moved-to-m1"],
         "-q -f state=set-aside": ["shop_data.moved-to-m1"],
@@ -348,4 +348,4 @@ async def test_a_list_of_10000_volumes_asks_each_node_once():
         await store.update(lambda tx, some=some: [tx.put(one) for one in some])
     found, warnings = await sizes.with_sizes(scales, copies.select(store.view(), {}))
     assert (len(found), sorted(scales.asked)) == (10_000, [(node, "") for node in NODES])
-    assert warnings == ["m3 has not measured its volumes: no answer within 15 s"]
+    assert warnings == ["m3 has not described its volumes: no answer within 15 s"]
