@@ -18,7 +18,9 @@ def leaving_with(view: View, node: Node) -> list[str]:
             continue
         services = [s for s in users.services_of(view, record.id) if users.name_of(s) in copy.users]
         if copy.state is not CopyState.USED or not services or len(warnings) >= SHOWN_MAX:
-            others.append(record.id)
+            # A machine that has joined again has reported its volumes under its new id.
+            is_back = any(c.hostname == name and c != copy for c in records.existing(record))
+            others += [] if is_back and copy.state is CopyState.FOUND else [record.id]
             continue
         waiting = [s for s in services if sharing.policy(view, s) == HOME]
         first = (waiting or services)[0].spec.name

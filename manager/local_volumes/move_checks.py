@@ -126,11 +126,14 @@ def search_error(view: View, volume: str, found: list[Node], failed: list[str]) 
 
 
 def stack_notes(services: Iterable[Service], old: Node, new: Node) -> Iterator[str]:
-    """Yield a note for each service whose compose file has a constraint that names `old`."""
+    """Yield a note for each service of a stack with a constraint that names `old`.
+
+    An earlier move may have written that constraint, so the compose file need not have it.
+    """
     for service in services:
         stack = service.spec.labels.get(STACK, "")
         if stack and old.id != new.id and move_plan.pins(service.spec, old):
             yield (
-                f"the compose file of stack {stack} still keeps {service.spec.name} on "
-                f"{name_of(old)}; remove that constraint, or name {name_of(new)} in it"
+                f"if the compose file of stack {stack} keeps {service.spec.name} on "
+                f"{name_of(old)}, remove that constraint, or name {name_of(new)} in it"
             )

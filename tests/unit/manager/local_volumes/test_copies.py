@@ -18,6 +18,7 @@ from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from common.protocol import local_volumes as actions
 from common.protocol.local_volumes import LocalVolume, ReportedVolume, VolumeReply, VolumeReport
 from common.version import VERSION
+from manager.api.node_removal import leaving_with
 from manager.dispatcher.volume_reports import VolumeReports
 from manager.local_volumes import copies, sizes
 from manager.local_volumes.owners import VolumeOwners
@@ -290,6 +291,16 @@ async def test_a_user_s_own_copy_with_a_similar_name_stays(shop, command):
         await shop.create("m1", f"shop_data.{name}")
     await shop.cluster.run("service scale -d shop_db=0", command)
     assert shop.all() == ["shop_data.before-upgrade@m1", "shop_data.restored-monday@m1"]
+
+
+async def test_the_old_entry_of_a_machine_that_has_joined_again_takes_no_volume_along():
+    store, old = memory_store(), build.node("m1")
+    twice = record("notes", "m1", "new")
+    twice = replace(twice, copies=tuple(replace(copy, hostname="m1") for copy in twice.copies))
+    await store.update(lambda tx: [tx.put(o) for o in (old, twice, record("gone", "m1"))])
+    assert leaving_with(store.view(), old) == [
+        "these volumes stay on m1, out of the cluster's reach: gone"
+    ]
 
 
 def record(name, *nodes, key=""):
