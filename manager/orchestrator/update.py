@@ -316,7 +316,9 @@ def _is_busy(context: ServiceContext, task_plan: TaskPlan, slot: Slot, since: dt
         return True
     if not _took_place(slot, task):
         return False
-    task_plan.wake(_overdue_at(task))
+    # A task from before the update never counts as failed, so its time may have passed.
+    if (overdue_at := _overdue_at(task)) > context.now:
+        task_plan.wake(overdue_at)
     return True
 
 
