@@ -1,6 +1,7 @@
 """Finds the local volumes that the tasks of a spec mount, with their templates filled in."""
 
 import enum
+import functools
 import re
 from collections.abc import Iterator
 
@@ -11,7 +12,7 @@ from common.errors import Invalid
 from common.model import extension_labels
 from common.model.mounts import Mount
 from common.model.node import Node, NodeDescription
-from common.model.service import Service
+from common.model.service import Service, ServiceSpec
 from common.model.task import Platform, Task, TaskSpec, TaskState, TaskStatus
 from common.model.task_template import context, expand
 from common.model.volume import is_path, path_name
@@ -225,7 +226,21 @@ def _name(source: str, service: Service, slot: int, node: Node | None) -> tuple[
     """Fill in a template, and find out what it depends on by filling in other values."""
     if "{{" not in source:
         return source, Scope.SERVICE
+    if node is not None:
+        return _filled_in(source, service, slot, node)
+    labels = tuple(service.spec.labels.items())
+    return _for_any_node(source, service.id, service.spec.name, labels, slot)
 
+
+@functools.lru_cache(maxsize=1024)  # each rule asks again, and an answer renders five templates
+def _for_any_node(
+    source: str, id: str, name: str, labels: tuple[tuple[str, str], ...], slot: int
+) -> tuple[str, Scope]:
+    service = Service(id=id, spec=ServiceSpec(name=name, labels=dict(labels)))
+    return _filled_in(source, service, slot, None)
+
+
+def _filled_in(source: str, service: Service, slot: int, node: Node | None) -> tuple[str, Scope]:
     def filled(slot: int = slot, node: Node = node or _ONE, id: str = "one") -> str:
         task = Task(
             id=id,
