@@ -18,7 +18,7 @@ from manager.specs.local_volumes import has_local_data
 from manager.specs.node_release import SHARED_IMAGES
 from manager.store.view import View
 from manager.volume_rules import homes
-from manager.volume_rules.nodes import name_of, obstacle, was_on_node
+from manager.volume_rules.nodes import name_of, obstacle, successor, to_type, was_on_node
 
 GROUPS_MAX = 2  # advice is given for so many groups of nodes that lack the same
 
@@ -33,6 +33,9 @@ def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     files_on = view.get(Node, home.node_id) if home else _node_with_files(view, task)
     among = [t.node_id for t in tasks if t.node_id] or ([files_on.id] if files_on else [])
     refusals = survey.refusals(task, among)
+    # Nobody can start a node whose machine has joined again.
+    present = [r for r in refusals if not successor(view, r.node.id, name_of(r.node))]
+    refusals = present or refusals
     if own := _blocked_by_own_task(survey, service, task):
         return own
     if not refusals:
@@ -79,7 +82,8 @@ def _node_with_files(view: View, task: Task) -> Node | None:
     # `nowhere` asks for a global service as a whole.
     tasks = slot if task.id else view.find(Task, service_id=task.service_id)
     earlier = filter(was_on_node, reversed(tasks))
-    return next((view.get(Node, other.node_id) for other in earlier), None)
+    node = next((view.get(Node, other.node_id) for other in earlier), None)
+    return node and (successor(view, node.id, name_of(node)) or node)
 
 
 def _blocked_by_own_task(survey: Survey, service: Service, task: Task) -> Advice | None:
@@ -109,7 +113,8 @@ def _not_ready(case: Case) -> Advice:
     if state is not NodeState.READY:
         steps.append(start(name) if state is NodeState.DOWN else f"wait until {name} has connected")
     if node.spec.availability is not Availability.ACTIVE:
-        steps.append(f"let {name} take tasks: {command('node', 'activate', name)}")
+        activate = command("node", "activate", to_type(case.view, node.id))
+        steps.append(f"let {name} take tasks: {activate}")
     fits = " would fit, but" if len(case.refusals[0].failed) == 1 else ""
     others = listed(map(name_of, case.nodes[1:]))
     return Advice(

@@ -6,11 +6,12 @@ from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_path
+from manager.diagnosis.advice import update
 from manager.specs import constraint, local_volumes
 from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
-from manager.volume_rules import hazards, homes, nodes, records
+from manager.volume_rules import hazards, homes, nodes, records, users
 from manager.volume_rules.hazards import SHOWN_MAX, Finding
 from manager.volume_rules.homes import Location
 from manager.volume_rules.nodes import name_of, obstacle
@@ -37,7 +38,8 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
             return Finding(text, _choose(view, service, location, in_the_way), tuple(sizes))
     if len({location.node_id for location in known}) > 1:
         first, other_one = known[0], next(k for k in known if k.node_id != known[0].node_id)
-        return Finding(text, f"shoal volume move {other_one.volume} {first.hostname}")
+        to = nodes.to_type(view, first.node_id)
+        return Finding(text, f"shoal volume move {other_one.volume} {to}")
     # A directory cannot be moved, so there is nothing to add to the advice on constraints.
     spec = TaskSpec() if known and is_path(known[0].volume) else task.spec
     if known and not obstacle(view, known[0].node_id, spec):
@@ -51,8 +53,9 @@ def _choose(view: View, service: Service, location: Location, in_the_way: list[V
     volume, record = location.volume, records.get(view, location.volume)
     # What is on the node of a lost copy is a new, empty volume.
     copies = [copy for copy in location.copies if not copy.is_lost] + _set_aside(view, volume)
-    ways = list(dict.fromkeys(hazards.set_home(view, volume, copy) for copy in copies))[:SHOWN_MAX]
-    use = f"use the files of one node: {', or '.join(ways)}; or " if ways else ""
+    ids = [id for id in dict.fromkeys(copy.node_id for copy in copies) if view.get(Node, id)]
+    ways = [hazards.set_home(view, volume, id) for id in ids[:SHOWN_MAX]]
+    use = f"use the files of one node: {'; or '.join(ways)}; or " if ways else ""
     if not location.doubt:
         node = nodes.reference(view, in_the_way[0])
         return f"{use}delete them: shoal volume rm --node {node} {volume}"
@@ -60,6 +63,10 @@ def _choose(view: View, service: Service, location: Location, in_the_way: list[V
         use = f"start the other nodes; or {use}"
     if extension_labels.BACKUP_BY in service.spec.labels:
         use += f"from a backup: shoal volume restore {service.spec.name} --to NODE; or "
+    services = users.services_of(view, volume)
+    tasks = (task for one in services for task in users.tasks_with(view, one, volume))
+    if placed := next(filter(nodes.is_placed, tasks), None):  # `forget` would refuse
+        return f"{use}keep the present files: {hazards.set_home(view, volume, placed.node_id)}"
     return f"{use}start empty: shoal volume forget {volume}"
 
 
@@ -80,23 +87,29 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> str:
         return f"wait until {home} has connected to the new leader"
     if node is not None and node.status.state is NodeState.READY:
         if node.spec.availability is not Availability.ACTIVE:
-            return f"shoal node activate {home}; or {move}"
-        return f"let {home} meet the constraint again, or remove the constraint; or {move}"
+            return f"shoal node activate {nodes.to_type(view, node.id)}; or {move}"
+        unmet = nodes.unmet(node, service.spec.task_template)
+        flags = (word for text in unmet for word in ("--constraint-rm", text))
+        drop = f"; or drop it: {update(service, *flags)}" if unmet else ""
+        return f"let {home} meet the constraint again{drop}; or {move}"
     if node is not None and any(w.startswith(_OF_DISKS) for w in node.description.warnings):
         return f"free space on the disk of {home}, and start it"
-    ways = [f"start {home}" if node is not None else f"let {home} join again with its disk"]
-    ways *= not record.is_path or node is not None
-    if extension_labels.BACKUP_BY in service.spec.labels:
-        ways.append(f"from a backup: shoal volume restore {service.spec.name} --to NODE")
     others = [*records.existing(record), *_set_aside(view, volume)]
     others = [copy for copy in others if nodes.is_ready(view, copy.node_id)]
-    # Its marks show that for a node of release 0.4.0. Here, only the name suggests it.
-    if again := next((copy for copy in others if copy.hostname == home), None):
-        ways = [f"{home} has joined again; use its files: {hazards.set_home(view, volume, again)}"]
-    elif others:
+    again = nodes.successor(view, known[0].node_id, home)
+    ways = [f"start {home}" if node is not None else f"let {home} join again with its disk"]
+    # Directories, and the volumes of release 0.3.0, have no marks that would show it.
+    if again is not None and (record.is_path or any(c.node_id == again.id for c in others)):
+        use = hazards.set_home(view, volume, again.id)
+        ways, others = [f"{home} has joined again; use its files: {use}"], []
+    elif again is not None:
+        ways = []
+    if extension_labels.BACKUP_BY in service.spec.labels and not record.is_path:
+        ways.append(f"from a backup: shoal volume restore {service.spec.name} --to NODE")
+    if others:
         ways.append(
             f"use the copy on {others[0].hostname}, which may be older: "
-            + hazards.set_home(view, volume, others[0])
+            + hazards.set_home(view, volume, others[0].node_id)
         )
     ways += [move] * record.is_path
     ways.append(f"start empty: shoal volume forget {' '.join(k.volume for k in known)}")
@@ -113,12 +126,19 @@ def _kept_by_constraints(view: View, service: Service, task: Task) -> Finding | 
     fitting = [node for node in view.find(Node) if constraint.fits(constraints(task.spec), node)]
     if not fitting or not all(obstacle(view, node.id, task.spec) for node in fitting):
         return None
-    name, why = name_of(fitting[0]), obstacle(view, fitting[0].id, task.spec)
-    is_up = fitting[0].status.state is NodeState.READY
-    remedy = f"shoal node activate {name}" if is_up else f"start {name}"
+    node = nodes.successor(view, fitting[0].id, name_of(fitting[0])) or fitting[0]
+    name, why, typed = (
+        name_of(node),
+        obstacle(view, node.id, task.spec),
+        nodes.to_type(view, node.id),
+    )
+    is_up = node.status.state is NodeState.READY
+    if is_up and node.spec.availability is Availability.ACTIVE:
+        return None  # the constraint has the id that the machine had before it joined again
+    remedy = f"shoal node activate {typed}" if is_up else f"start {name}"
     plain = [v.name for v in local_volumes.volumes_of(service, task.slot) if v.is_plain]
     if is_up and plain:
-        remedy += f"; or move the files: shoal volume move --from {name} {plain[0]} NODE"
+        remedy += f"; or move the files: shoal volume move --from {typed} {plain[0]} NODE"
     return Finding(
         f"waits for {name}, which {why}; on another node it would lack its files", remedy
     )

@@ -249,7 +249,7 @@ class VolumeReports:
         for name in names:
             reported = disk.volumes.get(name)
             # A mark would hide a loss that is not stored yet. The name is checked again after that.
-            if node is None or reported is None or not reported.is_plain or name in disk.unstored:
+            if node is None or reported is None or name in disk.unstored:
                 continue
             if (mark := reports.wanted_mark(view, node, reported)) != (
                 reported.mark or VolumeMark()

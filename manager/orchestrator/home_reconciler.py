@@ -20,7 +20,7 @@ from manager.control.chunked import for_each_in_chunks
 from manager.specs import local_volumes
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
-from manager.volume_rules import changes, earlier_homes, nodes, records
+from manager.volume_rules import changes, earlier_homes, nodes, records, users
 
 PER_PASS = 50
 
@@ -97,7 +97,9 @@ class HomeReconciler:
         for name in _some(tx, self._names):
             changes.tidy(tx, name)
         for id in _some(tx, self._services):
-            self._tasks |= {t.id: None for t in tx.find(Task, service_id=id) if nodes.is_placed(t)}
+            for sharer in _with_sharers(tx, id):
+                tasks = filter(nodes.is_placed, tx.find(Task, service_id=sharer))
+                self._tasks |= {task.id: None for task in tasks}
         for id in _some(tx, self._tasks):
             task = tx.get(Task, id)
             service = tx.get(Service, task.service_id) if task is not None else None
@@ -105,6 +107,14 @@ class HomeReconciler:
                 changes.note_running(tx, service, task)
         if self._migrates and not self._names:
             self._migrates = _empty_inventories(tx)
+
+
+def _with_sharers(view: View, id: str) -> list[str]:
+    """Return `id` and the services that mount the same volumes: each one's rules depend on all."""
+    service = view.get(Service, id)
+    names = local_volumes.names_of(service) if service is not None else ()
+    others = (other.id for name in names for other in users.services_of(view, name))
+    return list(dict.fromkeys((id, *others)))
 
 
 def _some(tx: Tx, due: dict[str, None]) -> Iterator[str]:

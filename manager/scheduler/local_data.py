@@ -33,7 +33,8 @@ def place_with_data(
     found = homes.locate_all(tx, service, task.slot, task.spec)
     tracked = sharing.tracked(tx, service, task.slot, task.spec)
     writers = homes.second_writer(tx, service, task)
-    if not found and not tracked and not writers:
+    # Tasks that any node will do for are placed later and together, so twins would miss each other.
+    if not (found or tracked or writers or homes.has_twin(tx, service, task)):
         last = _last_node(tx, nodes, task, now)
         placed = place(nodes, [task], now, among=last)[0] if last else {}
         return (placed[task.id], "") if placed else None

@@ -28,7 +28,7 @@ from manager.scheduler.nodeinfo import SpecKey, spec_key
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.placement import check, place
 from manager.specs.cluster_volumes import mounts
-from manager.specs.local_volumes import has_local_data, volume_mounts
+from manager.specs.local_volumes import has_local_data, has_paths, volume_mounts
 from manager.store.change import Event
 from manager.store.view import Tx, View
 
@@ -362,7 +362,8 @@ def _may_have_data(view: View, task: Task) -> bool:
     """Whether files on some node may decide where `task` goes."""
     if task.node_id or not has_local_data(task.spec):
         return False
-    return any(volume_mounts(task.spec)) or view.has(Task, slot=(task.service_id, task.slot))
+    has_records = any(volume_mounts(task.spec)) or has_paths(task.spec)
+    return has_records or view.has(Task, slot=(task.service_id, task.slot))
 
 
 def _wants_place(task: Task) -> bool:

@@ -1,11 +1,13 @@
 """Finds what endangers the files of a service. Commands warn of it, and `shoal why` reports it."""
 
 import datetime as dt
+import shlex
 from collections.abc import Iterator
 
 import msgspec
 
 from common.model import extension_labels
+from common.model.node import Node
 from common.model.service import Service
 from common.model.task import TaskSpec
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
@@ -31,7 +33,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 def lasting(view: View, service: Service) -> Iterator[Finding]:
     """Yield what stays true of the volumes of `service` until the user acts."""
-    for record in records.of_service(view, service):
+    for record in () if users.is_visitor(service.spec) else records.of_service(view, service):
         yield from _of_files(view, service, record)
         yield from _of_spec(view, service, record)
 
@@ -68,9 +70,16 @@ def _size(count: int) -> str:
     return f"{count} B"
 
 
-def set_home(view: View, volume: str, copy: VolumeCopy) -> str:
-    first = "" if earlier_homes.are_stored(view) else _FINISH
-    return f"{first}shoal volume set-home {volume} {nodes.reference(view, copy)}"
+def set_home(view: View, volume: str, node_id: str) -> str:
+    """Return the commands that give the services of `volume` the files on a node."""
+    steps, record = [] if earlier_homes.are_stored(view) else [_FINISH], records.get(view, volume)
+    node = view.get(Node, node_id)
+    for service in users.services_of(view, volume):
+        unmet = nodes.unmet(node, service.spec.task_template) if node is not None else ()
+        if unmet and sharing.of(view, service, record) is not Sharing.EACH:
+            flags = shlex.join(word for text in unmet for word in ("--constraint-rm", text))
+            steps.append(f"shoal service update {flags} {service.spec.name}; ")
+    return f"{''.join(steps)}shoal volume set-home {volume} {nodes.to_type(view, node_id)}"
 
 
 def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:
@@ -81,16 +90,19 @@ def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Fi
     used, volume = records.in_use(view, record), record.id
     own = [copy for copy in used if users.name_of(service) in copy.users] or used
     may_leave = sharing.policy(view, service) != HOME
-    # With the policy `home`, a task waits in these cases, and says why.
-    if record.is_outdated and (may_leave or is_each or not users.is_active(service)):
+    tasks = () if may_leave or is_each else users.tasks_with(view, service, volume)
+    is_told = any(  # by a task that waits
+        task.desired_state.to_run and not task.node_id and f"volume {volume} " in task.status.err
+        for task in tasks
+    )
+    if record.is_outdated and not is_told:
         newest = max(record.copies, key=lambda copy: copy.generation)
         reasons = tuple(map(described, records.existing(record)[:SHOWN_MAX]))
         text = f"has newer files in its volume {volume} than the cluster's backup knew"
-        yield Finding(text, f"choose the files: {set_home(view, volume, newest)}", reasons)
+        yield Finding(text, f"choose the files: {set_home(view, volume, newest.node_id)}", reasons)
         return
     for copy in own:
-        is_waited_for = users.is_active(service) and not may_leave and copy is own[0]
-        if copy.is_lost and not is_each and not is_waited_for:
+        if copy.is_lost and not is_each and not (is_told and copy is own[0]):
             yield _lost(view, service, record, copy, starts=may_leave)
     is_alone = is_each and len(users.services_of(view, volume)) == 1
     left = [copy for copy in record.having(CopyState.LEFT) if not copy.is_missing]
@@ -102,7 +114,8 @@ def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Fi
 
 def _has_own_files(service: Service) -> bool:
     """Whether the user has said that `service` may have other files on each node."""
-    return sharing.label_of(service) in (PER_NODE, ANYWHERE)
+    label = sharing.label_of(service)
+    return label == PER_NODE or (label == ANYWHERE and local_volumes.most_tasks(service) > 1)
 
 
 def _split(view: View, record: VolumeRecord) -> list[VolumeCopy]:
@@ -116,7 +129,7 @@ def _split(view: View, record: VolumeRecord) -> list[VolumeCopy]:
         if not copy.is_lost and not (copy.users and separate.issuperset(copy.users))
     ]
     spread = [s for s in unsaid if sharing.of(view, s, record) is Sharing.EACH]
-    if spread and any(s.spec.mode.name == "replicated" or s not in spread for s in services):
+    if spread and any(s.spec.mode.name == "replicated" or s not in spread for s in unsaid):
         places = {t.node_id for s in spread for t in users.tasks_with(view, s, record.id)}
         found += [c for c in records.existing(record) if c not in found and c.node_id in places]
     return found
@@ -139,7 +152,7 @@ def _split_finding(
     allowed.sort(key=lambda copy: bool(nodes.obstacle(view, copy.node_id, TaskSpec())))
     ways = []
     if can_meet and allowed:
-        choose = set_home(view, record.id, allowed[0])
+        choose = set_home(view, record.id, allowed[0].node_id)
         if not records.are_stored(view) and not choose.startswith(_FINISH):
             choose = _FINISH + choose  # homes cannot hold the choice for several replicas
         ways.append(f"copy what you need to one node, and use only its files: {choose}")
@@ -158,7 +171,7 @@ def _lost(
     restore = f"from a backup: shoal volume restore {service.spec.name}; or " * has_backups
     other = next((one for one in records.in_use(view, record) if not one.is_lost), None)
     if other is not None or not copy.is_missing:
-        keep = f"keep the present files: {set_home(view, record.id, other or copy)}"
+        keep = f"keep the present files: {set_home(view, record.id, (other or copy).node_id)}"
     else:
         keep = f"start empty: shoal volume forget {record.id}"
     return Finding(
@@ -182,8 +195,8 @@ def _left(
         else "they may have writes that the present files lack"
     )
     back = next((copy for copy in left if not nodes.obstacle(view, copy.node_id, TaskSpec())), None)
-    ways = [f"go back to them: {set_home(view, volume, back)}"] if back is not None else []
-    ways.append(f"keep the present ones: {set_home(view, volume, now)}")
+    ways = [f"go back to them: {set_home(view, volume, back.node_id)}"] if back is not None else []
+    ways.append(f"keep the present ones: {set_home(view, volume, now.node_id)}")
     wait = ". To let tasks wait for their files from now on: shoal swarm update --volumes home"
     return Finding(
         text=f"runs on {now.hostname}, but the earlier files of its volume {volume} are on "

@@ -99,7 +99,8 @@ def _copy_for(
 ) -> VolumeCopy | None:
     """Return the copy to which the task in `slot` belongs, even if a constraint excludes it."""
     copies = _candidates(view, service, record, spec)
-    copies = [copy for copy in copies if nodes.fits(view, copy.node_id, spec)] or copies
+    home = [c for c in copies if c.node_id == record.home and users.name_of(service) in c.users]
+    copies = [c for c in copies if c in home or nodes.fits(view, c.node_id, spec)] or copies
     if len(copies) > 1:  # the volume is split, and nothing moves by itself
         earlier = filter(nodes.was_on_node, reversed(view.find(Task, slot=(service.id, slot))))
         last = next((task.node_id for task in earlier), "")
@@ -155,15 +156,22 @@ def volumes_text(found: list[Location]) -> str:
 
 def second_writer(view: View, service: Service, task: Task) -> dict[str, tuple[Service, str]]:
     """Return node id -> service and volume, where `task` would be a second writer."""
-    volumes = local_volumes.volumes_of(service, task.slot, task.spec)
-    names = [volume.name for volume in volumes if volume.is_plain]
-    if local_volumes.most_tasks(service) <= 1:
-        names += local_volumes.paths_of(service, task.spec)
     return {
         node_id: (other, name)
-        for name in names
+        for name in _names(service, task)
         for node_id, other in users.in_the_way(view, service, records.get(view, name))
     }
+
+
+def has_twin(view: View, service: Service, task: Task) -> bool:
+    """Whether another service would run the program of `task` on its files, if they met."""
+    names = _names(service, task)
+    return any(users.twins_of(name, service, users.services_of(view, name)) for name in names)
+
+
+def _names(service: Service, task: Task) -> list[str]:
+    volumes = local_volumes.volumes_of(service, task.slot, task.spec)
+    return [*(v.name for v in volumes if v.is_plain), *local_volumes.paths_of(service, task.spec)]
 
 
 def second_writer_reason(other: Service, volume: str) -> str:
@@ -217,7 +225,7 @@ def excluded(view: View, service: Service) -> Iterator[tuple[VolumeRecord, Volum
     by_slot = any(v.scope is Scope.SLOT for v in local_volumes.volumes_of(service, 1))
     for slot in local_volumes.slots_of(service)[: None if by_slot else 1]:
         for record, is_bound in sharing.tracked(view, service, slot):
-            copies = _candidates(view, service, record, spec)
+            copies = list(filter(None, [_copy_for(view, service, slot, record, spec)]))
             if not record.home and record.moved_from:  # moved by a release that stored no homes
                 copies = [c for c in records.existing(record) if c.state is CopyState.FOUND]
             if is_bound and copies and not any(nodes.fits(view, c.node_id, spec) for c in copies):

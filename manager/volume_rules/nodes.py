@@ -23,8 +23,25 @@ def names_of(copies: Iterable[VolumeCopy]) -> str:
 
 def reference(view: View, copy: VolumeCopy) -> str:
     """Return what to type for the node of `copy`: its id, if its name is ambiguous."""
-    found = view.find(Node, name=copy.hostname.lower())
-    return copy.hostname if [node.id for node in found] == [copy.node_id] else copy.node_id
+    return to_type(view, copy.node_id)
+
+
+def to_type(view: View, node_id: str) -> str:
+    """Return the name of a node, or its id if no command would find it by that name."""
+    node = view.get(Node, node_id)
+    is_unique = node is not None and len(view.find(Node, name=name_of(node).lower())) == 1
+    return name_of(node) if node is not None and is_unique else node_id
+
+
+def successor(view: View, node_id: str, hostname: str) -> Node | None:
+    """Return the node that runs under the name of one that is down or removed.
+
+    Its machine has probably joined again. Only the marks of volumes can prove that.
+    """
+    node = view.get(Node, node_id)
+    if node is not None and node.status.state is not NodeState.DOWN:
+        return None
+    return next((n for n in view.find(Node, name=hostname.lower()) if is_ready(view, n.id)), None)
 
 
 def is_ready(view: View, node_id: str) -> bool:
@@ -47,8 +64,12 @@ def obstacle(view: View, node_id: str, spec: TaskSpec) -> str:
         return "is down" if node.status.state is NodeState.DOWN else "is not connected yet"
     if node.spec.availability is not Availability.ACTIVE:
         return "is drained" if node.spec.availability is Availability.DRAIN else "is paused"
-    unmet = (text for text in constraints(spec) if not constraint.fits((text,), node))
-    return next((f"does not meet the constraint {text}" for text in unmet), "")
+    return next((f"does not meet the constraint {text}" for text in unmet(node, spec)), "")
+
+
+def unmet(node: Node, spec: TaskSpec) -> list[str]:
+    """Return the constraints of `spec` that exclude `node`."""
+    return [text for text in constraints(spec) if not constraint.fits((text,), node)]
 
 
 def was_on_node(task: Task) -> bool:

@@ -153,9 +153,10 @@ def wanted_mark(view: View, node: Node, reported: ReportedVolume) -> VolumeMark:
 def is_counted_on(view: View, record: VolumeRecord, copy: VolumeCopy) -> bool:
     """Whether an existing service needs `copy`, or the user may still have to choose it."""
     services = users.services_of(view, record.id, view.get(Node, copy.node_id))
-    if not services or copy.state is MOUNTED:
+    if not services:
         return False
-    if copy.state in (USED, LEFT, AWAY) or record.is_outdated:
+    # Without the options of a MOUNTED volume, the next task would get a new, plain one.
+    if copy.state in (USED, LEFT, AWAY, MOUNTED) or record.is_outdated:
         return True
     if any(sharing.of(view, service, record) is Sharing.EACH for service in services):
         return True

@@ -64,7 +64,8 @@ def of(view: View, service: Service, record: VolumeRecord, spec: TaskSpec | None
     is_shared = others or record.is_shared
     if is_shared and len(own) <= 1 and not spread_by(view, service, ()):
         return Sharing.ONE
-    return Sharing.UNSAID if users.written(service, record.id, spec=spec) else Sharing.EACH
+    is_written = others or users.written(service, record.id, spec=spec)
+    return Sharing.UNSAID if is_written else Sharing.EACH
 
 
 def sharers(view: View, service: Service, volume: str) -> list[Service]:

@@ -53,3 +53,17 @@ async def test_the_copies_among_which_the_user_has_to_choose_stay(disks):
         await disks.put_files(node)
     assert disks.where(await disks.create()) == []
     assert kept(disks) == {(node, "data") for node in NODES[:2]}
+
+
+async def test_a_volume_with_options_stays_while_a_service_names_it(disks):
+    for node in NODES:
+        await disks.mount(node)
+    asked = []
+    disks.refuses = lambda request: asked.extend(request.marks.items())
+    db = await disks.create()
+    assert [(name, mark.is_kept) for name, mark in asked[:3]] == [("data", True)] * 3
+    view = disks.world.store.view()
+    marked = ReportedVolume(name="data", is_plain=False, mark=asked[0][1])
+    assert wanted_mark(view, view.get(Node, NODES[0]), marked).is_kept
+    await disks.remove(db)
+    assert not wanted_mark(disks.world.store.view(), view.get(Node, NODES[0]), marked).is_kept
