@@ -224,6 +224,10 @@ exact: setup ## with new seeds until Ctrl-C: compare with libraries, and count l
 sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, or one: make sim SEED=7 TEST=stores
 	SEEDS=$${SEEDS:-2000} $(BIN)/pytest -q tests/sim -k "$${TEST:-test}"
 
+.PHONY: volume-finder
+volume-finder: setup ## look for commands and faults that lose files of volumes: make volume-finder SEEDS=10000, or SEEDS=500-599
+	@$(BIN)/python -m tests.support.volume_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps '$(STEPS)') $(ARGS)
+
 .PHONY: chaos
 chaos: packages setup ## cause random faults on real daemons while users work: make chaos SEED=7 ARGS='--steps 40' (root)
 	@$(BIN)/python -m tests.support.lab_chaos $(if $(SEED),--seed $(SEED)) $(ARGS)

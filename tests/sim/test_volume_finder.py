@@ -1,0 +1,79 @@
+"""Runs the finder on some seeds, and on the sequences with which it has found faults.
+
+`make volume-finder STEPS='…'` shows what happens in one of them.
+"""
+
+import pytest
+
+from manager.scheduler import scheduler
+from manager.volume_rules import hazards, reports
+from tests.support.volume_finder.draw import sequence
+from tests.support.volume_finder.runs import run
+
+CASES = {
+    "a renamed service": "deploy db; deploy --no-prune db name=db2; rm-renamed",
+    "a prune on a drained home": "deploy db; drain @data; prune @data; activate @data",
+    "from no replica to two": "deploy db; scale db 0; scale db 2",
+    "a restored cluster": "deploy db; back-up db; swarm-backup; restore db @data+1; swarm-restore",
+    "a backup just after scaling": "deploy db; scale db 3 ~0.01; back-up db",
+    "the way back to a drained node": "deploy db label=anywhere; drain @data; remedy",
+    "the way back to an excluded node": "deploy db label=anywhere; deploy db on=!@data",
+    "a forgotten node returns": "deploy db; away @data; rm-down-nodes; forget data; back m1",
+    "a loss outlasts a new policy": "deploy db label=anywhere; lose-disk @data; deploy db label=",
+    "the new home loses its disk": "deploy db; move data @data+1; lose-disk @data",
+    "a slot moves with a shared volume": (
+        "deploy queue; move part-2 @part-2+1; deploy queue mounts=part-N,logs; "
+        "move part-1 @part-1+1"
+    ),
+    "a global service on a drained node": "deploy db replicas=global on=m3; drain m3",
+    "a global service with a reader": "deploy db replicas=global report",
+    "a drained node with an ambiguous name": "deploy db; join-again @data; drain @data",
+    "an old entry of a node is not started": (
+        "deploy web most=1; join-again @uploads; deploy web on=@uploads; deploy web replicas=2"
+    ),
+    "a node joins again without its disk": "deploy web; lose-disk m1 ~0.01; join-again m1",
+    "a node joins again with a directory": "deploy files; join-again @/srv/files",
+    "a renamed service keeps its directory": "deploy files; deploy files name=files2",
+    "a renamed service waits for its directory": (
+        "deploy files on=@/srv/files; deploy --no-prune files name=files2"
+    ),
+    "twins are placed in one pass": (
+        "drain m1; deploy files on=m1 label=per-node; deploy --no-prune files name=files2"
+    ),
+    "a writer comes to spread readers": "deploy report replicas=2; deploy db",
+    "a reader leaves its writer": "deploy db report label=anywhere; deploy report on=@data+2",
+    "a constraint excludes the home of a split volume": (
+        "deploy db; node-rm @data; deploy db on=!@data; scale db 3"
+    ),
+    "a rollback waits for a task from before it": (
+        "deploy web; drain @uploads; scale web 2; scale web 1; " + "elect; " * 16 + "rollback web"
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_known_case_keeps_the_promise(case: str) -> None:
+    outcome = run(CASES[case].split("; "))
+    assert outcome.broken is None, "\n".join(outcome.log)
+    assert outcome.starts
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_drawn_sequence_keeps_the_promise(seed: int) -> None:
+    broken = run(sequence(seed)).broken
+    assert broken is None, f"to shrink it: make volume-finder SEEDS={seed}-{seed}"
+
+
+@pytest.mark.parametrize(
+    ("module", "rule", "case", "kind"),
+    [
+        (reports, "is_counted_on", "a prune on a drained home", "pruned"),
+        (scheduler, "has_paths", "a renamed service keeps its directory", "empty"),
+        (hazards, "_split", "a writer comes to spread readers", "silent split"),
+    ],
+)
+def test_the_finder_notices_a_missing_rule(
+    monkeypatch: pytest.MonkeyPatch, module: object, rule: str, case: str, kind: str
+) -> None:
+    monkeypatch.setattr(module, rule, lambda *_: [] if rule == "_split" else False)
+    assert run(CASES[case].split("; ")).kind == kind

@@ -1,0 +1,11 @@
+"""Looks for sequences of commands and faults after which a task lacks acknowledged files.
+
+draw.py      draws a sequence of steps, each of which is one line of text
+user.py      carries out the steps, through the manager's API
+remedies.py  follows the first remedy of `shoal why`, from its text
+cluster.py   the store, and the leader's real loops
+machines.py  disks, containers and agents; each copy of a volume is a set of writes
+reports.py   takes the nodes' reports of their volumes to the leader
+judge.py     the promise, judged from the files and from what the user was told
+runs.py      runs a sequence in virtual time, and shrinks one that fails
+"""
