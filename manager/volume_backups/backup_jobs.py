@@ -25,7 +25,7 @@ from manager.specs.backup_template import template_of
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.volume_backups.backup_spec import backup_job, volumes_of
-from manager.volume_rules import homes, records, users
+from manager.volume_rules import homes, records, sharing, users
 
 log = logging.getLogger(__name__)
 
@@ -163,6 +163,8 @@ def job_of(view: View, service: str, name: str) -> Service | None:
 def _lacks_files(view: View, service: Service) -> bool:
     """Whether the files of a volume of `service` are lost, given up, or perhaps not the newest."""
     for record in (records.get(view, volume) for volume in volumes_of(service)):
+        if not record.is_outdated and sharing.of(view, service, record) is sharing.Sharing.EACH:
+            continue  # it has no home, and the other nodes still have their files
         own = [copy for copy in record.copies if users.name_of(service) in copy.users]
         is_given_up = bool(record.key) and not record.home
         if record.is_outdated or is_given_up or any(copy.is_lost for copy in own):
