@@ -89,7 +89,7 @@ def read(view: View, name: str) -> VolumeRecord:
         home=next(iter(places), ""),
         key=key or name * bool(homes),
         generation=int(bool(homes or tasks)),
-        together=_together(name, services, list(copies.values())),
+        together=_together(view, name, services, list(copies.values())),
         moved_from=tuple(sorted(moved_from)),
     )
 
@@ -123,12 +123,19 @@ def _tasks(
                 yield service, task, node, is_last or nodes.is_placed(task)
 
 
-def _together(name: str, services: list[Service], copies: list[VolumeCopy]) -> tuple[str, ...]:
-    found = set[str]()
-    for copy in copies if len(services) > 1 else ():
-        there = [s for s in services if users.name_of(s) in copy.users and users.is_active(s)]
-        found |= {users.name_of(s) for s in there if users.twins_of(name, s, there)}
-    return tuple(sorted(found))
+def _together(
+    view: View, name: str, services: list[Service], copies: list[VolumeCopy]
+) -> tuple[str, ...]:
+    """Return the twins that have been on one node. Those without a home have only their tasks."""
+    twins = [s for s in services if users.is_active(s) and users.twins_of(name, s, services)]
+    by_node: dict[str, list[Service]] = {}
+    for service in twins:
+        ids = {copy.node_id for copy in copies if users.name_of(service) in copy.users}
+        ids |= {t.node_id for t in users.tasks_with(view, service, name) if nodes.was_on_node(t)}
+        for id in ids:
+            by_node.setdefault(id, []).append(service)
+    found = (s for there in by_node.values() for s in there if users.twins_of(name, s, there))
+    return tuple(sorted(set(map(users.name_of, found))))
 
 
 def write(tx: Tx, record: VolumeRecord) -> None:

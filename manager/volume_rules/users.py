@@ -7,7 +7,7 @@ from common.model.mounts import Mount
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
-from common.model.volume import VolumeRecord
+from common.model.volume import VolumeRecord, is_path
 from manager.specs import defaults, extensions, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View
@@ -101,9 +101,20 @@ def are_twins(volume: str, one: Service, other: Service, task: Task | None = Non
         return False
     if _identities(a.image).isdisjoint(_identities(b.image)):
         return False
+    if is_path(volume) and _have_own_files(a, b):
+        return False
     targets = {mount.target.rstrip("/") for mount in written(one, volume)}
     mounts = written(other, volume, task.slot if task is not None else -1, theirs)
     return any(mount.target.rstrip("/") in targets for mount in mounts)
+
+
+def _have_own_files(a: ContainerSpec, b: ContainerSpec) -> bool:
+    """Whether each has its own files at one path, like the servers of a replicated database.
+
+    A directory that they both mount then has their settings, and merely lacks `:ro`.
+    """
+    ours = {mount.target: mount.source for mount in a.mounts if not mount.read_only}
+    return any(ours.get(m.target, m.source) != m.source for m in b.mounts if not m.read_only)
 
 
 def _identities(image: str) -> set[str]:
