@@ -84,6 +84,11 @@ def is_mounted(view: View, name: str, node_id: str) -> bool:
     return copy is not None and copy.state is CopyState.MOUNTED
 
 
+def is_elsewhere(record: VolumeRecord) -> bool:
+    """Whether each node that knows the volume has it with options or a driver, as for NFS."""
+    return 0 < len(record.having(CopyState.MOUNTED)) == len(record.copies)
+
+
 def is_void(view: View, record: VolumeRecord, copy: VolumeCopy) -> bool:
     """Whether `copy` has no files that a task has to wait for.
 

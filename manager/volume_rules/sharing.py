@@ -16,7 +16,7 @@ from manager.specs import constraint, defaults, extensions, local_volumes
 from manager.specs.local_volumes import ANYWHERE, HOME, SHARED, Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
-from manager.volume_rules import records, users
+from manager.volume_rules import nodes, records, users
 
 
 class Sharing(enum.Enum):
@@ -113,19 +113,30 @@ def tracked(
 
     Directories of bind mounts count only if no volume decides: they could not move with it.
     """
-    volumes = local_volumes.volumes_of(service, slot, spec)
-    for names in ([v.name for v in volumes if v.is_plain], local_volumes.paths_of(service, spec)):
+
+    def among(names: Iterable[str]) -> list[tuple[VolumeRecord, bool]]:
         kinds = (
             (one, of(view, service, one, spec)) for one in (records.get(view, n) for n in names)
         )
-        found = [
+        return [
             (record, kind is Sharing.ONE or slot == 1)
             for record, kind in kinds
             if kind is not Sharing.EACH and (kind is Sharing.ONE or slot == 1 or not record.is_path)
         ]
-        if found:
-            return found
-    return []
+
+    found = among(v.name for v in local_volumes.volumes_of(service, slot, spec) if v.is_plain)
+    local = [record for record, _ in found if not records.is_elsewhere(record)]
+    if any(record.key or record.copies for record in local):
+        return found
+    paths = among(local_volumes.paths_of(service, spec))
+    if local:  # new volumes are created next to the directories that the service has used
+        name, wanted = users.name_of(service), spec or service.spec.task_template
+        paths = [
+            (record, is_bound)
+            for record, is_bound in paths
+            if any(name in c.users and nodes.fits(view, c.node_id, wanted) for c in record.copies)
+        ]
+    return found + paths
 
 
 def with_homes(view: View, service: Service, slot: int, spec: TaskSpec | None = None) -> list[str]:
