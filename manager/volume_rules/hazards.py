@@ -20,6 +20,7 @@ from manager.volume_rules.sharing import Sharing
 
 SHOWN_MAX = 5  # copies, and volumes of slots, that one message names
 _FINISH = "shoal swarm update --upgrade finish; "
+_SEVERAL_WRITERS = "has several replicas that all write to the files of volume "
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -118,6 +119,16 @@ def _has_own_files(service: Service) -> bool:
     return label == PER_NODE or (label == ANYWHERE and local_volumes.most_tasks(service) > 1)
 
 
+def _has_several_writers(service: Service, volume: str) -> bool:
+    """Whether several replicas of `service` write to `volume`, and no label says that they may."""
+    return (
+        local_volumes.most_tasks(service) > 1
+        and not sharing.label_of(service)
+        and local_volumes.scope_of(service, volume) is Scope.SERVICE
+        and bool(users.written(service, volume))
+    )
+
+
 def _split(view: View, record: VolumeRecord) -> list[VolumeCopy]:
     """Return the copies that tasks use, except those that are separate on purpose."""
     services = users.services_of(view, record.id)
@@ -161,6 +172,8 @@ def _split_finding(
     reasons = tuple(map(described, copies[:SHOWN_MAX]))
     if extension_labels.BACKUP in service.spec.labels and (home := record.on(record.home)):
         reasons += (f"its backups have only the files on {home.hostname}",)
+    if len(ways) > 1 and _has_several_writers(service, record.id):
+        reasons += ("after set-home, all replicas write to one directory: scale a database to 1",)
     return Finding(text, "; or ".join(ways), reasons, "warning")
 
 
@@ -210,7 +223,7 @@ def _left(
 def _of_spec(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:
     """Yield a finding if the spec leaves open who may write to the files, or where they are."""
     volume, others = record.id, users.services_of(view, record.id)
-    kind = sharing.of(view, service, record)
+    kind = Sharing.EACH if records.is_elsewhere(record) else sharing.of(view, service, record)
     if kind is Sharing.UNSAID and len(_split(view, record)) <= 1 and not _has_own_files(service):
         one, each = label(service, HOME), label(service, PER_NODE)
         own = f"if each node may have its own files: {each}"
@@ -225,6 +238,14 @@ def _of_spec(view: View, service: Service, record: VolumeRecord) -> Iterator[Fin
         )
     if not users.is_active(service) or not users.written(service, volume) or record.is_path:
         return
+    # A move, a restore, set-home or a removed service has left one directory for all replicas.
+    is_alone = kind is Sharing.ONE and not sharing.sharers(view, service, volume)
+    if is_alone and _has_several_writers(service, volume):
+        yield Finding(
+            _SEVERAL_WRITERS + volume,
+            f"if they can share them: {label(service, HOME)}; or run a database with one replica",
+            severity="warning",
+        )
     stack = users.stack_of(service.spec)
     for other in filter(users.is_active, others):
         is_twin = users.are_twins(volume, service, other)
@@ -264,7 +285,8 @@ def _of_change(view: View, service: Service) -> Iterator[Finding]:
     spec = service.spec.task_template
     for record in records.of_service(view, service):
         volume, others = record.id, users.services_of(view, record.id)
-        for twin in users.twins_of(volume, service, filter(users.is_active, others))[:1]:
+        near = (o for o in others if users.is_active(o) and not sharing.are_apart(view, spec, o))
+        for twin in users.twins_of(volume, service, near)[:1]:
             is_first = any(users.name_of(service) in copy.users for copy in record.copies)
             is_second = any(users.name_of(twin) in copy.users for copy in record.copies)
             if not users.may_write_together(record, service, twin) and (is_second or not is_first):
@@ -290,7 +312,7 @@ def _of_sharing(
     kind, volume = sharing.of(view, service, record), record.id
     if sharing.label_of(service) or record.is_path or len(_split(view, record)) > 1:
         return
-    if not others and not records.in_use(view, record):
+    if records.is_elsewhere(record) or not (others or records.in_use(view, record)):
         return
     if kind is Sharing.EACH or any(
         sharing.are_apart(view, service.spec.task_template, o) for o in others
@@ -302,15 +324,11 @@ def _of_sharing(
             "nodes that have a volume of their own",
             f"if that is meant: {label(service, PER_NODE)}",
         )
-    elif kind is Sharing.ONE and local_volumes.most_tasks(service) > 1:
+    elif kind is Sharing.ONE and sharing.sharers(view, service, volume):
         before = service.previous_spec
         was_one = before is None or local_volumes.most_tasks(Service(id="", spec=before)) <= 1
-        is_own = local_volumes.scope_of(service, volume) is Scope.SLOT
-        if was_one and not is_own and users.written(service, volume) and records.existing(record):
-            yield Finding(
-                f"has several replicas that all write to the files of volume {volume}",
-                "run a database with one replica",
-            )
+        if was_one and _has_several_writers(service, volume) and records.existing(record):
+            yield Finding(_SEVERAL_WRITERS + volume, "run a database with one replica")
 
 
 def _of_new_names(view: View, service: Service) -> Iterator[Finding]:

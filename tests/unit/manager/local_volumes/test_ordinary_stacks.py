@@ -1,0 +1,143 @@
+"""Tests what ordinary compose files have: bind mounts, file servers, and similar services."""
+
+import random
+
+import pytest
+
+from common.ids import Ids
+from common.model.extension_labels import VOLUMES
+from common.model.mounts import Mount
+from common.model.node import Availability, NodeState
+from common.model.service import Service
+from common.model.task import ContainerSpec
+from manager.allocator.allocator import Allocator
+from manager.scheduler.scheduler import Scheduler
+from tests.support.fake_agents import Leader
+from tests.unit.manager.local_volumes.disks import NODES, Disks
+from tests.unit.manager.local_volumes.test_earlier_homes import as_earlier_release, work_as
+from tests.unit.manager.local_volumes.test_homes import with_backups
+from tests.unit.manager.local_volumes.test_lost_data import (
+    DIRECTORY,
+    SHOP,
+    reasons,
+    start,
+    warnings,
+)
+
+CERTS = Mount(type="bind", source="/srv/certs", target="/certs")
+
+
+async def start_with(disks: Disks, name: str, *mounts: Mount, **more) -> Service:
+    container = ContainerSpec(image="search:1", mounts=mounts)
+    made = await disks.world.create(name, container_spec=container, labels=SHOP, **more)
+    await disks.rest()
+    return made
+
+
+async def test_a_renamed_global_database_waits_until_the_old_one_has_stopped(disks: Disks) -> None:
+    def loops():  # as on a real leader, tasks get their nodes before they are stored
+        scheduler = Scheduler()
+        return [scheduler, Allocator(scheduler.place_new)]
+
+    await disks.world.leader.kill()
+    disks.world.leader = Leader(disks.world.store, Ids(random.Random(3)), loops)
+    disks.world.leader.start()
+    on_n2 = {"global_": True, "constraints": ["node.hostname==n2"], "labels": SHOP}
+    db, pg = await start(disks, "db", **on_n2), await start(disks, "pg", **on_n2)
+    assert (disks.where(db), disks.where(pg)) == (["n2"], [])
+    assert "waits for service db to stop" in disks.why(pg)
+    await disks.remove(db)
+    assert disks.where(pg) == ["n2"]
+
+
+@pytest.mark.parametrize("kind", ["volume", "bind"])
+async def test_servers_with_their_own_files_may_share_a_directory(disks: Disks, kind) -> None:
+    servers = []
+    for name in ("es1", "es2", "es3", "es4"):
+        own = Mount(type=kind, source=f"/srv/{name}" if kind == "bind" else name, target="/data")
+        servers.append(await start_with(disks, name, own, CERTS))
+    for server in servers:
+        await disks.update(server, image="search:2")
+        assert (len(disks.where(server)), disks.why(server), warnings(disks, server)) == (1, "", "")
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+@pytest.mark.parametrize("more", [{"mount": CERTS}, {"global_": True}], ids=["bind", "global"])
+async def test_twins_of_an_earlier_release_go_on(disks: Disks, more, is_finished) -> None:
+    await as_earlier_release(disks)
+    more = more | {"labels": SHOP, "constraints": ["node.hostname==n2"]}
+    with pytest.MonkeyPatch.context() as earlier:  # release 0.3.0 holds no second writer back
+        earlier.setattr("manager.volume_rules.homes.second_writer", lambda *_: {})
+        both = [await start(disks, name, **more) for name in ("mails", "reports")]
+    if is_finished:
+        await work_as(disks)
+    for service in both:
+        await disks.update(service, image="postgres:16.1")
+        assert disks.world.images(service) == ["postgres:16.1"]
+    await disks.node("n2", availability=Availability.DRAIN)
+    await disks.node("n2", availability=Availability.ACTIVE)
+    assert list(map(disks.where, both)) == [["n2"], ["n2"]]
+
+
+async def test_a_volume_on_a_file_server_is_shared_by_replicas(disks: Disks) -> None:
+    for node in NODES:
+        await disks.mount(node)
+    disks._start = lambda _: None  # the files are not on the nodes
+    web = await disks.create("web", replicas=3, labels=SHOP)
+    agent = await disks.create("agent", global_=True, labels=SHOP)
+    for service in (web, agent):
+        assert (disks.why(service), warnings(disks, service)) == ("", "")
+    await disks.remove(agent)
+    assert disks.why(web) == ""
+
+
+async def test_replicas_with_their_own_files_keep_their_backups(disks: Disks) -> None:
+    db = await with_backups(disks)
+    await disks.update(db, replicas=3)
+    await disks.update(db, labels=db.spec.labels | {VOLUMES: "per-node"})
+    lost = disks.where(db)[1]
+    await disks.node(lost, availability=Availability.DRAIN)
+    await disks.delete(lost)
+    assert disks.world.store.view().find(Service, name="db-backup")
+
+
+async def test_a_database_in_a_directory_stays_there_when_it_gets_a_volume(disks: Disks) -> None:
+    db = await start_with(disks, "db", DIRECTORY)
+    [home] = disks.where(db)
+    await disks.remove(db)
+    await disks.world.create("busy", replicas=5, constraints=[f"node.id=={home}"])
+    db = await start_with(disks, "db", DIRECTORY, Mount(source="logs", target="/logs"))
+    assert disks.where(db) == [home]
+
+
+async def test_a_database_in_a_directory_stays_there_beside_a_file_server(disks: Disks) -> None:
+    for node in NODES:
+        await disks.mount(node, "dumps")
+    disks._start = lambda _: None
+    db = await start_with(disks, "db", DIRECTORY, Mount(source="dumps", target="/dumps"))
+    [home] = disks.where(db)
+    await disks.node(home, state=NodeState.DOWN)
+    assert disks.where(db) == []
+
+
+async def test_replicas_that_set_home_puts_into_one_directory_are_reported(disks: Disks) -> None:
+    db = await disks.create()
+    [home] = disks.where(db)
+    await disks.update(db, replicas=2)
+    assert any("scale a database to 1" in reason for reason in reasons(disks, db))
+    await disks.homes.set("data", home)
+    await disks.rest()
+    assert disks.where(db) == [home, home]
+    assert "has several replicas that all write to the files of volume data" in disks.why(db)
+    await disks.update(db, labels={VOLUMES: "home"})
+    assert (disks.where(db), disks.why(db)) == ([home, home], "")
+
+
+async def test_servers_on_different_nodes_are_not_said_to_wait_for_each_other(disks: Disks) -> None:
+    container = ContainerSpec(image="store:1", mounts=(Mount(source="data", target="/data"),))
+    for node in ("n1", "n2"):
+        more = {"labels": SHOP, "constraints": [f"node.id=={node}"]}
+        server = await disks.world.create(f"on-{node}", container_spec=container, **more)
+        said = warnings(disks, server)
+        await disks.rest()
+        assert (disks.where(server), "waits" in said) == ([node], False)
