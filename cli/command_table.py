@@ -29,6 +29,7 @@ COMMANDS = {
     "audit": ("audit:audit", "Show who has changed what, and who was refused."),
     "top": ("top:top", "Show tasks, their resource use, and running updates."),
     "why": ("why:why", "Explain what is wrong, and what to do."),
+    "alert": ("alert:alert", "Report the errors of the cluster to a chat."),
     "console": ("console:console", "Show the cluster in your web browser."),
     "inspect": ("inspect:inspect", "Show all details of objects of any kind."),
     "completion": (

@@ -29,6 +29,7 @@ class Term(msgspec.Struct, frozen=True):
     volume_moves: Any = None
     restores: Any = None
     returns: Any = None
+    notifier: Any = None  # its `run` needs the manager's history
 
 
 class Parts(Protocol):

@@ -1,6 +1,7 @@
 """Creates the components of a manager: its API, and the loops that run only while it leads."""
 
 import random
+from functools import partial
 
 from common.clock import Clock
 from common.config import DaemonConfig
@@ -9,6 +10,8 @@ from common.docker.docker_plugins import DockerPlugins
 from common.ids import Ids
 from common.to_process import run_in_process
 from manager import leader_loops
+from manager.alerts import webhook
+from manager.alerts.notifier import Notifier
 from manager.api.api import Api
 from manager.api.manager_status import managers_of
 from manager.ca import certificates
@@ -66,6 +69,7 @@ class ManagerParts:
         self._storage = csi.CSIPlugins(config.csi_directory)
         self._plugins = DockerPlugins(config.plugin_dirs, config.proxies)
         self._authority = AcmeClient(proxies=config.proxies)
+        self._proxies = config.proxies
         self._store = store
         self._raft = raft
         self._clock = clock
@@ -138,4 +142,10 @@ class ManagerParts:
             store=self._store, moves=moves, clock=self._clock, ids=self._ids, logs=dispatcher.logs
         )
         returns = Returns(store=self._store, moves=moves, ids=self._ids)
-        return Term(dispatcher, loops, others, moves, restores, returns)
+        notifier = Notifier(
+            store=self._store,
+            clock=self._clock,
+            managers=lambda: managers_of(self._raft.status),
+            call=partial(webhook.call, self._proxies),
+        )
+        return Term(dispatcher, loops, others, moves, restores, returns, notifier)

@@ -2,11 +2,12 @@
 
 import re
 import shutil
+import sys
 from typing import Any
 
 import click
 
-from cli.commands.why_subject import find_subject
+from cli.commands.why_subject import Subject, find_subject
 from cli.daemon.client import Client
 from cli.output import format as fmt
 from cli.output.command import Output, pass_client
@@ -30,9 +31,10 @@ _COLOURS = {"error": "red", "warning": "yellow"}
     help="Print readable text (table), one JSON object for each problem, or a Go template such as "
     "'{{.Name}}: {{.Text}}' (default: table).",
 )
+@click.option("--check", is_flag=True, help="Exit with 1 if there is an error; warnings pass.")
 @click.argument("name", metavar="[SERVICE|STACK|NODE]", required=False)
 @pass_client
-def why(client: Client, output: str, name: str | None) -> None:
+def why(client: Client, output: str, check: bool, name: str | None) -> None:
     """Explain what is wrong, and what to do.
 
     Without a name, shows all problems of the cluster. With the name of a service, a stack or a
@@ -43,7 +45,15 @@ def why(client: Client, output: str, name: str | None) -> None:
     if output != "table":
         for problem in problems:
             fmt.show_one(problem, output)
-        return
+    else:
+        _show(client, problems, name, subject)
+    if check and any(problem["Severity"] == "error" for problem in problems):
+        sys.exit(1)
+
+
+def _show(
+    client: Client, problems: list[dict[str, Any]], name: str | None, subject: Subject | None
+) -> None:
     for problem in grouped(problems):
         draw("\n".join(lines_of(problem)) + "\n")
     if not problems:

@@ -6,6 +6,7 @@ from common.clock import Clock
 from common.ids import Ids
 from manager.api import service_warnings
 from manager.api.accesses import Accesses
+from manager.api.alerts import Alerts
 from manager.api.cluster import Clusters, NewRoot
 from manager.api.deployments import Deployments
 from manager.api.manager_status import Managers
@@ -41,6 +42,7 @@ class Api:
     ) -> None:
         self.services = Services(store, ids, clock)
         self.accesses = Accesses(store, ids, clock)
+        self.alerts = Alerts(store, ids)
         self.nodes = Nodes(store, clock, managers)
         self.tasks = Tasks(store)
         self.networks = Networks(store, ids)

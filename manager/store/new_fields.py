@@ -13,6 +13,7 @@ import msgspec
 
 from common.errors import Conflict, ShoalError
 from common.model.access import Access, AccessRoot
+from common.model.alert import Alert
 from common.model.audit import AuditPage
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
@@ -62,6 +63,7 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     AuditPage: (NewField("id", "0.3.0", "audit records"),),
     AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
+    Alert: (NewField("id", "0.4.0", "alerts"),),
     Deployment: (NewField("id", "0.4.0", "deployments of stacks"),),
     VolumeOutcome: (NewField("id", "0.4.0", "results of moves and restores"),),
     Service: (

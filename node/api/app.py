@@ -16,6 +16,7 @@ from node.api.access.gate import gate, identified
 from node.api.audit.recording import recorded
 from node.api.audit.routes import AuditRoutes
 from node.api.cluster.accesses import AccessRoutes
+from node.api.cluster.alerts import AlertRoutes
 from node.api.cluster.backup import BackupRoutes
 from node.api.cluster.certificates import CertificateRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
@@ -88,6 +89,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         SwarmRoutes(daemon),
         BackupRoutes(daemon),
         AccessRoutes(daemon),
+        AlertRoutes(daemon),
         NodeRoutes(daemon),
         ServiceRoutes(daemon),
         ServiceExecRoutes(daemon),

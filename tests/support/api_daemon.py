@@ -87,6 +87,7 @@ def manager_on(store: Any, ids: Ids) -> Any:
         volume_moves=SimpleNamespace(move=_refuse, runner=ChangeRunner(store, None, LoopClock())),
         restores=SimpleNamespace(restore=_refuse),
         returns=SimpleNamespace(go_back=_at_once),
+        notifier=SimpleNamespace(test=_at_once),
         node_id="n1",
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),
         history=SimpleNamespace(timeline=Timeline()),

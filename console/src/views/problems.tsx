@@ -40,7 +40,7 @@ export function ProblemCards({ problems }: { problems: readonly Problem[] }): JS
 }
 
 export const placeOf = ({ Kind, Name }: Problem): string =>
-  Kind === "cluster" ? hrefOf("nodes") : hrefOf(`${Kind}s`, Name);
+  Kind === "cluster" ? hrefOf("nodes") : Kind === "alert" ? hrefOf("problems") : hrefOf(`${Kind}s`, Name);
 
 function ProblemCard({ problem }: { problem: Problem }): JSX.Element {
   const card = useRef<HTMLElement>(null);

@@ -57,6 +57,8 @@ _ADMIN = """
     POST /swarm/leave, POST /swarm/unlock, GET /swarm/unlockkey, POST /swarm/update,
     GET /shoal/swarm/backup, POST /shoal/swarm/backup-key, POST /shoal/swarm/restore,
     GET /shoal/access, POST /shoal/access, DELETE /shoal/access/{name}, DELETE /nodes/{id},
+    GET /shoal/alerts, POST /shoal/alerts, POST /shoal/alerts/{name}/test,
+    DELETE /shoal/alerts/{name},
     POST /nodes/{id}/update, POST /nodes/{id}/rebalance, GET /shoal/nodes/{id}/volumes,
     POST /shoal/network/probe, POST /shoal/certificates/{host}/renew,
     POST /shoal/acme/enable, POST /shoal/acme/disable, GET /images/search,

@@ -34,6 +34,7 @@ ALWAYS = {
     ("POST", "/shoal/services/{id}/restore"),
     ("DELETE", "/shoal/volumes/{name}/change"),
     ("POST", "/shoal/stacks/{name}/run"),
+    ("POST", "/shoal/alerts/{name}/test"),
 }
 # Other routes ignore the parameter dryRun, so it must not keep them out of the log.
 WITH_DRY_RUN = {

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from common.apart import calculate
 from common.clock import Clock
 from common.model.caller import acting_as, restricted_caller
 from common.model.extension_labels import STACK
@@ -25,7 +24,6 @@ PAUSE_S = 0.25  # shortest time between two messages to a client of `watch`, in 
 LOOK_S = 5.0  # after this many seconds without a change in the store, look for new problems
 
 if TYPE_CHECKING:
-    from manager.diagnosis.problems import Problem
     from manager.history.timeline import TimelineEntry
     from manager.manager import Manager
     from manager.store.change import Event
@@ -47,30 +45,19 @@ class DiagnosisRoutes:
         """List the problems of the cluster, or only those of `service`, the worst first."""
         # Imported on first use, because only managers need them.
         from manager.api.manager_status import managers_of
-        from manager.diagnosis.certificate_problems import certificate_problems
-        from manager.diagnosis.deployment_problems import deployment_problems
+        from manager.diagnosis.every_problem import every_problem
         from manager.diagnosis.path_problems import concerns
-        from manager.diagnosis.problems import all_problems
-        from manager.diagnosis.route_problems import tried_routes
-        from manager.diagnosis.volume_change_problems import volume_change_problems
 
         manager = leading_manager(self._daemon)
         service = request.query.get("service", "")
         wanted = manager.api.services.get(service) if service else None
         view, managers = manager.store.view(), managers_of(manager.raft.status)
-        history = _timeline(manager)
-        found: list[Problem] = await calculate(
-            view.count(Task) * view.count(Node),
-            lambda: all_problems(view, managers, history, wanted),
-        )
-        found += certificate_problems(view, self._daemon.clock.now())
-        found += deployment_problems(view, self._daemon.clock.now())
-        found += volume_change_problems(view)
         with acting_as(None):  # the proxy belongs to no stack
             whole = manager.store.view()
-        routed = [wanted] if wanted else view.find(Service, routed=True)
-        found += await tried_routes(whole, routed, self._daemon.swarm.node_id)
-        found.sort(key=lambda problem: problem.severity)
+        now, own_id = self._daemon.clock.now(), self._daemon.swarm.node_id
+        found = await every_problem(
+            view, whole, managers, _timeline(manager), now, own_id, only=wanted
+        )
         if wanted is not None:
             stack = ("stack", wanted.spec.labels.get(STACK))
             found = [
@@ -122,10 +109,8 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
     """Yield an overview of the cluster, and then each change, while `manager` leads."""
     # Imported on first use, because only managers need them.
     from manager.api.manager_status import managers_of
-    from manager.diagnosis.certificate_problems import certificate_problems
-    from manager.diagnosis.deployment_problems import deployment_problems
+    from manager.diagnosis.every_problem import other_problems
     from manager.diagnosis.overview import KINDS, Overview
-    from manager.diagnosis.volume_change_problems import volume_change_problems
     from manager.store.watch import WatchLagged
 
     with manager.store.watch(kinds=KINDS) as watcher:
@@ -133,11 +118,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
         while manager.is_leader:
             managers, history = managers_of(manager.raft.status), _timeline(manager)
             view = manager.store.view()
-            others = [
-                *certificate_problems(view, clock.now()),
-                *deployment_problems(view, clock.now()),
-                *volume_change_problems(view),
-            ]
+            others = [*other_problems(view, clock.now())]
             changes = await overview.update(view, managers, history, others)
             if changes.says_something:
                 yield changes

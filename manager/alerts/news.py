@@ -1,0 +1,106 @@
+"""Decides which errors have lasted, which have ended, and how to say so. Does no I/O."""
+
+import re
+import zlib
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from common.model.alert import Told
+from manager.diagnosis.problems import Problem
+
+LASTING_S = 60.0  # shorter errors are part of each deployment or reboot
+QUIET_S = 180.0  # an error that returns within this time has not ended
+TOLD_MAX = 200  # they are in one entry of the Raft log
+LINES_MAX, LINE_MAX = 8, 200  # Discord refuses more than 2,000 characters
+
+
+class News(msgspec.Struct, frozen=True):
+    """The lines of a message, and what its receiver knows afterwards."""
+
+    lines: tuple[str, ...]
+    told: tuple[Told, ...]
+
+
+class _Seen(msgspec.Struct):
+    last: float
+    total_s: float = 0.0
+
+
+def _key(problem: Problem) -> Told:
+    pattern = zlib.crc32(re.sub(r"\d+", "0", problem.text).encode(errors="replace"))
+    return Told(kind=problem.kind, name=problem.name, pattern=f"{pattern:x}")
+
+
+def _subject(key: Told) -> Told:
+    """Return the key for any error of the same service or node, whose text may keep changing."""
+    return Told(kind=key.kind, name=key.name, pattern="")
+
+
+class Errors:
+    """The errors that this leader has seen lately, and for how long."""
+
+    def __init__(self, now: float, told: Iterable[Told]) -> None:
+        """`told` has the errors that an earlier leader has seen."""
+        self._began = self._now = now
+        self._present: dict[Told, Problem] = {}
+        self._seen = {key: _Seen(now, LASTING_S) for one in told for key in (one, _subject(one))}
+
+    def see(self, problems: Iterable[Problem], now: float) -> None:
+        self._present = {_key(one): one for one in problems if one.severity == "error"}
+        for key in {*self._present, *map(_subject, self._present)}:
+            if (seen := self._seen.get(key)) is None:
+                self._seen[key] = _Seen(now)
+                continue
+            # An error that comes and goes adds up, too, but not the time between.
+            seen.total_s += now - self._now
+            seen.last = now
+        self._seen = {key: seen for key, seen in self._seen.items() if now - seen.last < QUIET_S}
+        self._now = now
+
+    def _has_lasted(self, key: Told) -> bool:
+        return key in self._seen and self._seen[key].total_s >= LASTING_S
+
+    @property
+    def is_well(self) -> bool:
+        """Whether no error has lasted. A new leader cannot know that at once."""
+        has_error = any(self._has_lasted(_subject(key)) for key in self._present)
+        return self._now - self._began >= LASTING_S and not has_error
+
+    def news(self, told: Sequence[Told]) -> News:
+        """Return what is new to a receiver that has heard of `told`."""
+        ended = dict.fromkeys(key.name for key in told if _subject(key) not in self._seen)
+        # An entry stays as long as it is the only one that could tell of its subject's end.
+        current = {_subject(key) for key in told if key in self._seen}
+        kept = [
+            key
+            for key in told
+            if key in self._seen or (_subject(key) in self._seen and _subject(key) not in current)
+        ]
+        known, heard = {_subject(key) for key in kept}, set(kept)
+        new = [
+            key
+            for key in self._present
+            if key not in heard
+            and self._has_lasted(key if _subject(key) in known else _subject(key))
+        ]
+        taken = new[: TOLD_MAX - len(kept)]
+        errors = (self._present[key] for key in (new if taken else ()))
+        lines = [f"error {one.name}: {one.text}" for one in errors]
+        lines += [f"ended: {name} has had no error for {QUIET_S / 60:g} minutes" for name in ended]
+        return News(tuple(lines), (*kept, *taken))
+
+
+def message(sender: str, lines: Sequence[str]) -> str:
+    """Return the text for `lines`. It leaves out the reasons, which can quote a task's log."""
+    shown = [_line(line) for line in lines[:LINES_MAX]]
+    if len(lines) > LINES_MAX:
+        shown.append(f"… and {len(lines) - LINES_MAX} more")
+    if any(line.startswith("error") for line in lines):
+        shown.append("For reasons and remedies, run: shoal why")
+    return "\n".join([_line(f"Shoal on {sender}"), *shown])
+
+
+def _line(text: str) -> str:
+    plain = "".join(letter if letter.isprintable() else " " for letter in text[: LINE_MAX + 1])
+    return plain if len(plain) <= LINE_MAX else f"{plain[: LINE_MAX - 1]}…"

@@ -1,0 +1,60 @@
+"""Collects the problems from all parts of the diagnosis, for `shoal why` and for alerts."""
+
+import datetime as dt
+from collections.abc import Iterator, Sequence
+
+from common.apart import calculate
+from common.model.alert import Alert
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task
+from manager.api.manager_status import ManagerInfo
+from manager.diagnosis.advice import command
+from manager.diagnosis.certificate_problems import certificate_problems
+from manager.diagnosis.deployment_problems import deployment_problems
+from manager.diagnosis.problems import Problem, all_problems
+from manager.diagnosis.route_problems import tried_routes
+from manager.diagnosis.volume_change_problems import volume_change_problems
+from manager.history.timeline import TimelineEntry
+from manager.store.view import View
+
+
+async def every_problem(
+    view: View,
+    whole: View,
+    managers: Sequence[ManagerInfo],
+    history: Sequence[TimelineEntry],
+    now: dt.datetime,
+    own_id: str,
+    *,
+    only: Service | None = None,
+) -> list[Problem]:
+    """Return the problems in `view`, errors first. `only` leaves out other services' tasks.
+
+    `whole` also has what the caller may not see, such as the proxy. `own_id` is this node's id.
+    """
+    found = await calculate(
+        view.count(Task) * view.count(Node), lambda: all_problems(view, managers, history, only)
+    )
+    found += other_problems(view, now)
+    found += await tried_routes(whole, [only] if only else view.find(Service, routed=True), own_id)
+    return sorted(found, key=lambda problem: problem.severity)
+
+
+def other_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
+    """Yield the problems that the store shows apart from nodes and tasks."""
+    yield from certificate_problems(view, now)
+    yield from deployment_problems(view, now)
+    yield from volume_change_problems(view)
+    for alert in view.find(Alert):
+        if alert.error:
+            yield Problem(
+                severity="warning",
+                kind="alert",
+                id=alert.id,
+                name=alert.name,
+                text="the alert cannot be delivered",
+                reasons=(alert.error,),
+                remedy=f"correct that, and run: {command('alert', 'test', alert.name)}; or remove "
+                f"it: {command('alert', 'rm', alert.name)}",
+            )

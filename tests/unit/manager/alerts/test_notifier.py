@@ -1,0 +1,178 @@
+"""Tests what receivers hear, and when, with a simulated cluster."""
+
+import asyncio
+import contextlib
+import random
+import re
+
+import pytest
+
+from common.errors import Conflict
+from common.ids import Ids
+from common.model.alert import Alert, NewAlert
+from common.model.node import NodeState
+from manager.alerts import news
+from manager.alerts.notifier import Notifier
+from manager.api.alerts import Alerts
+from manager.diagnosis.every_problem import other_problems
+from manager.diagnosis.problems import Problem
+from tests.support.memory_proposer import LoopClock
+from tests.unit.manager.orchestrator.conftest import full_world
+
+__all__ = ["full_world"]
+DOWN, READY = NodeState.DOWN, NodeState.READY
+
+
+class Receivers:
+    def __init__(self, world):
+        self.world, self.messages, self.beats, self.error = world, [], 0, ""
+        self.alerts, self.running = Alerts(world.store, Ids(random.Random(2))), None
+
+    async def call(self, alert, text):
+        if not self.error and alert.is_heartbeat:
+            self.beats += 1
+        elif not self.error:
+            self.messages.append(text)
+        return self.error
+
+    async def new_leader(self):
+        await self.stop()
+        store = self.world.store
+        self.notifier = Notifier(store=store, clock=LoopClock(), managers=list, call=self.call)
+        self.running = asyncio.get_running_loop().create_task(self.notifier.run(list))
+
+    async def stop(self):
+        if self.running is not None:
+            self.running.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await self.running
+
+    async def after(self, seconds):
+        """Return the messages and the number of heartbeats in this time."""
+        self.messages, self.beats = [], 0
+        await asyncio.sleep(seconds)
+        return self.messages, self.beats
+
+    def warnings(self):
+        return list(other_problems(self.world.store.view(), LoopClock().now()))
+
+
+@pytest.fixture
+async def heard(full_world):
+    heard = Receivers(full_world)
+    await full_world.create("db", constraints=["node.id==n1"])
+    await heard.alerts.add(NewAlert(url="http://chat.test/secret"))
+    await heard.alerts.add(NewAlert(url="http://watch.test/secret", is_heartbeat=True))
+    await heard.new_leader()
+    await asyncio.sleep(61)
+    yield heard
+    await heard.stop()
+
+
+async def test_an_error_is_told_after_a_minute_and_its_end_once(heard):
+    assert await heard.after(600) == ([], 10)
+    await heard.world.node("n1", state=DOWN)
+    assert (await heard.after(55))[0] == []
+    [text], _ = await heard.after(30)
+    assert "\nerror db: " in text
+    assert await heard.after(3600) == ([], 0)
+    await heard.world.node("n1", state=READY)
+    messages, beats = await heard.after(160)
+    assert (messages, beats > 0) == ([], True)
+    [text], _ = await heard.after(3600)
+    assert "\nended: db has had no error" in text
+    assert "error db" not in text
+    assert [alert.told for alert in heard.world.store.view().find(Alert)] == [(), ()]
+
+
+async def test_short_errors_are_not_told(heard):
+    for _ in range(5):
+        await heard.world.node("n1", state=DOWN)
+        assert (await heard.after(40))[0] == []
+        await heard.world.node("n1", state=READY)
+        assert (await heard.after(300))[0] == []
+
+
+@pytest.mark.parametrize(("down_s", "up_s"), [(20, 20), (90, 30), (70, 150)])
+async def test_an_error_that_comes_and_goes_is_told_once(heard, down_s, up_s):
+    said = []
+    for _ in range(10):
+        await heard.world.node("n1", state=DOWN)
+        said += (await heard.after(down_s))[0]
+        await heard.world.node("n1", state=READY)
+        said += (await heard.after(up_s))[0]
+    assert "".join(said).count("error db") == 1
+    assert "ended" not in "".join(said)
+
+
+async def test_a_new_leader_repeats_nothing_and_tells_of_the_end(heard):
+    await heard.world.node("n1", state=DOWN)
+    assert (await heard.after(120))[0]
+    await heard.new_leader()
+    assert await heard.after(600) == ([], 0)
+    await heard.world.node("n1", state=READY)
+    await heard.new_leader()
+    [text], _ = await heard.after(600)
+    assert "ended: db" in text
+
+
+async def test_a_message_that_cannot_be_delivered_is_a_warning_until_it_is(heard):
+    heard.error = "the answer is HTTP 500"
+    await heard.world.node("n1", state=DOWN)
+    await heard.after(600)
+    assert {(one.name, one.reasons) for one in heard.warnings()} >= {("alert-1", (heard.error,))}
+    with pytest.raises(Conflict, match="alert-1 cannot be delivered: the answer is HTTP 500"):
+        await heard.notifier.test("ALERT-1")
+    heard.error = ""
+    [text], _ = await heard.after(600)
+    assert "error db" in text
+    await heard.notifier.test("heartbeat-1")
+    assert heard.warnings() == []
+
+
+def error(name, text="does not run"):
+    return Problem(severity="error", kind="service", name=name, text=text)
+
+
+def told_in(errors, problems, told, times):
+    said = []
+    for now in times:
+        errors.see(problems(now), now)
+        found = errors.news(told)
+        said, told = [*said, *found.lines], found.told
+    return said, told
+
+
+def test_an_old_error_does_not_hide_a_new_one_of_the_same_service():
+    def problems(now):
+        return [error("db", f"{now} backups have failed"), *[error("db")] * (now >= 600)]
+
+    said, _ = told_in(news.Errors(0, ()), problems, (), range(0, 1200, 15))
+    assert said == ["error db: 60 backups have failed", "error db: does not run"]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_each_error_that_was_told_gets_one_end(seed):
+    rng, present = random.Random(seed), {}
+
+    def problems(now):
+        name = rng.choice("abc")
+        if rng.random() < 0.2:
+            present[name] = rng.choice(["", "", "waits", "crashes", "is slow"])
+        return [error(name, text) for name, text in present.items() if text and now < 9000]
+
+    said, told = told_in(news.Errors(0, ()), problems, (), range(0, 9300, 15))
+    for name in "abc":
+        story = "".join(line[1] for line in said if line.split()[1].rstrip(":") == name)
+        assert re.fullmatch("(r+n)+", story), "errors, and then their end"
+    assert told == ()
+
+
+def test_very_many_errors_fit_into_one_message_and_the_store():
+    many = [error(f"s{number}", "x\n" * 5000) for number in range(2000)]
+    said, told = told_in(news.Errors(0, ()), lambda _: many, (), range(0, 150, 15))
+    text = news.message("m" * 300, said)
+    assert (len(said), len(told)) == (2000, news.TOLD_MAX)
+    assert "… and 1992 more" in text
+    assert len(text) < 1950
+    assert text.count("\n") == news.LINES_MAX + 2
