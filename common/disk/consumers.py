@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from common.disk.disk_usage import disk_usage
+from common.disk.mount_table import read_mounts
 
 _NAMED = 3  # maximum number of kinds of files in one message
 _SMALL = 10_000_000  # messages do not mention kinds of files that use fewer bytes
@@ -57,9 +58,12 @@ def measure(state_dir: Path, place: Path, names: Mapping[str, str] = {}) -> list
                 own, name = disk_usage(one / "upper", holes=False), names.get(one.name, one.name)
                 found += [Consumer(kind, own, name), Consumer("logs", log_size(one), name, one)]
         elif kind == "volumes":
+            # A mounted volume has its files elsewhere, perhaps on a server that does not answer.
+            mounted = {Path(mount.point).parent for mount in read_mounts()}
             found += [
                 Consumer(kind, disk_usage(one, holes=False), one.name)
                 for one in directory.iterdir()
+                if one not in mounted
             ]
         else:
             found.append(Consumer(kind, disk_usage(directory, holes=False)))

@@ -9,6 +9,7 @@ import pytest
 from common.disk import consumers, disk_room
 from common.disk.consumers import Consumer
 from common.disk.disk_room import GIB, Room
+from common.disk.mount_table import MountEntry
 
 DIRECTORY = Path("/var/lib/shoal")
 GB = 10**9
@@ -95,3 +96,15 @@ def test_the_advice_for_a_log_frees_its_space_and_nothing_else(tmp_path: Path) -
     found = consumers.measure(state, state)
     assert consumers.totals(found) == {"images": 8192, "containers": 4096, "logs": 100}
     assert consumers.advice(found) == ""
+
+
+def test_files_of_another_disk_that_is_mounted_as_a_volume_do_not_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("rows", "server"):
+        (tmp_path / "volumes" / name / "_data").mkdir(parents=True)
+        (tmp_path / "volumes" / name / "_data/file").write_bytes(b"12345")
+    mount = MountEntry(str(tmp_path.resolve() / "volumes/server/_data"), "/", "nfs4", frozenset())
+    monkeypatch.setattr(consumers, "read_mounts", lambda: [mount])
+    found = consumers.measure(tmp_path, tmp_path)
+    assert sorted(one.name for one in found if one.size) == ["rows"]
