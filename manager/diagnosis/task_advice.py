@@ -28,6 +28,7 @@ from manager.orchestrator.reconcile_state import (
 )
 from manager.orchestrator.restart import has_given_up, stop_limit
 from manager.specs import extensions
+from manager.specs.backup_names import restore_name
 from manager.specs.local_volumes import has_local_data
 from manager.specs.task_dirty import is_dirty
 from manager.store.view import View
@@ -213,6 +214,12 @@ def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) 
     delays = [t.start_after - t.created_at for t in slot.active if t.start_after and waits(t)]
     if has_given_up(context, slot):
         way = f"if the cause is gone, start it again: {again}"
+        of = extensions.parse_stored(service.spec).backup_of
+        if of and service.spec.name == restore_name(of):  # by itself, it would replace no volume
+            way = (
+                f"if the cause is gone, repeat the restore of {of}; or leave it at that: "
+                + command("service", "rm", service.spec.name)
+            )
         if is_done:  # as its restart policy wants it
             return Advice(tuple(reasons), (f"to run it again: {again}",), passes=True)
         ways += (way,)

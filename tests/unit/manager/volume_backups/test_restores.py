@@ -138,6 +138,8 @@ async def test_a_failed_restore_changes_nothing(cluster: Restoring) -> None:
     await cluster.moving.runs(service, "n1")
     assert cluster.files()["data"] == 1000
     assert "try again: shoal volume restore --version snapshot-7 db;" in cluster.why()
+    said = [one.remedy for one in all_problems(cluster.world.store.view(), [], [])]
+    assert ("repeat the restore of db" in said[0], "--force" in "".join(said)) == (True, False)
     cluster.world.agents.fails.clear()
     await cluster.restore()
     await cluster.moving.runs(service, "n1")
