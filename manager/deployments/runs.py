@@ -3,7 +3,6 @@
 Does no I/O. The job has no homes of its own. A constraint keeps it where the service's files are.
 """
 
-import posixpath
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -30,7 +29,7 @@ from common.model.task import (
 )
 from common.model.task_template import context, expand
 from common.releases import is_older
-from manager.specs import defaults, local_volumes
+from manager.specs import databases, defaults, local_volumes
 from manager.specs.lookup import not_found
 from manager.specs.node_release import check_managers, check_release
 from manager.specs.stacks import of_stack
@@ -42,12 +41,6 @@ RUNS = "0.4.0"  # first release whose managers remove runs, and whose nodes wait
 _NAME_MAX = 63
 # Other labels could give the job requests, schedules, backups or dependencies.
 _LABELS = (labels.STACK, labels.DEVICES, labels.PRIVILEGED, labels.API, labels.API_STACKS)
-# Programs of which two must not have the same files. Their locks often fail between containers.
-_SERVERS = {
-    "postgres", "postmaster", "pg_ctl", "mysqld", "mysqld_safe", "mariadbd", "mariadbd-safe",
-    "mongod", "redis-server", "valkey-server", "keydb-server", "etcd", "influxd", "cassandra",
-    "clickhouse-server", "elasticsearch", "opensearch", "rabbitmq-server",
-}  # fmt: skip
 
 
 def service_of(view: View, stack: str, name: str) -> Service:
@@ -223,7 +216,7 @@ def _check_not_twice(
     database. Other commands, such as a client or a shell, may share the files.
     """
     written = _written(container)
-    is_database = _is_database(container)
+    is_database = databases.is_named(container)
     if not written or not (is_database or _is_own_command(service, container)):
         return
     name, ids = service.spec.name, {node.id for node in nodes}
@@ -233,7 +226,7 @@ def _check_not_twice(
         if other is None or task.status.state.has_ended or user:
             continue
         if of.labels.get(labels.RUN_OF) == name:
-            is_rival = _is_database(other) or _is_own_command(service, other)
+            is_rival = databases.is_named(other) or _is_own_command(service, other)
         else:
             is_rival = task.service_id == service.id or (
                 is_database and not set(written).isdisjoint(_written(other))
@@ -255,19 +248,12 @@ def _written(container: ContainerSpec) -> list[str]:
     return [mount.source for mount in mounts if mount.source and not mount.read_only]
 
 
-def _is_database(container: ContainerSpec) -> bool:
-    programs = (*container.command[:1], *container.args[:1])
-    return any(posixpath.basename(program) in _SERVERS for program in programs)
-
-
 def _is_own_command(service: Service, container: ContainerSpec) -> bool:
     """Whether `container` runs the service's command, perhaps with more or other options."""
     own, args = service.spec.task_template.container_spec or ContainerSpec(), container.args
     if container.command != own.command:
         return False
-    # The entrypoints of most images pass options on to their server.
-    is_default = not args or args[0].startswith("-")
-    return is_default or (bool(own.args) and args[: len(own.args)] == own.args)
+    return databases.is_default(container) or (bool(own.args) and args[: len(own.args)] == own.args)
 
 
 def _can_scale(service: Service) -> bool:

@@ -8,7 +8,7 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from common.model.volume import VolumeRecord, is_path
-from manager.specs import defaults, extensions, local_volumes
+from manager.specs import databases, defaults, extensions, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View
 
@@ -97,7 +97,8 @@ def are_twins(volume: str, one: Service, other: Service, task: Task | None = Non
     """
     theirs = task.spec if task is not None else other.spec.task_template
     a, b = (s.container_spec or ContainerSpec() for s in (one.spec.task_template, theirs))
-    if one.id == other.id or (a.command, a.args) != (b.command, b.args):
+    is_same = (a.command, a.args) == (b.command, b.args) or databases.are_both_servers(a, b)
+    if one.id == other.id or not is_same:
         return False
     if _identities(a.image).isdisjoint(_identities(b.image)):
         return False

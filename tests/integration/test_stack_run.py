@@ -21,12 +21,12 @@ from tests.integration.test_stack_builds import PROGRAM, PROJECT, SSH
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
+SERVER = ["httpd", "-f", "-p", "80", "-h", "/data"]  # the image's command
 # The image has no shell in its PATH, and its entrypoint is the program `busybox`.
 COMPOSE = """
 services:
   db:
     image: tool:1
-    command: [httpd, -f, -p, "80", -h, /data]
     hostname: db
     stop_signal: SIGKILL
     volumes: [data:/data]
@@ -97,7 +97,7 @@ def ended(client: subprocess.Popen[bytes], given: bytes = b"") -> tuple[int, byt
 def test_one_off_commands(cluster: Cluster, tmp_path: Path) -> None:
     cluster.up(3)
     busybox = images.File(Path(shutil.which("busybox") or "").read_bytes(), 0o755)
-    layer, config = images.layer({"busybox": busybox}), {"Entrypoint": ["/busybox"]}
+    layer, config = images.layer({"busybox": busybox}), {"Entrypoint": ["/busybox"], "Cmd": SERVER}
     cluster.load(images.archive(tmp_path / "tool.tar", "tool:1", [layer], config))
     leader = cluster.leader()
     via = next(machine for machine in cluster.machines if machine is not leader)
@@ -140,6 +140,8 @@ def test_one_off_commands(cluster: Cluster, tmp_path: Path) -> None:
     assert laptop.run("shop", "db", "sh", "-c", script) == (0, b"row\n", "")
     code, _, errors = laptop.run("shop", "db")
     assert (code, "shoal service exec -it shop_db" in errors) == (1, True), errors
+    code, _, errors = laptop.run("shop", "db", *SERVER)
+    assert (code, "server of shop_db a second time on shop_data" in errors) == (1, True), errors
     assert len(via.api.get("/shoal/volume-homes")) == len(homes) == 1
 
     ours, theirs = pty.openpty()

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 CLIENT_S = 60.0  # how long a task waits for its client, which may first have to log in by ssh
 _END_S = 30.0  # if a container runs for so long after the end of its output, its shim was lost
+_SERVICE = "com.docker.swarm.service.name"
 _NOT_EXECUTABLE = (126, 127)
 _NO_CLIENT = "the client of `stack run` is not connected"
 
@@ -62,13 +63,30 @@ class RunClients:
         if not _is_run(task):
             await self._engine.start(container)
         elif (run := self._waiting.pop(task.id, None)) is not None:
-            await run.start(container)
+            await run.start(container, task.service_annotations.labels[RUN_OF])
         else:
             raise Conflict(_NO_CLIENT)
 
 
 def _is_run(task: Task) -> bool:
     return RUN_OF in task.service_annotations.labels
+
+
+def _check_not_twice(engine: "Engine", container: str, service: str) -> None:
+    """Raise Conflict if `container` has the command and the files of a task of `service`.
+
+    Managers check that, too, but they do not know the command of an image.
+    """
+    own = engine.find(container).record
+    written = {m.name or m.source for m in own.mounts if not m.read_only and m.type != "tmpfs"}
+    for other in (one.record for one in engine.list(all=True) if one.task and one.live):
+        is_of_service = (other.config.labels or {}).get(_SERVICE) == service
+        if is_of_service and (other.path, other.args) == (own.path, own.args):
+            for name in sorted(written & {mount.name or mount.source for mount in other.mounts}):
+                raise Conflict(
+                    f"this would start the server of {service} a second time on {name}, which can "
+                    "destroy its data. Give another command, such as a client"
+                )
 
 
 class _Run:
@@ -87,10 +105,11 @@ class _Run:
         self._starts = asyncio.Event()
         self._started = asyncio.Event()  # also set if the start has failed
 
-    async def start(self, container: str) -> None:
+    async def start(self, container: str, service: str) -> None:
         self._container, self._error = container, "the container was not started"
         self._starts.set()
         try:
+            _check_not_twice(self._engine, container, service)
             self._stdio = await self._engine.streams.attach(container, stdin=True)
             if self._is_closed:
                 raise Conflict(_NO_CLIENT)

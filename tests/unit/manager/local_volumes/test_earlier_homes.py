@@ -68,3 +68,18 @@ async def test_a_split_stack_keeps_its_placement_and_is_told(disks: Disks) -> No
     await disks.update(worker)
     assert (disks.where(web), disks.where(worker)) == places
     assert "has different files in its volume uploads on n1, n2 and n3" in disks.why(web)
+
+
+async def test_the_label_home_does_not_choose_among_split_files(disks: Disks) -> None:
+    await as_earlier_release(disks)
+    web = await disks.create("web", "uploads", replicas=2, labels={STACK: "shop"})
+    worker = await disks.create("worker", "uploads", labels={STACK: "shop"})
+    await work_as(disks)
+    places = disks.where(web), disks.where(worker)
+    await disks.update(web, labels={STACK: "shop", VOLUMES: "home"})
+    await disks.update(web)
+    assert (disks.where(web), disks.where(worker)) == places
+    assert "has different files" in disks.world.services.warnings(web.id)[0]
+    await disks.homes.set("uploads", places[0][1])
+    await disks.rest()
+    assert (disks.where(web) + disks.where(worker), disks.why(web)) == ([places[0][1]] * 3, "")

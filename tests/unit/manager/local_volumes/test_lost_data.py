@@ -52,6 +52,25 @@ async def test_a_renamed_database_waits_until_the_old_one_has_stopped(disks: Dis
     assert (disks.where(pg), disks.why(pg), disks.stale) == (home, "", [])
 
 
+@pytest.mark.parametrize(
+    ("image", "first", "second", "waits"),
+    [
+        ("postgres:16", (), ("-c", "max_connections=200"), True),
+        ("team/db:1", (), ("postgres", "-c", "fsync=on"), True),
+        ("redis:7", ("redis-server", "--save", "60"), ("redis-server", "--save", "1"), True),
+        ("postgres:16", (), ("pg_dump", "-h", "db"), False),
+        ("app:1", (), ("--worker",), False),
+        ("app:1", ("celery", "-A", "a", "worker"), ("celery", "-A", "a", "beat"), False),
+    ],
+)
+async def test_other_options_do_not_hide_a_second_server(disks, image, first, second, waits):
+    for name, args in (("old", first), ("new", second)):
+        spec = ContainerSpec(image=image, args=args, mounts=(Mount(source="data", target="/d"),))
+        made = await disks.world.create(name, container_spec=spec, labels=SHOP)
+        await disks.rest()
+    assert (disks.where(made) == [], "waits for service old" in disks.why(made)) == (waits, waits)
+
+
 async def test_a_label_allows_a_second_writer(disks: Disks) -> None:
     one = await start(disks, "one")
     two = await start(disks, "two", labels={VOLUMES: "shared"})
