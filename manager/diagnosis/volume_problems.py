@@ -11,7 +11,7 @@ from manager.specs import constraint, local_volumes
 from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
-from manager.volume_rules import hazards, homes, nodes, records, users
+from manager.volume_rules import hazards, homes, nodes, records, sharing, users
 from manager.volume_rules.hazards import SHOWN_MAX, Finding
 from manager.volume_rules.homes import Location
 from manager.volume_rules.nodes import name_of, obstacle
@@ -43,10 +43,26 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
     # A directory cannot be moved, so there is nothing to add to the advice on constraints.
     spec = TaskSpec() if known and is_path(known[0].volume) else task.spec
     if known and not obstacle(view, known[0].node_id, spec):
-        return None  # the home lacks something else, which `placement_advice.py` finds
+        # If the home lacks something else, `placement_advice.py` finds that.
+        return _taken_by_replica(view, service, task, known[0])
     if known:
         return Finding(text, _reach_home(view, service, known))
     return _kept_by_constraints(view, service, task)
+
+
+def _taken_by_replica(view: View, service: Service, task: Task, at: Location) -> Finding | None:
+    """Explain a first replica that cannot join another one, which runs at the home."""
+    setting = sharing.spread_by(view, service, ())
+    kind = sharing.of(view, service, records.get(view, at.volume))
+    tasks = filter(nodes.is_placed, view.find(Task, service_id=service.id))
+    there = {one.slot for one in tasks if one.node_id == at.node_id}
+    if not setting or kind is not sharing.Sharing.UNSAID or not there or task.slot in there:
+        return None
+    return Finding(
+        f"waits for {at.hostname}, which has its volume {at.volume} and runs another replica",
+        f"if each node may have its own files: {hazards.label(service, local_volumes.PER_NODE)}",
+        (f"the first replica runs at the home, and {setting} keeps the replicas apart",),
+    )
 
 
 def _choose(view: View, service: Service, location: Location, in_the_way: list[VolumeCopy]) -> str:

@@ -296,6 +296,9 @@ def _of_change(view: View, service: Service) -> Iterator[Finding]:
         own = [copy for copy in files if users.name_of(service) in copy.users]
         files = own or files
         is_bound = sharing.of(view, service, record) is not Sharing.EACH
+        # A global service, too, may be a database that a constraint keeps on one node.
+        before = service.previous_spec.task_template if service.previous_spec else spec
+        is_bound |= any(nodes.fits(view, c.node_id, before) for c in files)
         is_out_of_reach = files and not any(nodes.fits(view, c.node_id, spec) for c in files)
         if is_bound and is_out_of_reach and (own or not record.is_path):
             yield Finding(

@@ -9,11 +9,11 @@ from common.model.extension_labels import VOLUMES
 from common.model.mounts import Mount
 from common.model.node import Availability, NodeState
 from common.model.service import Service
-from common.model.task import ContainerSpec
+from common.model.task import ContainerSpec, Placement
 from manager.allocator.allocator import Allocator
 from manager.scheduler.scheduler import Scheduler
 from tests.support.fake_agents import Leader
-from tests.unit.manager.local_volumes.disks import NODES, Disks
+from tests.unit.manager.local_volumes.disks import NODES, Disks, other
 from tests.unit.manager.local_volumes.test_earlier_homes import as_earlier_release, work_as
 from tests.unit.manager.local_volumes.test_homes import with_backups
 from tests.unit.manager.local_volumes.test_lost_data import (
@@ -141,3 +141,29 @@ async def test_servers_on_different_nodes_are_not_said_to_wait_for_each_other(di
         said = warnings(disks, server)
         await disks.rest()
         assert (disks.where(server), "waits" in said) == ([node], False)
+
+
+async def test_a_global_database_is_told_that_a_new_constraint_leaves_its_files(
+    disks: Disks,
+) -> None:
+    db = await disks.create(global_=True, constraints=["node.id==n3"])
+    assert warnings(disks, db) == ""
+    await disks.world.update(db, task={"placement": Placement(constraints=("node.id==n2",))})
+    assert "without the files of volume data, because its constraints exclude n3" in warnings(
+        disks, db
+    )
+
+
+async def test_a_first_replica_whose_home_has_another_one_is_told_how_to_start(
+    disks: Disks,
+) -> None:
+    web = await disks.create("web", replicas=2, max_replicas=1)
+    first, second = disks.where(web)
+    await disks.node(first, state=NodeState.DOWN)
+    await disks.homes.set("data", second)
+    await disks.rest()
+    assert disks.where(web) == [second]
+    assert disks.why(web).startswith(f"waits for {second}, which has its volume data and runs")
+    assert "raise the limit" not in disks.why(web), "both would write to one directory"
+    await disks.update(web, labels={VOLUMES: "per-node"})
+    assert (disks.where(web), disks.why(web)) == ([other(first, second), second], "")
