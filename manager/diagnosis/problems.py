@@ -1,6 +1,7 @@
 """Finds problems in the cluster, with their start, their reasons and a remedy."""
 
 import datetime as dt
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
@@ -35,6 +36,7 @@ from manager.specs import unnamed_volumes
 from manager.specs.local_volumes import has_local_data
 from manager.store.view import View
 from manager.volume_rules import hazards, homes
+from manager.volume_rules.nodes import successor, to_type
 
 REASONS_MAX = 5  # maximum number of reasons shown for one problem
 CLOCKS_APART = dt.timedelta(seconds=5)  # tasks have the times of nodes, events those of the leader
@@ -94,9 +96,8 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
     voters = [one for one in managers if one.votes]
     known = list(nodes)
     names = names_of(known)
-    lost = [
-        names.get(one.node_id, one.node_id) for one in voters if one.reachability == "unreachable"
-    ]
+    lost_ids = [one.node_id for one in voters if one.reachability == "unreachable"]
+    lost = [names.get(id, id) for id in lost_ids]
     quorum = len(voters) // 2 + 1
     if voters and not any(one.leader for one in managers):
         # Without a leader, a manager cannot report its pause. But it has warned before.
@@ -125,6 +126,8 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
     if silent:
         reasons.append(f"no contact with {', '.join(silent)}")
         ways.append(f"start {listed(silent)}")
+    counts = Counter(names.values())  # a machine that has joined again has two entries
+    typed = [name if counts[name] < 2 else id for id, name in zip(lost_ids, lost, strict=True)]
     yield Problem(
         severity="warning" if spare > 0 else "error",
         kind="cluster",
@@ -132,7 +135,7 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
         text=f"{len(voters) - len(lost)} of {len(voters)} managers can be reached{effect}",
         reasons=tuple(reasons),
         remedy=f"{', and '.join(ways)}; or promote other nodes in their place, after: "
-        f"{command('node', 'demote', *lost)}",
+        f"{command('node', 'demote', *typed)}",
     )
 
 
@@ -178,6 +181,18 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
     if node.status.state is NodeState.DOWN:
         kept = listed(homes.only_on(view, node), REASONS_MAX)
         volumes = f"it has the only files of {kept}" if kept else ""
+        again = successor(view, node.id, name)
+        if not kept and again is not None and again.status.addr == node.status.addr:
+            yield Problem(
+                severity="warning",
+                kind="node",
+                id=node.id,
+                name=name,
+                text="has joined again, and its earlier entry is left",
+                since=node.status.down_since or node.updated_at,
+                remedy=_removal(view, node),
+            )
+            return
         yield Problem(
             severity="error",
             kind="node",
@@ -191,7 +206,7 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             ),
             tried="its tasks run on other nodes, where the services allow that",
             remedy="on that machine, see: systemctl status shoald; journalctl -u shoald. If it is "
-            f"permanently gone: {_KEEP if kept else _removal(node)}",
+            f"permanently gone: {_KEEP if kept else _removal(view, node)}",
         )
         return
     if full:
@@ -221,9 +236,10 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
         )
 
 
-def _removal(node: Node) -> str:
-    demote = f"{command('node', 'demote', _name(node))}; " if node.role is Role.MANAGER else ""
-    return demote + command("node", "rm", "--force", _name(node))
+def _removal(view: View, node: Node) -> str:
+    name = to_type(view, node.id)
+    demote = f"{command('node', 'demote', name)}; " if node.role is Role.MANAGER else ""
+    return demote + command("node", "rm", "--force", name)
 
 
 def names_of(nodes: Iterable[Node]) -> dict[str, str]:

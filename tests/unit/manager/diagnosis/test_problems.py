@@ -139,6 +139,19 @@ async def test_a_node_that_is_down_is_reported():
     assert problem.remedy.endswith("gone: shoal node demote m2; shoal node rm --force m2")
 
 
+async def test_remedies_name_the_earlier_entry_of_a_machine_by_its_id():
+    old, new = build.node("m2", id="old", state=NodeState.DOWN), build.node("m2", id="new")
+    [problem] = await problems(old, new)
+    assert (problem.severity, problem.remedy) == ("warning", "shoal node rm --force old")
+    assert problem.text.startswith("has joined again")
+    [problem] = await problems(old, replace(new, status=replace(new.status, addr="192.0.2.99")))
+    assert (problem.text, problem.remedy.endswith("--force old")) == ("is down", True)
+    states = {"m1": "reachable", "new": "reachable", "old": "unreachable"}
+    managers = [ManagerInfo(id, id, "", id == "m1", state) for id, state in states.items()]
+    [problem] = manager_problems(managers, [old, new])
+    assert problem.remedy.endswith("shoal node demote old")
+
+
 @pytest.mark.parametrize(
     ("reachable", "all_", "severity"),
     [(3, 3, None), (2, 3, "error"), (4, 5, "warning"), (2, 5, "error")],
