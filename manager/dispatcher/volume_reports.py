@@ -192,7 +192,8 @@ class VolumeReports:
             case Service() as new, Service() as old if (
                 old.spec == new.spec and not new.pending_delete
             ):
-                pass
+                moves = filter(None, (old.volume_move, new.volume_move))
+                self._check_names([swap.new_name for move in moves for swap in move.swaps])
             case Service() as new, old:
                 for service in (one for one in (old, new) if isinstance(one, Service)):
                     sources = [

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from common.model.node import Node, NodeState
 from common.model.service import Service
-from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord, origin_of
 from common.protocol.local_volumes import ReportedVolume, VolumeMark
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, nodes, records, sharing, users
@@ -136,6 +136,7 @@ def wanted_mark(view: View, node: Node, reported: ReportedVolume) -> VolumeMark:
     record, mark = records.get(view, reported.name), reported.mark or VolumeMark()
     copy = record.on(node.id)
     is_kept = copy is not None and is_counted_on(view, record, copy)
+    is_kept |= _is_chosen(view, record.id, node)
     if copy is None or copy.state in (FOUND, MOUNTED) or copy.is_lost or record.is_outdated:
         return replace(mark, is_kept=is_kept)
     if not records.are_stored(view):
@@ -148,6 +149,12 @@ def wanted_mark(view: View, node: Node, reported: ReportedVolume) -> VolumeMark:
         generation=record.generation if copy.state is USED else copy.generation,
         latest=record.generation,
     )
+
+
+def _is_chosen(view: View, name: str, node: Node) -> bool:
+    """Whether a restore or its undoing is about to give the copy `name` the name of its volume."""
+    moves = (service.volume_move for service in view.find(Service, moved_volume=origin_of(name)))
+    return any(s.new_name == name for m in moves if m and m.destination == node.id for s in m.swaps)
 
 
 def is_counted_on(view: View, record: VolumeRecord, copy: VolumeCopy) -> bool:

@@ -3,9 +3,10 @@
 import pytest
 
 from common.model.node import Availability, Node
-from common.protocol.local_volumes import ReportedVolume
+from common.protocol.local_volumes import SWAP, ReportedVolume, VolumeMark
 from manager.volume_rules.reports import wanted_mark
 from tests.unit.manager.local_volumes.disks import NODES, Disks, other
+from tests.unit.manager.local_volumes.test_homes import with_backups
 
 
 def kept(disks: Disks) -> set[tuple[str, str]]:
@@ -67,3 +68,19 @@ async def test_a_volume_with_options_stays_while_a_service_names_it(disks):
     assert wanted_mark(view, view.get(Node, NODES[0]), marked).is_kept
     await disks.remove(db)
     assert not wanted_mark(disks.world.store.view(), view.get(Node, NODES[0]), marked).is_kept
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_restored_files_stay_until_they_have_their_name(disks, is_refused):
+    [home] = disks.where(await with_backups(disks, "data"))
+    were_kept = []
+
+    def note(request):
+        if request.action == SWAP:
+            were_kept.append(disks.marks[home].get(request.new_name, VolumeMark()).is_kept)
+        return is_refused and request.action == SWAP
+
+    disks.refuses = note
+    await disks.restore()
+    assert were_kept == [True]
+    assert [name for name, mark in disks.marks[home].items() if mark.is_kept] == ["data"]
