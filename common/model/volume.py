@@ -241,7 +241,11 @@ def is_path(name: str) -> bool:
     return ":" in name
 
 
-_SET_ASIDE = re.compile(r"([^:]+?)\.(?:moved-to-.+|before-[a-z]+(?:-\d+)?|restored-[a-z0-9]+)")
+# Copies that were set aside are removed with their volume. So only the very names that moves and
+# restores give count, and not a user's own `data.before-upgrade`.
+_SET_ASIDE = re.compile(
+    r"([^:]+?)\.(?:moved-to-.+|before-(?:restore|undo)(?:-\d+)?|restored-[a-z0-9]{25})"
+)
 
 
 def origin_of(name: str) -> str:

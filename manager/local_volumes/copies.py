@@ -1,7 +1,6 @@
 """Describes the copies of local volumes in the words of users, from their records. Does no I/O."""
 
 import datetime as dt
-import re
 from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
@@ -22,9 +21,6 @@ LOST, MOUNTED = "lost", "mounted"
 STATES = (
     "home", "in use", "per node", "left behind", "older", "set aside", LOST, MOUNTED, "unclaimed",
 )  # fmt: skip
-# Copies that were set aside are removed with their volume. So only the very names that moves and
-# restores give count, and not a user's own `data.before-upgrade`.
-_SET_ASIDE = re.compile(r".+\.(moved-to-.+|before-(restore|undo)(-\d+)?|restored-[a-z0-9]{25})")
 
 
 class ShownCopy(Model, frozen=True, kw_only=True):
@@ -140,7 +136,7 @@ def _state(view: View, record: VolumeRecord, copy: VolumeCopy, services: list[Se
             return "home" if record.home == copy.node_id else "in use"
         case CopyState.LEFT | CopyState.AWAY:
             return "left behind"
-        case _ if _SET_ASIDE.fullmatch(record.id) and not services:
+        case _ if origin_of(record.id) and not services:
             return "set aside"
         case CopyState.OLD:
             return "older"
