@@ -307,6 +307,33 @@ def _of_change(view: View, service: Service) -> Iterator[Finding]:
                 "if it needs them, change the constraints",
             )
     yield from _of_new_names(view, service)
+    yield from _of_directories(view, service)
+
+
+def _of_directories(view: View, service: Service) -> Iterator[Finding]:
+    """Yield a finding if tasks of a stack write to one path, but may run on different nodes.
+
+    It does not last, because many such mounts have settings, and only lack `:ro`.
+    """
+    if not users.stack_of(service.spec) or _has_own_files(service):
+        return
+    bound = sharing.with_homes(view, service, local_volumes.slots_of(service)[-1])
+    for name in local_volumes.paths_of(service):
+        all_ = users.services_of(view, name)
+        if name in bound or sharing.of(view, service, records.get(view, name)) is Sharing.UNSAID:
+            continue  # `_of_spec` speaks of the second
+        if len(all_) < 2 and local_volumes.most_tasks(service) <= 1:
+            continue
+        specs = [one.spec.task_template for one in all_]
+        if sum(any(nodes.fits(view, n.id, spec) for spec in specs) for n in view.all(Node)) > 1:
+            others = sorted(one.spec.name for one in all_ if one.id != service.id)
+            yield Finding(
+                f"writes to the directory {name.partition(':')[2]}, which is another one on each "
+                f"node, so it may not share the files with {(*others, 'its other replicas')[0]}",
+                "to share them, use a named volume; or, if it only reads them, add :ro; or, if "
+                f"each node may have its own files: {label(service, PER_NODE)}",
+            )
+            return
 
 
 def _of_sharing(

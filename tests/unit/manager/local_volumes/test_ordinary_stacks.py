@@ -167,3 +167,19 @@ async def test_a_first_replica_whose_home_has_another_one_is_told_how_to_start(
     assert "raise the limit" not in disks.why(web), "both would write to one directory"
     await disks.update(web, labels={VOLUMES: "per-node"})
     assert (disks.where(web), disks.why(web)) == ([other(first, second), second], "")
+
+
+@pytest.mark.parametrize(
+    ("more", "mounts", "is_warned"),
+    [
+        ({}, (), False),
+        ({"replicas": 3}, (), True),
+        ({}, (Mount(source="cache", target="/cache"),), True),
+        ({"replicas": 3, "constraints": ["node.id==n1"]}, (), False),
+    ],
+)
+async def test_services_that_may_not_share_a_directory_are_warned(disks, more, mounts, is_warned):
+    worker = await start(disks, "worker", CERTS, "worker:1", labels=SHOP, **more | {"replicas": 1})
+    web = await start_with(disks, "web", CERTS, *mounts, **more)
+    assert ("may not share the files with worker" in warnings(disks, web)) == is_warned
+    assert is_warned or set(disks.where(web)) == set(disks.where(worker))
