@@ -58,7 +58,9 @@ async def test_servers_with_their_own_files_may_share_a_directory(disks: Disks, 
         servers.append(await start_with(disks, name, own, CERTS))
     for server in servers:
         await disks.update(server, image="search:2")
-        assert (len(disks.where(server)), disks.why(server), warnings(disks, server)) == (1, "", "")
+        assert (len(disks.where(server)), disks.why(server)) == (1, "")
+        said = disks.world.services.warnings(server.id)
+        assert ["add :ro" in text for text in said] == [True] * (kind == "volume")
 
 
 @pytest.mark.parametrize("is_finished", [False, True])
