@@ -52,6 +52,7 @@ class Client:
         self._refusal = None if source and host != DEFAULT_HOST else ""
         self.tls = tls
         self._note: Callable[[str], object] | None = note
+        self.was_stale = False  # whether a manager has answered without a leader
         scheme, _, self._rest = host.partition("://")
         if scheme not in ("unix", "tcp", "ssh") or not self._rest:
             raise CliError(
@@ -179,6 +180,7 @@ class Client:
         if response.status >= 400:
             raise ApiError(response.status, _message(response))
         stale = response.headers.get("shoal-stale")
+        self.was_stale |= stale is not None
         if stale is not None and self._note is not None:
             self._note(_as_of(stale))
             self._note = None
