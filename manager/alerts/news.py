@@ -2,7 +2,7 @@
 
 import re
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -11,8 +11,14 @@ from manager.diagnosis.problems import Problem
 
 LASTING_S = 60.0  # shorter errors are part of each deployment or reboot
 QUIET_S = 180.0  # an error that returns within this time has not ended
-TOLD_MAX = 200  # they are in one entry of the Raft log
+TOLD_MAX = 200  # so many are stored, in one entry of the Raft log; a new leader repeats the others
 LINES_MAX, LINE_MAX = 8, 200  # Discord refuses more than 2,000 characters
+_BLIND = Problem(
+    severity="error",
+    kind="cluster",
+    name="alerts",
+    text="the leader cannot look for errors; see its log: journalctl -u shoald",
+)
 
 
 class News(msgspec.Struct, frozen=True):
@@ -20,6 +26,7 @@ class News(msgspec.Struct, frozen=True):
 
     lines: tuple[str, ...]
     told: tuple[Told, ...]
+    errors: dict[Told, Problem]  # those in `lines`
 
 
 class _Seen(msgspec.Struct):
@@ -42,7 +49,8 @@ class Errors:
 
     def __init__(self, now: float, told: Iterable[Told]) -> None:
         """`told` has the errors that an earlier leader has seen."""
-        self._began = self._now = now
+        self._now = now
+        self._well_from = now + LASTING_S
         self._present: dict[Told, Problem] = {}
         self._seen = {key: _Seen(now, LASTING_S) for one in told for key in (one, _subject(one))}
 
@@ -57,38 +65,48 @@ class Errors:
             seen.last = now
         self._seen = {key: seen for key, seen in self._seen.items() if now - seen.last < QUIET_S}
         self._now = now
+        if any(self._has_lasted(_subject(key)) for key in self._present):
+            self._well_from = now + QUIET_S
+
+    def see_nothing(self, now: float) -> None:
+        """Note that the diagnosis has failed. That is an error, and no other one ends meanwhile."""
+        for seen in self._seen.values():
+            seen.last += now - self._now
+        self.see([_BLIND], now)
 
     def _has_lasted(self, key: Told) -> bool:
         return key in self._seen and self._seen[key].total_s >= LASTING_S
 
     @property
     def is_well(self) -> bool:
-        """Whether no error has lasted. A new leader cannot know that at once."""
-        has_error = any(self._has_lasted(_subject(key)) for key in self._present)
-        return self._now - self._began >= LASTING_S and not has_error
+        """Whether each error that has lasted has ended. A new leader cannot know that at once."""
+        return self._now >= self._well_from
 
-    def news(self, told: Sequence[Told]) -> News:
-        """Return what is new to a receiver that has heard of `told`."""
-        ended = dict.fromkeys(key.name for key in told if _subject(key) not in self._seen)
-        # An entry stays as long as it is the only one that could tell of its subject's end.
-        current = {_subject(key) for key in told if key in self._seen}
-        kept = [
-            key
-            for key in told
-            if key in self._seen or (_subject(key) in self._seen and _subject(key) not in current)
-        ]
-        known, heard = {_subject(key) for key in kept}, set(kept)
-        new = [
-            key
-            for key in self._present
+    def news(self, told: Sequence[Told], missed: Mapping[Told, Problem] | None = None) -> News:
+        """Return what is new to a receiver that has heard of `told`.
+
+        `missed` has the errors that could not be delivered. They are told even if they have ended.
+        """
+        known, heard = set(map(_subject, told)), set(told)
+        new = {
+            key: problem
+            for key, problem in self._present.items()
             if key not in heard
             and self._has_lasted(key if _subject(key) in known else _subject(key))
-        ]
-        taken = new[: TOLD_MAX - len(kept)]
-        errors = (self._present[key] for key in (new if taken else ()))
-        lines = [f"error {one.name}: {one.text}" for one in errors]
+        }
+        new |= {key: one for key, one in (missed or {}).items() if key not in new}
+        keys = (*told, *new)
+        ended = dict.fromkeys(key.name for key in keys if _subject(key) not in self._seen)
+        # An entry stays as long as it is the only one that could tell of its subject's end.
+        current = {_subject(key) for key in keys if key in self._seen}
+        kept = (
+            key
+            for key in keys
+            if key in self._seen or (_subject(key) in self._seen and _subject(key) not in current)
+        )
+        lines = [f"error {one.name}: {one.text}" for one in new.values()]
         lines += [f"ended: {name} has had no error for {QUIET_S / 60:g} minutes" for name in ended]
-        return News(tuple(lines), (*kept, *taken))
+        return News(tuple(lines), tuple(kept), new)
 
 
 def message(sender: str, lines: Sequence[str]) -> str:

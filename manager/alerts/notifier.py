@@ -4,7 +4,9 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
+from itertools import islice
 
+import msgspec
 from msgspec.structs import replace
 
 from common.clock import Clock
@@ -24,19 +26,31 @@ log = logging.getLogger(__name__)
 
 LOOK_S = 15.0
 LOOKS_PER_HEARTBEAT = 4
+DIAGNOSIS_S = 120.0
+RETRY_MAX_S = 300.0  # a receiver that answers too late shows each attempt
 
 Call = Callable[[Alert, str], Awaitable[str]]  # see `webhook.call`
 History = Callable[[], Iterable[TimelineEntry]]
 
 
+class _Receiver(msgspec.Struct):
+    """What this leader knows about an alert's receiver. Only the start of `told` is stored."""
+
+    told: tuple[Told, ...]
+    missed: dict[Told, Problem] = {}
+    pause_s: float = 0.0
+    retry_at: float = 0.0
+
+
 class Notifier:
-    """Sends first and stores afterwards, so a lost leader can repeat a message, but drop none."""
+    """Sends first and stores afterwards, so a new leader can repeat a message."""
 
     def __init__(self, *, store: Store, clock: Clock, managers: Managers, call: Call) -> None:
         self._store = store
         self._clock = clock
         self._managers = managers
         self._call = call
+        self._receivers: dict[str, _Receiver] = {}  # by the ids of the alerts
 
     async def test(self, name: str) -> None:
         """Call the URL of an alert now. Raises Conflict if that fails, and NotFound."""
@@ -54,11 +68,15 @@ class Notifier:
             alerts = self._store.view().find(Alert)
             if not alerts:
                 errors = None
-            elif (problems := await self._problems(history)) is not None:
+            else:
+                problems = await self._problems(history)
                 if errors is None:
                     told = (one for alert in alerts for one in alert.told)
                     errors, looks = news.Errors(loop.time(), told), 0
-                errors.see(problems, loop.time())
+                if problems is None:
+                    errors.see_nothing(loop.time())
+                else:
+                    errors.see(problems, loop.time())
                 await self._tell(errors, is_minute=looks % LOOKS_PER_HEARTBEAT == 0)
                 looks += 1
             await asyncio.sleep(max(pause - loop.time(), 1.0))
@@ -66,8 +84,9 @@ class Notifier:
     async def _problems(self, history: History) -> list[Problem] | None:
         view, managers, now = self._store.view(), self._managers(), self._clock.now()
         try:
-            return await every_problem(view, view, managers, [*history()], now, self._own_id())
-        except Exception:  # it must not stop the leader; the heartbeat stays out
+            async with asyncio.timeout(DIAGNOSIS_S):
+                return await every_problem(view, view, managers, [*history()], now, self._own_id())
+        except Exception:  # it must not stop the leader
             log.exception("cannot look for the errors that alerts report")
             return None
 
@@ -75,15 +94,31 @@ class Notifier:
         return next((one.node_id for one in self._managers() if one.leader), "")
 
     async def _tell(self, errors: news.Errors, *, is_minute: bool) -> None:
+        alerts = self._store.view().find(Alert)
+        self._receivers = {
+            one.id: self._receivers.get(one.id) or _Receiver(one.told) for one in alerts
+        }
         async with asyncio.TaskGroup() as group:
-            for alert in self._store.view().find(Alert):
-                if alert.is_heartbeat:
-                    if is_minute and errors.is_well:
-                        group.create_task(self._send(alert, (), None))
-                elif (found := errors.news(alert.told)).lines:
-                    group.create_task(self._send(alert, found.lines, found.told))
-                elif found.told != alert.told:
-                    group.create_task(self._store.update(partial(_note, alert, None, found.told)))
+            for alert in alerts:
+                if not alert.is_heartbeat:
+                    group.create_task(self._post(alert, self._receivers[alert.id], errors))
+                elif is_minute and errors.is_well:
+                    group.create_task(self._send(alert, (), None))
+
+    async def _post(self, alert: Alert, receiver: _Receiver, errors: news.Errors) -> None:
+        found = errors.news(receiver.told, receiver.missed)
+        stored, now = found.told[: news.TOLD_MAX], asyncio.get_running_loop().time()
+        if found.lines:
+            receiver.missed = dict(islice(found.errors.items(), news.TOLD_MAX))
+            if alert.error and now < receiver.retry_at:
+                return
+            if await self._send(alert, found.lines, stored):
+                receiver.pause_s = min(2 * receiver.pause_s or LOOK_S, RETRY_MAX_S)
+                receiver.retry_at = now + receiver.pause_s
+                return
+        elif stored != alert.told:
+            await self._store.update(partial(_note, alert, None, stored))
+        self._receivers[alert.id] = _Receiver(found.told)
 
     async def _send(self, alert: Alert, lines: Sequence[str], told: tuple[Told, ...] | None) -> str:
         node = self._store.view().get(Node, self._own_id())

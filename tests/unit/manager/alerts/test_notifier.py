@@ -11,7 +11,7 @@ from common.errors import Conflict
 from common.ids import Ids
 from common.model.alert import Alert, NewAlert
 from common.model.node import NodeState
-from manager.alerts import news
+from manager.alerts import news, notifier
 from manager.alerts.notifier import Notifier
 from manager.api.alerts import Alerts
 from manager.diagnosis.every_problem import other_problems
@@ -27,8 +27,10 @@ class Receivers:
     def __init__(self, world):
         self.world, self.messages, self.beats, self.error = world, [], 0, ""
         self.alerts, self.running = Alerts(world.store, Ids(random.Random(2))), None
+        self.posts = 0  # also those that have failed
 
     async def call(self, alert, text):
+        self.posts += not alert.is_heartbeat
         if not self.error and alert.is_heartbeat:
             self.beats += 1
         elif not self.error:
@@ -77,9 +79,9 @@ async def test_an_error_is_told_after_a_minute_and_its_end_once(heard):
     assert "\nerror db: " in text
     assert await heard.after(3600) == ([], 0)
     await heard.world.node("n1", state=READY)
-    messages, beats = await heard.after(160)
-    assert (messages, beats > 0) == ([], True)
-    [text], _ = await heard.after(3600)
+    assert await heard.after(160) == ([], 0)
+    [text], beats = await heard.after(3600)
+    assert beats >= 59
     assert "\nended: db has had no error" in text
     assert "error db" not in text
     assert [alert.told for alert in heard.world.store.view().find(Alert)] == [(), ()]
@@ -130,6 +132,73 @@ async def test_a_message_that_cannot_be_delivered_is_a_warning_until_it_is(heard
     assert heard.warnings() == []
 
 
+async def test_an_error_that_comes_and_goes_stops_the_heartbeat(heard):
+    beats = []
+    for _ in range(30):
+        await heard.world.node("n1", state=DOWN)
+        beats.append((await heard.after(50))[1])
+        await heard.world.node("n1", state=READY)
+        beats.append((await heard.after(20))[1])
+    assert sum(beats[4:]) == 0
+
+
+async def test_an_error_that_ends_before_it_can_be_delivered_is_told_late(heard):
+    heard.error = "cannot connect: Connection refused"  # the chat runs on n1
+    await heard.world.node("n1", state=DOWN)
+    await heard.after(1800)
+    await heard.world.node("n1", state=READY)
+    await heard.after(600)
+    heard.error = ""
+    [text], _ = await heard.after(3600)
+    assert text.index("\nerror db: ") < text.index("\nended: db ")
+    assert heard.warnings() == []
+
+
+async def test_a_receiver_that_answers_too_late_gets_few_repetitions(heard):
+    heard.error = "no answer within 10 seconds"
+    await heard.world.node("n1", state=DOWN)
+    await heard.after(3600)
+    assert 10 < heard.posts < 20
+    heard.error = ""
+    await heard.notifier.test("alert-1")
+    [text], _ = await heard.after(16)
+    assert "error db" in text
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_a_diagnosis_that_fails_is_told_and_ends_no_error(heard, monkeypatch, hangs):
+    async def fail(*_):
+        if hangs:
+            await asyncio.Event().wait()
+        raise KeyError("x")
+
+    await heard.world.node("n1", state=DOWN)
+    await heard.after(120)
+    with monkeypatch.context() as patch:
+        patch.setattr(notifier, "every_problem", fail)
+        [text], beats = await heard.after(3600)
+    assert ("\nerror alerts: " in text, "ended" in text, beats) == (True, False, 0)
+    [text], _ = await heard.after(3600)
+    assert text.splitlines()[1:] == ["ended: alerts has had no error for 3 minutes"]
+
+
+async def test_very_many_errors_do_not_hide_the_next_one(heard, monkeypatch):
+    problems = [error(f"s{number}") for number in range(news.TOLD_MAX + 50)]
+
+    async def find(*_):
+        return problems
+
+    monkeypatch.setattr(notifier, "every_problem", find)
+    assert len((await heard.after(600))[0]) == 1
+    problems.append(error("db"))
+    [text], _ = await heard.after(600)
+    assert text.splitlines()[1:-1] == ["error db: does not run"]
+    del problems[0]
+    [text], _ = await heard.after(600)
+    assert text.splitlines()[1:] == ["ended: s0 has had no error for 3 minutes"]
+    assert max(len(one.told) for one in heard.world.store.view().find(Alert)) == news.TOLD_MAX
+
+
 def error(name, text="does not run"):
     return Problem(severity="error", kind="service", name=name, text=text)
 
@@ -168,11 +237,11 @@ def test_each_error_that_was_told_gets_one_end(seed):
     assert told == ()
 
 
-def test_very_many_errors_fit_into_one_message_and_the_store():
+def test_very_many_errors_fit_into_one_message():
     many = [error(f"s{number}", "x\n" * 5000) for number in range(2000)]
-    said, told = told_in(news.Errors(0, ()), lambda _: many, (), range(0, 150, 15))
+    said, _ = told_in(news.Errors(0, ()), lambda _: many, (), range(0, 150, 15))
     text = news.message("m" * 300, said)
-    assert (len(said), len(told)) == (2000, news.TOLD_MAX)
+    assert len(said) == 2000
     assert "… and 1992 more" in text
     assert len(text) < 1950
     assert text.count("\n") == news.LINES_MAX + 2
