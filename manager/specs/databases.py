@@ -16,6 +16,7 @@ _IMAGES = _SERVERS | {
     "postgresql", "postgis", "pgvector", "timescaledb", "mysql", "mariadb", "mongo", "mongodb",
     "redis", "valkey", "influxdb", "rabbitmq",
 }  # fmt: skip
+_DATA = ("/var/lib/postgresql/data", "/var/lib/postgresql", "/var/lib/mysql", "/data/db", "/data")
 
 
 def is_named(container: ContainerSpec) -> bool:
@@ -30,8 +31,15 @@ def is_default(container: ContainerSpec) -> bool:
 
 
 def are_both_servers(one: ContainerSpec, other: ContainerSpec) -> bool:
-    """Whether two containers with the same image run its server, perhaps with other options."""
+    """Whether two containers with the same image run its server, perhaps with other options.
+
+    Not if each has its own data, like a primary and a standby that share an archive.
+    """
     both = (one, other)
+    ours, theirs = ({m.target.rstrip("/"): m.source for m in c.mounts} for c in both)
+    same = [ours[path] == theirs[path] for path in _DATA if path in ours and path in theirs]
+    if same and not any(same):
+        return False
     image = posixpath.basename(one.image.partition("@")[0]).partition(":")[0]
     is_database = image in _IMAGES or any(map(is_named, both))
     return is_database and all(is_named(c) or (not c.command and is_default(c)) for c in both)

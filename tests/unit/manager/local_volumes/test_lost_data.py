@@ -71,6 +71,19 @@ async def test_other_options_do_not_hide_a_second_server(disks, image, first, se
     assert (disks.where(made) == [], "waits for service old" in disks.why(made)) == (waits, waits)
 
 
+@pytest.mark.parametrize(
+    ("own", "shared", "waits"),
+    [("/var/lib/postgresql/data", "/wal", False), ("/logs", "/var/lib/postgresql/data", True)],
+)
+async def test_servers_with_their_own_data_may_share_an_archive(disks, own, shared, waits):
+    for name, args in (("primary", ("-c", "archive_mode=on")), ("standby", ())):
+        mounts = Mount(source=name, target=own), Mount(source="both", target=shared)
+        spec = ContainerSpec(image="postgres:16", args=args, mounts=mounts)
+        made = await disks.world.create(name, container_spec=spec, labels=SHOP)
+        await disks.rest()
+    assert (disks.where(made) == []) == waits
+
+
 async def test_a_label_allows_a_second_writer(disks: Disks) -> None:
     one = await start(disks, "one")
     two = await start(disks, "two", labels={VOLUMES: "shared"})
