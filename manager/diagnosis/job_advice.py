@@ -9,7 +9,7 @@ from common.model.task import Task, TaskState
 from manager.diagnosis.advice import Advice, command, counted, update
 from manager.diagnosis.placement_advice import nowhere
 from manager.diagnosis.survey import Survey
-from manager.diagnosis.task_advice import advice_for, after_end, waits
+from manager.diagnosis.task_advice import advice_for, after_end, start_again, waits
 from manager.orchestrator import time_limit
 from manager.orchestrator.cron_jobs import is_running
 from manager.orchestrator.reconcile_state import TaskPlan, has_completed, has_exited, is_active
@@ -105,7 +105,7 @@ def _too_slow(service: Service, task: Task) -> Finding:
     if limit:
         longer = f"{2 * limit.total_seconds():.0f}s"
         ways.append(f"give it more time: {_change(service, '--time-limit', longer, '--force')}")
-    ways.append(f"if the cause is gone, start it again: {update(service, '--force')}")
+    ways.append(start_again(service))
     since = task.status.timestamp if task.status.state.has_ended else task.updated_at
     advice = Advice((task.status.err,), tuple(ways))
     return Finding("its last run has hit its time limit", advice, since)

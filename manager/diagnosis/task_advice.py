@@ -194,6 +194,15 @@ def last_ended(view: View, service: Service, tasks: Sequence[Task]) -> Task | No
     return max(ended, key=lambda task: task.status.timestamp, default=None)
 
 
+def start_again(service: Service) -> str:
+    """Return how to start a service or job that has given up."""
+    of = extensions.parse_stored(service.spec).backup_of
+    if of and service.spec.name == restore_name(of):  # by itself, it would replace no volume
+        remove = command("service", "rm", service.spec.name)
+        return f"if the cause is gone, repeat the restore of {of}; or leave it at that: {remove}"
+    return f"if the cause is gone, start it again: {update(service, '--force')}"
+
+
 def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) -> Advice:
     """Return the advice for the task `ended`, and for the restart that follows it, or does not."""
     node = view.get(Node, ended.node_id)
@@ -213,16 +222,9 @@ def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) 
     again = update(service, "--force")
     delays = [t.start_after - t.created_at for t in slot.active if t.start_after and waits(t)]
     if has_given_up(context, slot):
-        way = f"if the cause is gone, start it again: {again}"
-        of = extensions.parse_stored(service.spec).backup_of
-        if of and service.spec.name == restore_name(of):  # by itself, it would replace no volume
-            way = (
-                f"if the cause is gone, repeat the restore of {of}; or leave it at that: "
-                + command("service", "rm", service.spec.name)
-            )
         if is_done:  # as its restart policy wants it
             return Advice(tuple(reasons), (f"to run it again: {again}",), passes=True)
-        ways += (way,)
+        ways += (start_again(service),)
     elif delays and delays[0] >= LONG_DELAY and slot.latest.desired_state is TaskState.READY:
         reasons.append(f"the next task waits for the restart delay of {_seconds(delays[0])}")
         ways += (f"if the cause is gone, start it now: {again}",)

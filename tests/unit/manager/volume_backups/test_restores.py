@@ -146,6 +146,17 @@ async def test_a_failed_restore_changes_nothing(cluster: Restoring) -> None:
     assert (cluster.files()["data"], cluster.why()) == (7, "")
 
 
+async def test_a_restore_that_hits_its_time_limit_is_not_forced(cluster: Restoring) -> None:
+    await cluster.service()
+    template = cluster.world.services.get(backup_template().name)
+    await cluster.world.update(template, labels=template.spec.labels | {"shoal.time_limit": "1m"})
+    cluster.world.agents.works_s = 600
+    await cluster.restore()
+    [said] = [line for line in cluster.why().splitlines() if line.startswith("db-restore:")]
+    assert "its time limit" in said
+    assert ("repeat the restore of db" in said, "--force" in said) == (True, False)
+
+
 async def test_a_restore_that_leaves_a_volume_empty_replaces_nothing(cluster: Restoring) -> None:
     service = await cluster.service("data", "uploads")
     cluster.sizes["uploads"] = 0
