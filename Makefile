@@ -230,6 +230,7 @@ volume-finder: setup ## look for commands and faults that lose files of volumes:
 
 .PHONY: chaos
 chaos: packages setup ## cause random faults on real daemons while users work: make chaos SEED=7 ARGS='--steps 40' (root)
+	@./tests/support/newest_docker.sh
 	@$(BIN)/python -m tests.support.lab_chaos $(if $(SEED),--seed $(SEED)) $(ARGS)
 
 .PHONY: compare

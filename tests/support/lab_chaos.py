@@ -32,12 +32,13 @@ from tests.support.lab_volumes.user import VolumeUser
 
 STORM = "storm"
 VOLUMES = "volumes"
-VOLUME_ACTS = 26  # enough for each of them
+VOLUME_ACTS = 30  # enough for each of them
 SETTLE_S = 40.0
 # seconds until the load balancers and containers of all machines must match the running tasks
 AGREE_S = 10.0
 MEMORY_MAX = 120 << 20  # maximum memory of one daemon in bytes, after any faults
 _BAD_LINE = re.compile(r"Traceback|trace=|level=(error|critical)")
+_REMOVED = "this node is no longer in the cluster: the node was removed"  # by `node rm --force`
 
 # Lines that are no traces of containers: a node's shim, address pool and peers, and this check.
 _OWN = re.compile(
@@ -68,6 +69,7 @@ class Chaos:
         self.version = 1
         self.faults = sorted(lab_faults.FAULTS)  # those of a storm
         self.volume_acts = VOLUME_ACTS
+        self.volume_commands = self.volume_records = 0
         self._rng = rng
         self._say = say
         self._manager_count = 0
@@ -180,7 +182,11 @@ class Chaos:
         """Type random commands about volumes, among faults, and check the promise for volumes."""
         self._stacks += 1
         stack, rng = f"files{self._stacks}", random.Random(self._rng.random())
-        VolumeUser(self.cluster, self._manager_count, stack, rng, self._note).work(self.volume_acts)
+        user = VolumeUser(self.cluster, self._manager_count, stack, rng, self._note)
+        commands, records = user.work(self.volume_acts)
+        self.volume_commands += commands
+        self.volume_records += records
+        self._check_logs(expected=_REMOVED)
 
     def _check(self, users: Sequence[User]) -> None:
         def agree() -> bool:
@@ -559,13 +565,14 @@ class Chaos:
                         owners.setdefault((network, address), []).append(task["ID"])
         return [f"{where} belongs to {ids}" for where, ids in owners.items() if len(ids) > 1]
 
-    def _check_logs(self) -> None:
+    def _check_logs(self, expected: str = "") -> None:
         bad = []
         for machine in self.cluster.machines:
             data = machine.log.read_bytes()
             new = data[self._read.get(machine.name, 0) :]
             self._read[machine.name] = len(data)
             lines = new.decode(errors="replace").splitlines()
+            lines = [line for line in lines if not (expected and expected in line)]
             bad += [f"{machine.name}: {line}" for line in lines if _BAD_LINE.search(line)]
         if bad:
             raise Broken("the logs have errors:\n" + "\n".join(bad[:20]))
@@ -741,6 +748,9 @@ def main() -> None:
     finally:
         if not keep:
             cluster.down()
+    if chaos.volume_commands:
+        records = f"{chaos.volume_records} acknowledged records"
+        say(f"{VOLUMES}: {chaos.volume_commands} commands, {records}")
     say(f"seed {given.seed}: {len(names)} steps, and nothing is broken")
 
 

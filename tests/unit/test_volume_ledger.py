@@ -33,7 +33,7 @@ def ledger() -> Ledger:
 def test_a_start_without_records_needs_consent(
     ledger: Ledger, consent: Consent, slot: int, files: Files, is_broken: bool
 ) -> None:
-    ledger.consent = consent
+    ledger.consents = {"db": consent}
     start(ledger, Writer("b", "db", "db", slot, "m2"), files)
     assert bool(ledger.broken) == is_broken
 
@@ -48,6 +48,29 @@ def test_only_another_program_may_write_beside_the_first(
     start(ledger, Writer("b", role, service, 1, "m1"), {"a": 5})
     ledger.wrote("a", 6)
     assert bool(ledger.broken) == is_broken
+
+
+def test_the_consent_for_one_service_excuses_no_other(ledger: Ledger) -> None:
+    ledger.consents = {"web": Consent(frozenset({"per-node"})), "db": Consent()}
+    start(ledger, Writer("b", "web", "web", 1, "m2"), {})
+    ledger.wrote("b", 1)
+    assert not ledger.broken
+    start(ledger, Writer("c", "db", "db", 1, "m3"), {})
+    assert ledger.broken
+
+
+@pytest.mark.parametrize(("files", "is_broken"), [({"a": 5}, False), ({"a": 4}, True)])
+def test_a_backup_needs_all_records(ledger: Ledger, files: Files, is_broken: bool) -> None:
+    ledger.begun(Writer("b", "saver", "db-backup", 0, "m1"))
+    ledger.saved("b", files)
+    assert bool(ledger.broken) == is_broken
+
+
+def test_a_lost_disk_excuses_no_empty_start(ledger: Ledger) -> None:
+    ledger.lost([])
+    assert not ledger.is_gone([], {"a": 5})
+    start(ledger, Writer("b", "db", "db", 1, "m1"), {})
+    assert ledger.broken
 
 
 @pytest.mark.parametrize("worked", [True, None, False])

@@ -1,6 +1,7 @@
 """Runs the user's commands, learns from them what was chosen or said, and checks the promise."""
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -17,11 +18,12 @@ from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.namespaces import LabError
 from lab.scenario import COMMAND_S
+from tests.support import docker_cli
 from tests.support.lab_volumes import witness
 from tests.support.lab_volumes.ledger import Consent, Files, History, Ledger
 from tests.support.lab_volumes.witness import Witness
 
-VOLUMES = ("data", "uploads")
+VOLUMES = ("data", "uploads", "logs")
 QUIET_S = 0.8  # the cluster is at rest if no task has changed for this time
 _PROJECT = Path(__file__).parents[3]
 # After such an error, the cluster may still carry out the command.
@@ -41,21 +43,29 @@ class Judge:
         self.witness = Witness(self.directory / "witness", self.ledgers)
         self.via = cluster.machines[0]  # a manager that works
         self.is_disturbed = False  # a fault may begin or end during a command
-        self.warned: set[str] = set()  # volumes
+        self.warned: set[tuple[str, str]] = set()  # a warning has named this volume and service
+        self.commands = 0  # the user's; those that only ask for the state do not count
         self._cluster = cluster
         self._say = say
         self._hostnames: dict[str, str] = {}  # also of nodes that are gone
         self.backups.mkdir()
 
     def shoal(self, *words: str, on: Machine | None = None) -> subprocess.CompletedProcess[str]:
-        """Run a command that chooses no files. It may fail, but not crash."""
+        """Run a command that chooses no files. It may fail, but not crash.
+
+        If the first word is docker, that client runs the others.
+        """
         machine = on or self.via
-        self._say(f"{machine.name}# shoal {shlex.join(words)}")
+        is_docker = words[0] == "docker"
+        self._say(f"{machine.name}# {'shoal ' * (not is_docker)}{shlex.join(words)}")
+        self.commands += 1
         done = self._run(words, machine)
         for line in done.stdout.splitlines():
             self._say(f"    {line}")
-            if line.lower().startswith("warning"):
-                self.warned |= {name for name in self.ledgers if name in line}
+            # docker prints the daemon's warnings as they are, among lines such as "Updating …".
+            if line.lower().startswith("warning") or (is_docker and done.returncode == 0):
+                named = set(re.findall(r"[\w-]+", line))
+                self.warned |= set(itertools.product(named & self.ledgers.keys(), named))
         return done
 
     def type(self, *words: str, on: Machine | None = None) -> subprocess.CompletedProcess[str]:
@@ -64,26 +74,29 @@ class Judge:
         chosen = self._choices(words)
         for name, histories in chosen.items():
             self.ledgers[name].choosing(histories)
-        down = self.down()
+        down, known = self.down(), {name: set(self.ledgers[name].writers) for name in chosen}
         done = self.shoal(*words, on=on)
         self.catch_up()
+        new = {id for name in chosen for id in self.ledgers[name].writers.keys() - known[name]}
+        ended = new - self._active() if new else set()
         is_unsure = self.is_disturbed or UNSURE.search(done.stdout)
         worked = True if done.returncode == 0 else None if is_unsure else False
         for name in chosen:
-            self.ledgers[name].chosen(worked=worked)
+            self.ledgers[name].chosen(worked=worked, ended=ended)
             if worked is not False:
                 # Whoever restores a backup in an outage has not decided against the newer files.
                 self.ledgers[name].give_up(down if words[1] == "restore" else ())
         for name, ledger in self.ledgers.items():
-            is_named = words[:2] == ("volume", "rm") and any(name in word for word in words)
-            if is_named and worked is not False:
-                ledger.deleted(self.copies(name).values())
+            is_named = words[:2] == ("volume", "rm") and name in words
+            if (is_named and worked is not False) or words[:3] == ("stack", "rm", "--volumes"):
+                ledger.deleted(self.usable(name))
         return done
 
     def catch_up(self) -> set[str]:
         """Judge the writers' reports so far. Return the writers that have written meanwhile."""
-        for name, consent in self._consents().items():
-            self.ledgers[name].consent |= consent
+        for name, consents in self._consents().items():
+            known = self.ledgers[name].consents
+            known |= {user: known.get(user, one) | one for user, one in consents.items()}
         active = self.witness.catch_up()
         if broken := [text for ledger in self.ledgers.values() for text in ledger.broken]:
             raise LabError("\n".join(broken))
@@ -94,10 +107,12 @@ class Judge:
         is_at_rest = self._rest()
         self.catch_up()
         if is_at_rest:  # so no task is on its way that an earlier spec has allowed
-            for name, consent in self._consents().items():
-                self.ledgers[name].consent = consent
-                if not (consent.replicas or consent.apart):
-                    self.warned.discard(name)
+            for name, consents in self._consents().items():
+                self.ledgers[name].consents = consents
+                needed = {user for user, one in consents.items() if one.replicas or one.apart}
+                self.warned = {(v, user) for v, user in self.warned if v != name or user in needed}
+                if consents and all("per-node" in one.labels for one in consents.values()):
+                    self.ledgers[name].spread()
 
         def is_honest() -> bool:
             if wrong := self._wrong():
@@ -119,7 +134,8 @@ class Judge:
         return {
             name: found[name]
             for name in sorted(found)
-            if name.startswith(f"{self.stack}_") and "Replicated" in found[name]["Spec"]["Mode"]
+            if name.startswith(f"{self.stack}_")
+            and found[name]["Spec"]["Mode"].keys() & {"Replicated", "Global"}
         }
 
     def waiting(self) -> list[str]:
@@ -134,6 +150,10 @@ class Judge:
 
     def copies(self, volume: str) -> dict[tuple[str, str], Files]:
         return witness.copies(self._cluster.machines, volume)
+
+    def usable(self, volume: str) -> list[Files]:
+        """Return the copies that a task can mount, which leaves out those that were set aside."""
+        return [files for (_, name), files in self.copies(volume).items() if name == volume]
 
     def users(self, volume: str) -> list[Json]:
         return [one for one in self.services().values() if _volume(one) == volume]
@@ -161,11 +181,12 @@ class Judge:
         return next((name for id, name in self._hostnames.items() if id.startswith(node)), node)
 
     def _run(self, words: Sequence[str], machine: Machine) -> subprocess.CompletedProcess[str]:
+        shoal = [sys.executable, "-m", "cli.main", *words]
         try:
             done = subprocess.run(
-                [sys.executable, "-m", "cli.main", *words],
+                [str(docker_cli.NEWEST), *words[1:]] if words[0] == "docker" else shoal,
                 cwd=_PROJECT,
-                env={**os.environ, "SHOAL_HOST": machine.host},
+                env={**os.environ, "SHOAL_HOST": machine.host, "DOCKER_HOST": machine.host},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -175,7 +196,7 @@ class Judge:
             )
         except subprocess.TimeoutExpired as error:
             raise LabError(f"shoal {shlex.join(words)} does not end: {error.stdout!r}") from error
-        if "Traceback" in done.stdout:
+        if "Traceback" in done.stdout or done.stdout.startswith("Usage:"):
             raise LabError(f"shoal {shlex.join(words)}: {done.stdout}")
         return done
 
@@ -187,18 +208,19 @@ class Judge:
             case ["volume", "restore", service, *_] if service in self.services():
                 volume = _volume(self.services()[service])
                 return {volume: [History(witness.read(self.backups / volume))]}
-            case ["volume", "set-home", name, node, *_]:
-                volume, machine = name.partition(".")[0], self.hostname(node)
+            case ["volume", "set-home", volume, node, *more]:
+                name = more[more.index("--copy") + 1] if "--copy" in more else volume
+                machine = self.hostname(node)
                 there = {n: f for (m, n), f in self.copies(volume).items() if m == machine}
                 if name not in there:
-                    return {volume: [History(files) for files in there.values()]}
+                    return {volume: [History(files, node=machine) for files in there.values()]}
                 writers = self.ledgers[volume].writers
                 go_on = {
                     id
                     for id in self._active() & writers.keys()
                     if name == volume and writers[id].node == machine
                 }
-                return {volume: [History(there[name], go_on)]}
+                return {volume: [History(there[name], go_on, machine)]}
         return {}
 
     def _active(self) -> set[str]:
@@ -207,17 +229,18 @@ class Judge:
         time.sleep(0.4 * patience())
         return self.catch_up()
 
-    def _consents(self) -> dict[str, Consent]:
-        found = dict.fromkeys(self.ledgers, Consent())
-        services = self.services().values()
-        for service in services:
+    def _consents(self) -> dict[str, dict[str, Consent]]:
+        """Return volume -> service -> what its present spec allows."""
+        found: dict[str, dict[str, Consent]] = {name: {} for name in self.ledgers}
+        for name, service in self.services().items():
             spec, volume = service["Spec"], _volume(service)
-            label = spec["Labels"].get("shoal.volumes")
-            is_pinned = bool(spec["TaskTemplate"].get("Placement", {}).get("Constraints"))
-            found[volume] |= Consent(
+            label = "per-node" if "Global" in spec["Mode"] else spec["Labels"].get("shoal.volumes")
+            placement = spec["TaskTemplate"].get("Placement", {})
+            is_pinned = bool(placement.get("Constraints") or placement.get("MaxReplicas"))
+            found[volume][name] = Consent(
                 labels=frozenset([label] if label else []),
-                replicas=volume in self.warned and _replicas(service) > 1 and not label,
-                apart=volume in self.warned and is_pinned,
+                replicas=(volume, name) in self.warned and _replicas(service) > 1 and not label,
+                apart=(volume, name) in self.warned and is_pinned,
             )
         return found
 
@@ -244,7 +267,7 @@ class Judge:
     def _wrong(self) -> list[str]:
         active, waiting = self._active(), self.waiting()
         must_name = {name: f"{name} lacks tasks" for name in waiting}
-        down = self.down()
+        down, services = self.down(), self.services()
         wrong = []
         for name, ledger in self.ledgers.items():
             acknowledged = dict(ledger.acknowledged)
@@ -253,7 +276,9 @@ class Judge:
                 wrong.append(f"no machine has the acknowledged records of {name} any more")
             for writer in (ledger.writers[id] for id in active & ledger.writers.keys()):
                 count = ledger.missed(copies.get((writer.node, name), {}), acknowledged, down)
-                if count and writer.node not in down:
+                consent = ledger.consents.get(writer.service, Consent())
+                is_own = consent.is_per_node(_replicas(services.get(writer.service)))
+                if count and writer.node not in down and not is_own:
                     must_name[name] = f"{writer} lacks {count} acknowledged records of {name}"
         said = json.dumps(self.problems()) if must_name else ""
         return wrong + [
@@ -263,8 +288,9 @@ class Judge:
         ]
 
 
-def _replicas(service: Json) -> int:
-    return int(service["Spec"]["Mode"]["Replicated"]["Replicas"])
+def _replicas(service: Json | None) -> int:
+    """Return 0 for a global service, and for one that is gone."""
+    return int(service["Spec"]["Mode"].get("Replicated", {}).get("Replicas", 0)) if service else 0
 
 
 def _volume(service: Json) -> str:

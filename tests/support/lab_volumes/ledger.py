@@ -1,5 +1,7 @@
 """Keeps account of the acknowledged records of one volume, and judges each start. Does no I/O."""
 
+import functools
+import operator
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -23,11 +25,18 @@ class Writer:
 
 @dataclass(frozen=True)
 class Consent:
-    """What the user has chosen for a volume, or was told about it."""
+    """What the user has chosen for a service's volume, or was told about it."""
 
-    labels: frozenset[str] = frozenset()  # the values of shoal.volumes of its services
-    replicas: bool = False  # a command has warned of a service with several replicas
+    labels: frozenset[str] = frozenset()  # the values of shoal.volumes since the last rest
+    replicas: bool = False  # a command has warned of its several replicas
     apart: bool = False  # a command has warned of constraints, or of services on different nodes
+
+    @property
+    def may_leave(self) -> bool:
+        return self.apart or bool(self.labels & {"anywhere", "per-node"})
+
+    def is_per_node(self, slot: int) -> bool:
+        return "per-node" in self.labels or ("anywhere" in self.labels and slot > 1)
 
     def __or__(self, other: "Consent") -> "Consent":
         return Consent(
@@ -41,6 +50,7 @@ class History:
 
     base: Files = field(default_factory=dict)
     writers: set[str] = field(default_factory=set)
+    node: str = ""  # while it is being chosen: the only node that has these files, if that is known
 
     def owed(self, acknowledged: Files) -> Files:
         return {**self.base, **{id: acknowledged.get(id, 0) for id in self.writers}}
@@ -57,7 +67,7 @@ class Ledger:
     def __init__(self, name: str) -> None:
         self.name = name
         self.broken: list[str] = []
-        self.consent = Consent()
+        self.consents: dict[str, Consent] = {}  # by service
         self.writers: dict[str, Writer] = {}
         self.acknowledged: dict[str, int] = {}
         # Usually one. There are several while it is open which files the cluster goes on with.
@@ -67,6 +77,12 @@ class Ledger:
         self._newer: dict[str, list[Writer]] = {}  # started on its node since its last record
         self._given_up: set[str] = set()  # writers whose records the user no longer expects
         self._unseen: set[str] = set()  # those of them whose node was down at that choice
+        self._is_lost = False  # a disk is gone with the files, and the user has not chosen others
+
+    @property
+    def consent(self) -> Consent:
+        """The consents of all services together."""
+        return functools.reduce(operator.or_, self.consents.values(), Consent())
 
     # What writers report
 
@@ -79,21 +95,23 @@ class Ledger:
             if other.node == writer.node:
                 self._newer.setdefault(other.id, []).append(writer)
         self.writers[writer.id] = writer
-        if "per-node" in self.consent.labels:
+        own = self.consents.get(writer.service, Consent())
+        if own.is_per_node(writer.slot):
             self._given_up.add(writer.id)
         before = self._at_begin.pop(writer.id)
-        histories = [*self._histories, *(self._choosing or ())]
+        chosen = (one for one in self._choosing or () if one.node in ("", writer.node))
+        histories = [*self._histories, *chosen]
         kept = [one for one in histories if not lacks(files, one.owed(before))]
-        may_leave = self.consent.apart or bool(self.consent.labels & {"anywhere", "per-node"})
-        is_extra = self.consent.replicas and writer.slot > 1
+        is_extra = own.replicas and writer.slot > 1
+        if is_extra or own.apart or own.is_per_node(writer.slot):
+            # An empty volume is no sign that it has the files of the others.
+            kept = [one for one in kept if any(one.owed(before).values())]
         for history in kept:
-            # An empty volume is no sign that a further replica has the files of the first.
-            if not is_extra or any(history.owed(before).values()):
-                history.writers.add(writer.id)
+            history.writers.add(writer.id)
         if kept:
-            if not (may_leave or is_extra or self._choosing is not None):
+            if not (self.consent.may_leave or is_extra or self._choosing is not None):
                 self._histories = kept
-        elif may_leave:
+        elif own.may_leave:
             self._histories.append(History(files, {writer.id}))
         elif not is_extra:
             count = min(lacks(files, one.owed(before)) for one in histories)
@@ -101,6 +119,13 @@ class Ledger:
                 f"{writer} has started without {count} acknowledged records of {self.name}; "
                 "no command said so, and the user did not choose it"
             )
+
+    def saved(self, id: str, files: Files) -> None:
+        """Note that the backup job `id` has found `files`."""
+        before = self._at_begin.pop(id)
+        histories = [*self._histories, *(self._choosing or ())]
+        if all(lacks(files, one.owed(before)) for one in histories) and not self.consent.may_leave:
+            self.broken.append(f"a backup saves {self.name} without its acknowledged records")
 
     def wrote(self, id: str, number: int) -> None:
         self.acknowledged[id] = number
@@ -112,9 +137,14 @@ class Ledger:
         ]
 
     def _may_share(self, one: Writer, other: Writer) -> bool:
+        both = self.consents.get(one.service, Consent()) | self.consents.get(
+            other.service, Consent()
+        )
         if one.service != other.service:
-            return one.role != other.role or "shared" in self.consent.labels
-        return one.slot != other.slot and (self.consent.replicas or bool(self.consent.labels))
+            return one.role != other.role or "shared" in both.labels
+        # Services of a stack that share a volume have one directory, as in Compose.
+        is_meant = both.replicas or bool(both.labels) or len(self.consents) > 1
+        return one.slot != other.slot and is_meant
 
     # What the user does
 
@@ -122,10 +152,16 @@ class Ledger:
         """Note that a command begins which chooses one of `histories`."""
         self._choosing = histories
 
-    def chosen(self, *, worked: bool | None) -> None:
-        """Note the end of that command. None: it has failed, but may still take effect."""
+    def chosen(self, *, worked: bool | None, ended: Collection[str] = ()) -> None:
+        """Note the end of that command. None: it has failed, but may still take effect.
+
+        The writers in `ended` may have run with the files from before, which contain older ones.
+        """
         if self._choosing and worked is not False:
+            for history in self._choosing:
+                history.writers -= set(ended)
             self._histories = self._choosing + ([] if worked else self._histories)
+            self._is_lost &= not worked
         self._choosing = None
 
     def give_up(self, down: Collection[str] = ()) -> None:
@@ -137,19 +173,39 @@ class Ledger:
         self._unseen = there - self._given_up
         self._given_up |= self.writers.keys()
 
+    def spread(self) -> None:
+        """Note that the user wants each node to have its own files, so that any of them will do."""
+        self._histories, self._is_lost = [History()], False
+        self.give_up()
+
     def deleted(self, copies: Iterable[Files]) -> None:
         """Note that the user has deleted files on purpose, and that `copies` are left."""
         copies = list(copies)
         acknowledged = self.acknowledged
         if any(all(lacks(c, one.owed(acknowledged)) for c in copies) for one in self._histories):
             self._histories.append(History())
-        self.give_up()
+        self._give_up_all_but(copies)
+
+    def lost(self, copies: Iterable[Files]) -> None:
+        """Note that a disk has failed, and that `copies` are left."""
+        copies = list(copies)
+        if self.is_gone(copies, self.acknowledged):
+            self._is_lost = True
+        elif not self._is_lost:
+            self._give_up_all_but(copies)
+
+    def _give_up_all_but(self, copies: list[Files]) -> None:
+        self._given_up |= {
+            id
+            for id, last in self.acknowledged.items()
+            if all(files.get(id, 0) < last for files in copies)
+        }
 
     # Questions. `acknowledged` must be older than the files, because writers go on.
 
     def is_gone(self, copies: Iterable[Files], acknowledged: Files) -> bool:
         """Whether no copy has the files that the next task needs."""
-        return "per-node" not in self.consent.labels and all(
+        return not self._is_lost and all(
             lacks(files, one.owed(acknowledged))
             for files in ({}, *copies)
             for one in self._histories
@@ -157,7 +213,5 @@ class Ledger:
 
     def missed(self, files: Files, acknowledged: Files, down: Collection[str] = ()) -> int:
         """Return how many records the user still expects, and `files` lack."""
-        if "per-node" in self.consent.labels:
-            return 0
         given_up = self._given_up - {id for id in self._unseen if self.writers[id].node not in down}
         return lacks(files, {id: n for id, n in acknowledged.items() if id not in given_up})

@@ -5,9 +5,8 @@ from pathlib import Path
 from typing import Any
 
 from lab import images
-from tests.support.lab_volumes.witness import TASK, WRITER
+from tests.support.lab_volumes.witness import SAVER, TASK, WRITER
 
-_SAVE = "cd /volumes; for v in *; do cp $v/log /backups/new && mv /backups/new /backups/$v; done"
 _RESTORE = "cd /volumes; for v in *; do cp /backups/$v $v/log || exit; done"
 
 
@@ -17,10 +16,12 @@ class Entry:
 
     name: str
     volume: str
-    replicas: int = 1
-    node: str = ""  # of its constraint
+    replicas: int | None = 1  # None: one on each node
+    constraint: str = ""  # on the host name, such as ==m1
+    most: int = 0  # max_replicas_per_node
     label: str = ""  # value of shoal.volumes
     version: int = 1
+    is_dropped: bool = False  # from the file
 
 
 def first_entries() -> dict[str, Entry]:
@@ -35,26 +36,35 @@ def compose(stack: str, entries: dict[str, Entry], witness: Path, backups: Path)
         "shoal.backup": "0 0 29 2 *",
         "shoal.backup.by": "saver",
     }
-    services["saver"] = _shell(_SAVE, "saver") | {
-        "volumes": [f"{backups}:/backups"],
+    for dropped in (one for one in entries.values() if one.is_dropped):
+        del services[dropped.name]
+    services["saver"] = _shell(SAVER, "saver") | {
+        "environment": {"TASK": TASK},
+        "volumes": [f"{witness}:/witness:ro", f"{backups}:/backups"],
         "deploy": {
             "mode": "replicated-job",
             "replicas": 0,
             "labels": {"shoal.backup.restore": _RESTORE.replace("$", "$$")},
         },
     }
-    return {"services": services, "volumes": {one.volume: {} for one in entries.values()}}
+    volumes: dict[str, object] = {one.volume: {} for one in entries.values()}
+    return {"version": "3.9", "services": services, "volumes": volumes}
 
 
 def _writer(stack: str, role: str, entry: Entry, witness: Path) -> dict[str, Any]:
     volume = f"{stack}_{entry.volume}"
+    placement: dict[str, object] = {}
+    if entry.constraint:
+        placement["constraints"] = [f"node.hostname{entry.constraint}"]
+    if entry.most and entry.replicas is not None:
+        placement["max_replicas_per_node"] = entry.most
     return _shell(WRITER, role) | {
         "environment": {"VERSION": str(entry.version), "VOLUME": volume, "TASK": TASK},
         "volumes": [f"{witness}:/witness:ro", f"{entry.volume}:/files"],
         "deploy": {
-            "replicas": entry.replicas,
+            **({"mode": "global"} if entry.replicas is None else {"replicas": entry.replicas}),
             "labels": {"shoal.volumes": entry.label} if entry.label else {},
-            "placement": {"constraints": [f"node.hostname=={entry.node}"] if entry.node else []},
+            "placement": placement,
             "restart_policy": {"delay": "0s"},
             "update_config": {"failure_action": "continue", "monitor": "100ms", "parallelism": 0},
         },

@@ -6,6 +6,7 @@ import json
 import random
 import re
 import shlex
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +19,8 @@ from tests.support import lab_faults
 from tests.support.lab_volumes import stack
 from tests.support.lab_volumes.judge import UNSURE, Json, Judge
 
-REMEDIES_MAX = 10  # after this many, every service must run again
+REMEDIES_MAX = 10  # after this many, every service must run again, without problems
+REPLICAS = (0, 1, 1, 2, 2, 3, None)
 LABELS = ("", "", "home", "home", "anywhere", "per-node", "shared")
 # A command in a remedy ends at a sign of punctuation, or where the sentence goes on.
 _COMMAND = re.compile(r"\bshoal ([a-z].*?)(?=[;,]|\.\s| \(| and | or |$)")
@@ -53,12 +55,16 @@ class VolumeUser:
             *(self._update, self._rename, self._set_replicas, self._constrain, self._label),
             *(self._scale, self._prune, self._recreate, self._remove_copy, self._back_up),
             *(self._move, self._restore, self._set_home, self._forget, self._follow_why),
+            *(self._reshape, self._roll_back, self._remove_service, self._undo, self._start_anew),
         ]
 
-    def work(self, count: int) -> None:
-        """Do `count` things, and remove the stack. Raises LabError if the promise is broken."""
-        acts = [*self._commands, self._move, self._set_home, self._drain, self._join_again]
-        acts += [self._disturb, self._outage] * 3 + [self._restore_cluster]
+    def work(self, count: int) -> tuple[int, int]:
+        """Do `count` things, and remove the stack. Raises LabError if the promise is broken.
+
+        Return the numbers of commands and of acknowledged records.
+        """
+        acts = [*self._commands, self._move, self._drain, self._join_again, self._lose_disk]
+        acts += [self._disturb] * 3 + [self._outage] * 2 + [self._restore_cluster]
         order = [act for _ in range(0, count, len(acts)) for act in self._shuffled(acts)]
         try:
             self._deploy()
@@ -78,6 +84,8 @@ class VolumeUser:
             raise LabError(f"{error}\n{self._describe()}") from error
         finally:
             self._judge.witness.close()
+        ledgers = self._judge.ledgers.values()
+        return self._judge.commands, sum(sum(one.acknowledged.values()) for one in ledgers)
 
     def _do(self, act: Act) -> None:
         self._say(act.__name__.strip("_").replace("_", " "))
@@ -87,6 +95,9 @@ class VolumeUser:
     # Changes of the compose file
 
     def _update(self) -> None:
+        if self._rng.random() < 0.3:
+            self._force(self._service(self._role()))
+            return
         with self._edited() as entry:
             entry.version += 1
 
@@ -96,11 +107,23 @@ class VolumeUser:
 
     def _set_replicas(self) -> None:
         with self._edited() as entry:
-            entry.replicas = self._rng.choice([n for n in (1, 2, 3) if n != entry.replicas])
+            entry.replicas = self._rng.choice([n for n in REPLICAS if n != entry.replicas])
 
     def _constrain(self) -> None:
         with self._edited() as entry:
-            entry.node = "" if entry.node else self._any().name
+            constraint = self._rng.choice(["==", "==", "!="]) + self._any().name
+            entry.constraint = "" if entry.constraint else constraint
+
+    def _reshape(self) -> None:
+        with self._edited() as entry:
+            match self._rng.choice(["spread", "other volume", "drop"]):
+                case "spread":
+                    entry.most, entry.replicas = 1 - entry.most, 2
+                case "other volume":
+                    first = stack.first_entries()[entry.name.partition("-")[0]]
+                    entry.volume = "logs" if entry.volume == first.volume else first.volume
+                case _:
+                    entry.is_dropped = True
 
     def _label(self) -> None:
         with self._edited() as entry:
@@ -110,7 +133,8 @@ class VolumeUser:
     def _edited(self, *options: str) -> Iterator[stack.Entry]:
         """Deploy the change of a service within this context. Undo it if it is refused."""
         before = copy.deepcopy(self._entries)
-        entry = self._entries[self._rng.choice(["db", "db", "web", "worker"])]
+        entry = self._entries[self._role()]
+        entry.is_dropped = False
         yield entry
         self._say(f"    {entry}")
         if not self._deploy(*options):
@@ -121,10 +145,34 @@ class VolumeUser:
         tree = stack.compose(self._name, self._entries, judge.witness.directory, judge.backups)
         (file := judge.directory / "compose.yaml").write_text(json.dumps(tree))
         command = "stack", "deploy", "--detach", "--resolve-image=never", f"--file={file}"
+        # docker does not print the warnings for a service that it creates.
+        is_known = all(self._service(role) in judge.services() for role in self._entries)
+        if is_known and self._rng.random() < 0.25:
+            words = "docker", *command[:-1], f"--compose-file={file}", self._name
+            return judge.type(*words).returncode == 0
         return judge.type(*command, *options, self._name).returncode == 0
 
     def _recreate(self) -> None:
         self._judge.type("stack", "rm", self._name)
+        self._deploy()
+
+    def _start_anew(self) -> None:
+        judge = self._judge
+        done = judge.type("stack", "rm", "--volumes", self._name)
+        if done.returncode == 0 and (left := [c for v in judge.ledgers for c in judge.copies(v)]):
+            raise LabError(f"`stack rm --volumes` has ended with 0, and has left {left}")
+        self._deploy()
+
+    def _roll_back(self) -> None:
+        whole, one = ("stack", self._name), ("service", self._service(self._role()))
+        kind, name = self._rng.choice([whole, one])
+        self._judge.type(kind, "rollback", "--detach", name)
+
+    def _remove_service(self) -> None:
+        """Remove the services that a rename has left, or else any one until the next deployment."""
+        renamed = sorted(self._judge.services().keys() - set(map(self._service, self._entries)))
+        self._judge.type("service", "rm", *(renamed or [self._service(self._role())]))
+        self._judge.check()
         self._deploy()
 
     # Other commands
@@ -146,13 +194,13 @@ class VolumeUser:
             judge.type("volume", "prune", "--all", "--force", on=machine)
         elif way == "dangling":
             unused = judge.shoal("volume", "ls", "-q", "--filter=dangling=true", on=machine)
-            if unused.returncode == 0 and unused.stdout:
-                judge.shoal("volume", "rm", *unused.stdout.split(), on=machine)
+            if names := [line for line in unused.stdout.splitlines() if " " not in line]:
+                judge.shoal("volume", "rm", *names, on=machine)
         else:
             self._say(f"    {machine.api.post('/v1.41/volumes/prune')}")
         for name, ledger in judge.ledgers.items():
             if not judge.users(name):
-                ledger.deleted(judge.copies(name).values())
+                ledger.deleted(judge.usable(name))
 
     def _drain(self) -> None:
         machine = self._holder()
@@ -167,26 +215,45 @@ class VolumeUser:
         volume = self._volume()
         others = [one for one in self._cluster.machines if one is not self._holder(volume)]
         to = self._rng.choice(others)
-        done = self._judge.type("volume", "move", volume, to.name)
-        if done.returncode and f"volume rm {volume}" in done.stdout and to is not self._away:
-            self._judge.type("volume", "rm", volume, on=to)  # an earlier copy is in the way
+        move = ["volume", "move", volume, to.name]
+        done = self._judge.type(*move)
+        if done.returncode and "--from" in done.stdout:
+            move += ["--from", self._holder(volume).name]
+            done = self._judge.type(*move)
+        if done.returncode and f"has a volume {volume} already" in done.stdout:
+            self._judge.type("volume", "rm", "--node", to.name, volume)
             self._judge.check()
-            self._judge.type("volume", "move", volume, to.name)
+            self._judge.type(*move)
 
     def _back_up(self) -> None:
-        job = f"{self._service('db')}-backup"
-        self._judge.type("service", "update", "--detach", "--no-resolve-image", "--force", job)
+        self._force(f"{self._service('db')}-backup")
+
+    def _force(self, name: str) -> None:
+        self._judge.type("service", "update", "--detach", "--no-resolve-image", "--force", name)
 
     def _restore(self) -> None:
+        if not (self._judge.backups / f"{self._name}_{self._entries['db'].volume}").exists():
+            self._do(self._back_up)
         to = self._rng.choice([[], *(["--to", one.name] for one in self._working())])
         self._judge.type("volume", "restore", self._service("db"), *to)
 
     def _set_home(self) -> None:
         """Choose any copy, also one that was set aside."""
-        found = [key for volume in self._judge.ledgers for key in self._judge.copies(volume)]
-        if found:
-            machine, name = self._rng.choice(found)
-            self._judge.type("volume", "set-home", name, machine)
+        if found := self._copies():
+            self._choose(*self._rng.choice(found))
+
+    def _undo(self) -> None:
+        """Move or restore, and go back to a copy that this has set aside."""
+        before = self._copies()
+        self._rng.choice([self._move, self._restore])()
+        self._judge.check()
+        if found := [one for one in self._copies() if one not in before and "." in one[1]]:
+            self._choose(*self._rng.choice(found))
+
+    def _choose(self, machine: str, name: str) -> None:
+        volume = name.partition(".")[0]
+        is_plain = name == volume or self._rng.random() < 0.3
+        self._judge.type("volume", "set-home", volume, machine, *["--copy", name] * (not is_plain))
 
     def _forget(self) -> None:
         volume = self._volume()
@@ -202,17 +269,18 @@ class VolumeUser:
             self._deploy()
 
     def _remove_copy(self) -> None:
-        """Remove a copy that was set aside, as a move and a restore suggest."""
-        working = self._working()
-        found = [
-            (machine, name)
-            for volume in self._judge.ledgers
-            for machine, name in self._judge.copies(volume)
-            if name != volume and self._cluster.machine(machine) in working
-        ]
-        if found:
-            machine, name = self._rng.choice(found)
-            self._judge.type("volume", "rm", name, on=self._cluster.machine(machine))
+        """Try to remove any copy, on its machine or through a manager."""
+        if not (found := self._copies()):
+            return
+        hostname, name = self._rng.choice(found)
+        machine, judge = self._cluster.machine(hostname), self._judge
+        if machine is not self._away and self._rng.random() < 0.3:
+            done = judge.type("volume", "rm", name, on=machine)
+        else:
+            where = self._rng.choice([["--node", hostname]] * 2 + [["--all-nodes"]])
+            done = judge.type("volume", "rm", *where, name)
+        if done.returncode == 0 and (hostname, name) in self._copies() and "." in name:
+            raise LabError(f"`volume rm` has ended with 0, and has left {name} on {hostname}")
 
     # Remedies
 
@@ -223,7 +291,7 @@ class VolumeUser:
             return
         problem = min(problems, key=lambda one: (one["Kind"] == "node", one["Severity"] != "error"))
         self._say(f"    why: {problem['Name']}: {problem['Text']}; do: {problem['Remedy']}")
-        ways = problem["Remedy"].split("; or ")
+        ways = re.split(r"[;,] or ", problem["Remedy"])
         # A machine that is away cannot be started yet.
         remedy = next((way for way in ways if not re.match(r"start m\d", way)), "")
         commands = _COMMAND.findall(remedy)
@@ -247,18 +315,18 @@ class VolumeUser:
             raise LabError(f"the remedy of `why` fails: shoal {command}: {done.stdout}")
 
     def _recover(self) -> None:
-        """Follow `why` until all services run, and let each task start once more."""
+        """Let each task start once more, and follow `why` until it has nothing to say."""
         self._say("-- at the end")
         for entry in self._entries.values():
-            entry.node = ""
+            entry.constraint, entry.is_dropped = "", False
             entry.version += 1
         self._deploy()
         self._judge.check()
         for _ in range(REMEDIES_MAX):
-            if not self._judge.waiting():
+            if not self._judge.waiting() and not self._judge.problems():
                 return
             self._do(self._follow_why)
-        raise LabError(f"{REMEDIES_MAX} remedies of `why` do not start {self._judge.waiting()}")
+        raise LabError(f"{REMEDIES_MAX} remedies of `why` leave {self._judge.problems()}")
 
     # Faults, and changes of the cluster
 
@@ -293,6 +361,17 @@ class VolumeUser:
                 self._prune(machine)
             self._do(self._rng.choice(self._commands + urgent * 3))
 
+    def _lose_disk(self) -> None:
+        """Let a machine with files come back from a power failure without its volumes."""
+        with self._without(self._holder()) as machine, lab_faults.FAULTS["power off"](machine):
+            self._say(f"{machine.name}: power off, and its volumes are lost")
+            self._judge.catch_up()
+            for directory in (machine.state_dir / "volumes").glob(f"{self._name}_*"):
+                shutil.rmtree(directory)
+            for name, ledger in self._judge.ledgers.items():
+                ledger.lost(self._judge.usable(name))
+            wait_until(lambda: machine.name in self._judge.down(), f"{machine.name} is down", 30)
+
     @contextlib.contextmanager
     def _without(self, machine: Machine) -> Iterator[Machine]:
         """Send no command to `machine` within this context, and wait for it afterwards."""
@@ -305,21 +384,23 @@ class VolumeUser:
         self._wait_whole()
 
     def _join_again(self) -> None:
-        """Let a machine with files leave and join. Its old node is removed before or afterwards."""
-        removes_first = self._rng.random() < 0.5
+        """Let a machine with files leave and join. Its old node is removed at any time."""
+        removal = self._rng.choice(["while it runs", "while it is away", "later", "later"])
         with self._without(self._holder()) as machine:
             old = _node_id(machine)
             if machine in self._managers:
                 self._insist("node", "demote", old)
                 wait_until(lambda: not _is_manager(machine), f"{machine.name} is a worker", 30)
+            if removal == "while it runs":
+                self._insist("node", "rm", "--force", old)
             self._insist("swarm", "leave", "--force", on=machine)
             wait_until(lambda: machine.name in self._judge.down(), f"{machine.name} is down", 30)
             self._prune(machine)
-            if removes_first:
+            if removal == "while it is away":
                 self._insist("node", "rm", "--force", old)
             role = "manager" if machine in self._managers else "worker"
             self._cluster.join(machine, role, via=self._judge.via)
-        if not removes_first:
+        if removal == "later":
             self._judge.check()
             self._do(self._follow_why)
             self._remove_lost_nodes()
@@ -384,7 +465,14 @@ class VolumeUser:
         return [one for one in self._cluster.machines if one is not self._away]
 
     def _volume(self) -> str:
-        return f"{self._name}_{self._rng.choice(['data', 'data', 'uploads'])}"
+        return f"{self._name}_{self._entries[self._role()].volume}"
+
+    def _role(self) -> str:
+        return self._rng.choice(["db", "db", "db", "web", "worker"])
+
+    def _copies(self) -> list[tuple[str, str]]:
+        """Return the machine and the name of each copy."""
+        return [key for volume in self._judge.ledgers for key in self._judge.copies(volume)]
 
     def _service(self, role: str) -> str:
         return f"{self._name}_{self._entries[role].name}"
@@ -412,7 +500,7 @@ class VolumeUser:
                 self._judge.shoal(*command.split())
         lines = []
         for volume, ledger in self._judge.ledgers.items():
-            lines += [f"{volume}: {ledger.consent}"]
+            lines += [f"{volume}: {ledger.consents}"]
             lines += [f"  writer {writer}" for writer in list(ledger.writers.values())[-8:]]
             for (machine, name), files in self._judge.copies(volume).items():
                 lines.append(f"  {name} on {machine}: {dict(list(files.items())[-6:])}")

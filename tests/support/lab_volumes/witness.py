@@ -9,19 +9,31 @@ from pathlib import Path
 from lab.machine import Machine
 from tests.support.lab_volumes.ledger import Files, Ledger, Writer
 
-# Reports the files that it finds, and then appends and acknowledges records. Like a database, it
-# goes on for a while after its stop signal. Reports go through a pipe, which puts those of all
-# machines in one order. Unlike a writable directory, a pipe does not tie the task to a node.
-WRITER = """
-read id </proc/sys/kernel/random/uuid; id=${id%%-*}; n=0; left=-1; trap left=3 TERM
+# Reports go through a pipe, which puts those of all machines in one order. Unlike a writable
+# directory, a pipe does not tie the task to a node.
+_BEGIN = """
+read id </proc/sys/kernel/random/uuid; id=${id%%-*}
 report() { echo "$VOLUME $id $*" >>/witness/pipe; }
+records() { awk '{n[$1] = $2} END {for (id in n) print id, n[id]}' $1 2>/dev/null; }
+"""
+# Reports the files that it finds, and then appends and acknowledges records. Like a database, it
+# goes on for a while after its stop signal.
+WRITER = f"""{_BEGIN}
+n=0; left=-1; trap left=3 TERM
 report begun "$0 $TASK"
-report started $(awk '{n[$1] = $2} END {for (id in n) print id, n[id]}' /files/log 2>/dev/null)
+report started $(records /files/log)
 while [ $left != 0 ]; do
     n=$((n + 1))
     echo "$id $n" >>/files/log && report wrote $n
     [ $left -gt 0 ] && left=$((left - 1))
     usleep 200000
+done
+"""
+SAVER = f"""{_BEGIN}
+for VOLUME in $(ls /volumes); do
+    report begun "$0 $TASK"
+    report saved $(records /volumes/$VOLUME/log)
+    cp /volumes/$VOLUME/log /backups/$id && mv /backups/$id /backups/$VOLUME
 done
 """
 TASK = "{{.Service.Name}} {{.Task.Slot}} {{.Node.Hostname}}"
@@ -49,10 +61,14 @@ class Witness:
             ledger = self._ledgers[volume]
             if event == "begun":
                 role, service, slot, node = rest
-                self._writers[id] = Writer(id, role, service, int(slot), node)
+                self._writers[id] = Writer(
+                    id, role, service, int(slot) if slot.isdigit() else 0, node
+                )
                 ledger.begun(self._writers[id])
             elif event == "started":
                 ledger.started(self._writers[id], _files(rest))
+            elif event == "saved":
+                ledger.saved(id, _files(rest))
             else:
                 ledger.wrote(id, int(rest[0]))
                 active.add(id)
