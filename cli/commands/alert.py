@@ -29,7 +29,9 @@ def alert() -> None:
 @click.argument("url")
 @pass_client
 def add(client: Client, name: str, heartbeat: bool, url: str) -> None:
-    """Post to a URL when an error of `shoal why` has lasted a minute, and when it has ended.
+    """Post the errors of `shoal why` to a URL.
+
+    A message is sent when an error has lasted a minute, and when it has ended.
 
     The URL is a webhook of Slack, Mattermost or Discord, or a topic of ntfy. It is never shown
     again. With -, it is read from standard input, and stays out of your shell's history.

@@ -162,7 +162,7 @@ def inspect(client: Client, output: str, volumes: tuple[str, ...]) -> None:
 def remove(
     client: Client, force: bool, node: str | None, all_nodes: bool, volumes: tuple[str, ...]
 ) -> None:
-    """Remove unused volumes and their files (default: those of this node).
+    """Remove unused volumes of a node, and their files.
 
     With --node or --all-nodes, the containers of ended tasks that have the volume are removed, too.
     Nothing is removed if a service needs the files and is not scaled to 0, if a move holds them, or

@@ -1,5 +1,7 @@
 """Explains what the homes of local volumes mean for a service, with remedies that lose no data."""
 
+from shlex import quote
+
 from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.model import extension_labels
 from common.model.node import Availability, Node, NodeState
@@ -83,7 +85,7 @@ def _choose(view: View, service: Service, location: Location, in_the_way: list[V
     tasks = (task for one in services for task in users.tasks_with(view, one, volume))
     if placed := next(filter(nodes.is_placed, tasks), None):  # `forget` would refuse
         return f"{use}keep the present files: {hazards.set_home(view, volume, placed.node_id)}"
-    return f"{use}start empty: shoal volume forget {volume}"
+    return f"{use}start empty: shoal volume forget {quote(volume)}"
 
 
 def _set_aside(view: View, volume: str) -> list[VolumeCopy]:
@@ -98,7 +100,7 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> str:
     node, record = view.get(Node, known[0].node_id), records.get(view, volume)
     move = f"move the files: shoal volume move {volume} NODE"
     if record.is_path:
-        move = f"if another node has the files: shoal volume set-home {volume} NODE"
+        move = f"if another node has the files: shoal volume set-home {quote(volume)} NODE"
     if node is not None and node.status.state is NodeState.UNKNOWN:
         return f"wait until {home} has connected to the new leader"
     if node is not None and node.status.state is NodeState.READY:
@@ -128,7 +130,7 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> str:
             + hazards.set_home(view, volume, others[0].node_id)
         )
     ways += [move] * record.is_path
-    ways.append(f"start empty: shoal volume forget {' '.join(k.volume for k in known)}")
+    ways.append(f"start empty: shoal volume forget {' '.join(quote(k.volume) for k in known)}")
     return "; or ".join(ways)
 
 

@@ -14,11 +14,12 @@ from msgspec.structs import replace
 
 from common.asyncio_tasks import cancel_and_wait
 from common.clock import Clock
-from common.errors import Conflict, describe
+from common.errors import Conflict, Invalid, describe
 from common.ids import Ids
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeState
 from common.model.service import MovedVolume, Service
+from common.model.volume import is_path
 from common.protocol.local_volumes import FETCH, LIST, OFFER, LocalVolume, VolumeReply
 from manager.api.nodes import find_node
 from manager.dispatcher.volume_requests import VolumeRequests
@@ -91,6 +92,11 @@ class VolumeMoves:
         """
         view = self._store.view()
         new = find_node(view, destination)
+        if is_path(volume):
+            raise Invalid(
+                f"{volume} is a bind mount; stop its service, copy the directory yourself, and "
+                f"run: {shlex.join(('shoal', 'volume', 'set-home', volume, destination))}"
+            )
         move_plan.check_node(new, is_new=True)
         check_release(new, LOCAL_VOLUMES)
         check_managers(view, LOCAL_VOLUMES, "moves of volumes")

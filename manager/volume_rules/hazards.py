@@ -3,6 +3,7 @@
 import datetime as dt
 import shlex
 from collections.abc import Iterator
+from shlex import quote
 
 import msgspec
 
@@ -41,6 +42,8 @@ def lasting(view: View, service: Service) -> Iterator[Finding]:
 
 def warnings(view: View, service: Service) -> list[str]:
     """Return the warnings for the user who has just created or changed `service`."""
+    if users.is_visitor(service.spec):  # the cluster puts it next to the files
+        return []
     found = [*lasting(view, service), *_of_change(view, service)][: 2 * SHOWN_MAX]
     return [f"{service.spec.name} {one.text}; {one.remedy}" for one in found]
 
@@ -80,7 +83,7 @@ def set_home(view: View, volume: str, node_id: str) -> str:
         if unmet and sharing.of(view, service, record) is not Sharing.EACH:
             flags = shlex.join(word for text in unmet for word in ("--constraint-rm", text))
             steps.append(f"shoal service update {flags} {service.spec.name}; ")
-    return f"{''.join(steps)}shoal volume set-home {volume} {nodes.to_type(view, node_id)}"
+    return f"{''.join(steps)}shoal volume set-home {quote(volume)} {nodes.to_type(view, node_id)}"
 
 
 def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:
@@ -186,7 +189,7 @@ def _lost(
     if other is not None or not copy.is_missing:
         keep = f"keep the present files: {set_home(view, record.id, (other or copy).node_id)}"
     else:
-        keep = f"start empty: shoal volume forget {record.id}"
+        keep = f"start empty: shoal volume forget {quote(record.id)}"
     return Finding(
         text=f"has lost the files of its volume {record.id}"
         + (", and starts with an empty one" if starts else f" on {copy.hostname}"),
@@ -308,6 +311,28 @@ def _of_change(view: View, service: Service) -> Iterator[Finding]:
             )
     yield from _of_new_names(view, service)
     yield from _of_directories(view, service)
+    yield from _of_other_owners(view, service)
+
+
+def _of_other_owners(view: View, service: Service) -> Iterator[Finding]:
+    """Yield a finding if a directory that is new to `service` has files of another name."""
+    for name in local_volumes.paths_of(service):
+        record, spec = records.get(view, name), service.spec.task_template
+        if records.existing(record) or homes.inherited(view, record, spec):
+            continue
+        for other in records.of_other_owners(view, record)[:1]:
+            owner, _, path = other.id.partition(":")
+            is_used = bool(users.services_of(view, other.id, removed=True))
+            # The scheduler may have placed its first task by now.
+            if is_used or other.home != record.home:
+                yield Finding(
+                    f"mounts {path}, where {owner} has files on {names_of(records.existing(other))}"
+                    ": on another node it starts without them"
+                    + ", and there it is a second writer"
+                    * is_used,
+                    f"if it needs them, {f'remove {owner} first, or ' * is_used}constrain it to "
+                    "that node",
+                )
 
 
 def _of_directories(view: View, service: Service) -> Iterator[Finding]:

@@ -74,7 +74,9 @@ def locate(
             return Location(volume=volume, doubt=f"is gone from {copy.hostname}", copies=existing)
         return Location(volume=volume, node_id=copy.node_id, hostname=copy.hostname)
     if record.is_path:
-        return Location(volume=volume)
+        heir = inherited(view, record, spec)
+        node_id, hostname = (heir.node_id, heir.hostname) if heir is not None else ("", "")
+        return Location(volume=volume, node_id=node_id, hostname=hostname)
     copies = tuple(copy for copy in existing if nodes.fits(view, copy.node_id, spec))
     mounted = [c for c in record.having(CopyState.MOUNTED) if nodes.fits(view, c.node_id, spec)]
     deleted = [c for c in record.having(CopyState.USED) if records.is_void(view, record, c)]
@@ -92,6 +94,17 @@ def locate(
     else:
         doubt = f"is on {names_of(found)}"
     return Location(volume=volume, doubt=doubt, copies=copies)
+
+
+def inherited(view: View, record: VolumeRecord, spec: TaskSpec) -> VolumeCopy | None:
+    """Return the directory that a stack or service has left, such as one with an earlier name."""
+    others = [] if record.key else records.of_other_owners(view, record)
+    if any(users.services_of(view, other.id, removed=True) for other in others):
+        return None
+    for other in sorted(others, key=lambda one: one.created_at)[-1:]:
+        if (copy := other.on(other.home)) is not None and not obstacle(view, copy.node_id, spec):
+            return copy
+    return None
 
 
 def _copy_for(

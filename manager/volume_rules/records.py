@@ -73,6 +73,12 @@ def set_aside(view: View, name: str) -> list[VolumeRecord]:
     return [get(view, other) for other in sorted(names)]
 
 
+def of_other_owners(view: View, record: VolumeRecord) -> list[VolumeRecord]:
+    """Return the records that other stacks or services have for the directory of `record`."""
+    found = view.find(VolumeRecord, path=record.id.partition(":")[2]) if record.is_path else ()
+    return [other for other in found if other.id != record.id and existing(other)]
+
+
 def existing(record: VolumeRecord) -> list[VolumeCopy]:
     """Return the copies that have files, or had them when their nodes were last heard."""
     return [c for c in record.copies if not c.is_missing and c.state is not CopyState.MOUNTED]

@@ -20,12 +20,14 @@ class VolumeMoveRoutes:
 
     def routes(self) -> list[Route]:
         return [
-            Route("PUT", "/shoal/volumes/{name}/home", self.set_home, on_leader=True, endless=True),
+            Route(
+                "PUT", "/shoal/volumes/{name:.+}/home", self.set_home, on_leader=True, endless=True
+            ),
             # Earlier releases ignore `copy`, but refuse this path.
             Route(
                 "POST", "/shoal/volumes/{name}/return", self.set_home, on_leader=True, endless=True
             ),
-            Route("POST", "/shoal/volumes/{name}/move", self.move, on_leader=True, endless=True),
+            Route("POST", "/shoal/volumes/{name:.+}/move", self.move, on_leader=True, endless=True),
             Route(
                 "POST", "/shoal/services/{id}/restore", self.restore, on_leader=True, endless=True
             ),

@@ -51,7 +51,7 @@ class VolumeRoutes:
             Route("PUT", "/volumes/{name}", self.update, on_leader=True),
             Route("DELETE", "/volumes/{name}", self.remove),
             Route("GET", "/shoal/volume-homes", self.homes, on_leader=True, stale=True),
-            Route("DELETE", "/shoal/volumes/{name}/home", self.forget_home, on_leader=True),
+            Route("DELETE", "/shoal/volumes/{name:.+}/home", self.forget_home, on_leader=True),
         ]
 
     async def index(self, request: web.Request) -> web.StreamResponse:

@@ -286,3 +286,25 @@ async def test_only_a_volume_without_its_mark_counts_as_replaced(disks: Disks, m
     else:
         assert (disks.where(db), disks.why(db), disks.marks[home]) == ([home], "", good)
         assert len(disks.world.tasks(db.id)) == 1
+
+
+@pytest.mark.parametrize("first", ["removed", "runs", "is down"])
+async def test_a_renamed_stack_finds_its_directory_or_is_warned(disks: Disks, first) -> None:
+    old = await start(disks, "old_db", DIRECTORY, labels={STACK: "old"})
+    [home] = disks.where(old)
+    await disks.world.create("busy", replicas=5, constraints=[f"node.id=={home}"])
+    if first != "runs":
+        await disks.remove(old)
+    if first == "is down":
+        await disks.node(home, state=DOWN)
+    container = ContainerSpec(image="postgres:16", mounts=(DIRECTORY,))
+    new = await disks.world.create("new_db", container_spec=container, labels={STACK: "new"})
+    is_warned = f"mounts /srv/db, where old has files on {home}" in warnings(disks, new)
+    await disks.rest()
+    assert (disks.where(new) == [home], is_warned) == (first == "removed", first != "removed")
+    assert warnings(disks, new) == ""
+
+
+async def test_a_backup_by_hand_gets_no_warning(disks: Disks) -> None:
+    await with_backups(disks)
+    assert warnings(disks, disks.world.services.get("db-backup")) == ""
