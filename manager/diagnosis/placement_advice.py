@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
-from manager.diagnosis import cluster_volume_advice, label_advice, resource_advice
+from common.model.volume import is_path
+from manager.diagnosis import cluster_volume_advice, label_advice, resource_advice, volume_problems
 from manager.diagnosis.advice import Advice, all_of, command, fewer, listed, start, update
 from manager.diagnosis.survey import Case, Refusal, Survey
 from manager.orchestrator.reconcile_state import key_of
@@ -18,7 +19,15 @@ from manager.specs.local_volumes import has_local_data
 from manager.specs.node_release import SHARED_IMAGES
 from manager.store.view import View
 from manager.volume_rules import homes
-from manager.volume_rules.nodes import name_of, obstacle, successor, to_type, was_on_node
+from manager.volume_rules.nodes import (
+    fits,
+    name_of,
+    obstacle,
+    successor,
+    to_type,
+    unmet,
+    was_on_node,
+)
 
 GROUPS_MAX = 2  # advice is given for so many groups of nodes that lack the same
 
@@ -28,8 +37,12 @@ def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     view, task = survey.view, tasks[0]
     if survey.is_spent:
         return Advice((), (f"see what the nodes lack: {command('why', service.spec.name)}",))
+    if task.id and (finding := volume_problems.waiting(view, service, task)):
+        return Advice(finding.reasons, tuple(finding.remedy.split("; or ")))
     located = homes.locate_all(view, service, task.slot, task.spec)
     home = next((location for location in located if location.node_id), None)
+    if home is not None and is_path(home.volume) and not fits(view, home.node_id, task.spec):
+        home = None
     files_on = view.get(Node, home.node_id) if home else _node_with_files(view, task)
     among = [t.node_id for t in tasks if t.node_id] or ([files_on.id] if files_on else [])
     refusals = survey.refusals(task, among)
@@ -57,7 +70,7 @@ def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     if files_on is not None:
         reasons.append(f"its files are on {name_of(files_on)}")
     ways = dict.fromkeys(way for each in found for way in each.ways)
-    if home is not None and not found[0].passes:
+    if home is not None and not is_path(home.volume) and not found[0].passes:
         ways[f"move the files: {command('volume', 'move', home.volume, 'NODE')}"] = None
     return Advice(tuple(dict.fromkeys(reasons)), tuple(ways), found[0].passes)
 
@@ -83,7 +96,10 @@ def _node_with_files(view: View, task: Task) -> Node | None:
     tasks = slot if task.id else view.find(Task, service_id=task.service_id)
     earlier = filter(was_on_node, reversed(tasks))
     node = next((view.get(Node, other.node_id) for other in earlier), None)
-    return node and (successor(view, node.id, name_of(node)) or node)
+    node = node and (successor(view, node.id, name_of(node)) or node)
+    if node and unmet(node, task.spec) and any(not unmet(n, task.spec) for n in view.all(Node)):
+        return None  # the user has sent it elsewhere
+    return node
 
 
 def _blocked_by_own_task(survey: Survey, service: Service, task: Task) -> Advice | None:
@@ -115,10 +131,10 @@ def _not_ready(case: Case) -> Advice:
     if node.spec.availability is not Availability.ACTIVE:
         activate = command("node", "activate", to_type(case.view, node.id))
         steps.append(f"let {name} take tasks: {activate}")
-    fits = " would fit, but" if len(case.refusals[0].failed) == 1 else ""
+    but = " would fit, but" if len(case.refusals[0].failed) == 1 else ""
     others = listed(map(name_of, case.nodes[1:]))
     return Advice(
-        (f"{name}{fits} {what}" + (f" (also {others})" if others else ""),),
+        (f"{name}{but} {what}" + (f" (also {others})" if others else ""),),
         ("; then ".join(steps),),
         passes=state is NodeState.UNKNOWN and len(steps) == 1,
     )

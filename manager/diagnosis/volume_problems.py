@@ -35,16 +35,15 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
     text = homes.waiting_reason(view, found, task.spec) or task.status.err
     for location in found:
         in_the_way = [c for c in location.copies if not known or c.node_id == known[0].node_id]
+        in_the_way = [copy for copy in in_the_way if not obstacle(view, copy.node_id, task.spec)]
         if location.doubt or in_the_way:
             sizes = map(hazards.described, location.copies[:SHOWN_MAX])
             return Finding(text, _choose(view, service, location, in_the_way), tuple(sizes))
     if len({location.node_id for location in known}) > 1:
-        first, other_one = known[0], next(k for k in known if k.node_id != known[0].node_id)
-        to = nodes.to_type(view, first.node_id)
-        return Finding(text, f"shoal volume move {other_one.volume} {to}")
-    # A directory cannot be moved, so there is nothing to add to the advice on constraints.
-    spec = TaskSpec() if known and is_path(known[0].volume) else task.spec
-    if known and not obstacle(view, known[0].node_id, spec):
+        return Finding(text, _bring_together(view, service, known))
+    if known and is_path(known[0].volume) and not nodes.fits(view, known[0].node_id, task.spec):
+        return None  # a new constraint has sent it elsewhere
+    if known and not obstacle(view, known[0].node_id, task.spec):
         # If the home lacks something else, `placement_advice.py` finds that.
         return _taken_by_replica(view, service, task, known[0])
     if known:
@@ -70,14 +69,17 @@ def _taken_by_replica(view: View, service: Service, task: Task, at: Location) ->
 def _choose(view: View, service: Service, location: Location, in_the_way: list[VolumeCopy]) -> str:
     volume, record = location.volume, records.get(view, location.volume)
     # What is on the node of a lost copy is a new, empty volume.
-    copies = [copy for copy in location.copies if not copy.is_lost] + _set_aside(view, volume)
-    ids = [id for id in dict.fromkeys(copy.node_id for copy in copies) if view.get(Node, id)]
+    copies = [copy for copy in location.copies if not copy.is_lost]
+    present = (c for c in copies if not nodes.successor(view, c.node_id, c.hostname))
+    ids = [copy.node_id for copy in present if view.get(Node, copy.node_id)]
     ways = [hazards.set_home(view, volume, id) for id in ids[:SHOWN_MAX]]
     use = f"use the files of one node: {'; or '.join(ways)}; or " if ways else ""
     if not location.doubt:
         node = nodes.reference(view, in_the_way[0])
         return f"{use}delete them: shoal volume rm --node {node} {volume}"
-    if record.is_outdated and all(copy.generation < record.latest for copy in copies):
+    use += "".join(f"{way}; or " for way in _undoings(view, service, volume))
+    is_unseen = record.is_outdated and all(copy.generation < record.latest for copy in copies)
+    if is_unseen and not all(nodes.is_ready(view, node.id) for node in view.all(Node)):
         use = f"start the other nodes; or {use}"
     if extension_labels.BACKUP_BY in service.spec.labels:
         use += f"from a backup: shoal volume restore {service.spec.name} --to NODE; or "
@@ -88,11 +90,57 @@ def _choose(view: View, service: Service, location: Location, in_the_way: list[V
     return f"{use}start empty: shoal volume forget {quote(volume)}"
 
 
-def _set_aside(view: View, volume: str) -> list[VolumeCopy]:
-    """Return the complete copies that moves and restores have left on nodes that are up."""
-    found = (one for one in records.set_aside(view, volume) if ".restored-" not in one.id)
-    copies = (copy for record in found for copy in records.existing(record))
-    return [copy for copy in copies if nodes.is_ready(view, copy.node_id)]
+def _bring_together(view: View, service: Service, known: list[Location]) -> str:
+    """Return how to get one of the volumes `known` to the node of another one."""
+
+    def cost(at: Location, to: Location) -> tuple[bool, ...]:
+        return (
+            bool(obstacle(view, to.node_id, service.spec.task_template)),
+            local_volumes.scope_of(service, at.volume) is not Scope.SLOT,  # other slots need it
+            records.get(view, at.volume).on(to.node_id) is not None,
+        )
+
+    for at in known:
+        copy = records.get(view, at.volume).on(at.node_id)
+        if copy is not None and copy.is_missing and nodes.is_ready(view, at.node_id):
+            return f"{at.hostname} has no files of it: shoal volume forget {at.volume}"
+    pairs = ((at, to) for to in known for at in known if at.node_id != to.node_id)
+    at, to = min(pairs, key=lambda pair: cost(*pair))
+    if not nodes.is_ready(view, at.node_id):
+        return _reach_home(view, service, [at])
+    is_unfit, _, has_copy = cost(at, to)
+    if is_unfit:
+        return _reach_home(view, service, [to])
+    node = nodes.to_type(view, to.node_id)
+    move = f"shoal volume move --from {nodes.to_type(view, at.node_id)} {at.volume} {node}"
+    if not has_copy:
+        return move
+    return (
+        f"use the other files of {at.volume} that {to.hostname} has: "
+        f"{hazards.set_home(view, at.volume, to.node_id)}; or replace them: shoal volume rm --node "
+        f"{node} {at.volume}; {move}"
+    )
+
+
+def _undoings(view: View, service: Service, volume: str) -> list[str]:
+    """Return the ways back to copies that moves and restores have set aside, if these are whole."""
+    if len(records.in_use(view, records.get(view, volume))) > 1:
+        return []
+    slot = local_volumes.slot_with(service, volume) or 1
+    needed = [at.volume for at in homes.locate_all(view, service, slot) if not is_path(at.volume)]
+
+    def has(node_id: str, name: str) -> bool:
+        found = (records.get(view, name), *records.set_aside(view, name))
+        return any(c.node_id == node_id for one in found for c in records.existing(one))
+
+    return [
+        f"use the earlier files in {old.id} on {copy.hostname}: "
+        + hazards.set_home(view, volume, copy.node_id, old.id)
+        for old in reversed(records.set_aside(view, volume))
+        for copy in (records.existing(old) if ".restored-" not in old.id else ())
+        if not obstacle(view, copy.node_id, TaskSpec())
+        if all(has(copy.node_id, name) for name in needed)
+    ][:SHOWN_MAX]
 
 
 def _reach_home(view: View, service: Service, known: list[Location]) -> str:
@@ -112,8 +160,7 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> str:
         return f"let {home} meet the constraint again{drop}; or {move}"
     if node is not None and any(w.startswith(_OF_DISKS) for w in node.description.warnings):
         return f"free space on the disk of {home}, and start it"
-    others = [*records.existing(record), *_set_aside(view, volume)]
-    others = [copy for copy in others if nodes.is_ready(view, copy.node_id)]
+    others = [copy for copy in records.existing(record) if nodes.is_ready(view, copy.node_id)]
     again = nodes.successor(view, known[0].node_id, home)
     ways = [f"start {home}" if node is not None else f"let {home} join again with its disk"]
     # Directories, and the volumes of release 0.3.0, have no marks that would show it.
@@ -129,7 +176,7 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> str:
             f"use the copy on {others[0].hostname}, which may be older: "
             + hazards.set_home(view, volume, others[0].node_id)
         )
-    ways += [move] * record.is_path
+    ways += [move] if record.is_path else _undoings(view, service, volume)
     ways.append(f"start empty: shoal volume forget {' '.join(quote(k.volume) for k in known)}")
     return "; or ".join(ways)
 

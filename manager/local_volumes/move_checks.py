@@ -15,10 +15,10 @@ from common.protocol.local_volumes import LocalVolume
 from manager.dry_run.planner import Planner
 from manager.local_volumes import move_plan, stored_changes
 from manager.local_volumes.changes import Change
-from manager.specs.local_volumes import NamedVolume, Scope, volume_mounts, volumes_of
+from manager.specs.local_volumes import NamedVolume, Scope, paths_of, volume_mounts, volumes_of
 from manager.store.view import Tx, View
 from manager.volume_rules import records
-from manager.volume_rules.nodes import name_of
+from manager.volume_rules.nodes import name_of, to_type
 
 
 async def check_place(
@@ -67,6 +67,24 @@ def check_volume(volume: LocalVolume, asked: str, node: Node) -> None:
         )
 
 
+def check_chosen(view: View, volume: str, node: Node) -> None:
+    """Raise Conflict if a move from `node` would also choose among files, without saying so."""
+    record = records.get(view, volume)
+    copy, home = record.on(node.id), record.on(record.home)
+    if record.is_outdated:
+        why = "has newer files than the cluster's backup knew"
+    elif copy is not None and copy.is_lost:
+        why = f"has lost its files on {name_of(node)}"
+    elif copy and home and copy != home and not set(copy.users).isdisjoint(home.users):
+        why = f"has its home on {home.hostname}, with other files"
+    else:
+        return
+    raise Conflict(
+        f"volume {volume} {why}; see: shoal why. To go on with the files on {name_of(node)}, first "
+        f"run: shoal volume set-home {volume} {to_type(view, node.id)}"
+    )
+
+
 def staying_notes(
     view: View, volumes: Iterable[NamedVolume], services: Sequence[Service], old: Node, new: Node
 ) -> Iterator[str]:
@@ -86,6 +104,16 @@ def staying_notes(
             raise Conflict(
                 f"the services also need volume {volume.name}, which has options or a driver; "
                 f"create it on {name_of(new)} first, as it is on {name_of(old)}"
+            )
+
+
+def directory_notes(services: Iterable[Service], old: Node, new: Node) -> Iterator[str]:
+    """Yield a note for each writable bind mount whose files the services leave behind."""
+    for service in services if old.id != new.id else ():
+        for path in paths_of(service):
+            yield (
+                f"{service.spec.name} starts without the files of {path.partition(':')[2]}, which "
+                f"stay on {name_of(old)}: bind mounts are not copied"
             )
 
 

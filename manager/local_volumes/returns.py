@@ -151,6 +151,7 @@ def _is_pinned(view: View, volume: str, new: Node) -> bool:
     return new.id in record.moved_from and any(
         move_plan.pins(service.spec, home)
         for home in homes
+        if home.id != new.id
         for service in move_plan.services_of(view, volume, home)
     )
 

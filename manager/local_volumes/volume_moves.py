@@ -109,6 +109,7 @@ class VolumeMoves:
         volumes = [found, *(other for other in others if other is not None)]
         for each in volumes:
             move_checks.check_volume(each, volume, old)
+            move_checks.check_chosen(view, each.name, old)
             users = move_plan.services_of(view, each.name, old)
             move_plan.check_services(view, users, each.name, old)
         await self._check_room(volumes, new)

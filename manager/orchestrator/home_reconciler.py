@@ -35,12 +35,14 @@ class HomeReconciler:
         self._tasks: dict[str, None] = {}
         self._nodes: dict[str, None] = {}  # ids of removed or renamed nodes
         self._names: dict[str, None] = {}  # volumes whose records have to be tidied
+        # Volumes of changed services. The rules for each user of a volume depend on the others.
+        self._shared: dict[str, None] = {}
         self._is_new = False  # True: this leader has not looked at all records and services yet
         self._migrates = False
 
     def restore(self, view: View) -> Iterator[None]:
         self._services, self._tasks, self._nodes, self._names = {}, {}, {}, {}
-        self._is_new = True
+        self._shared, self._is_new = {}, True
         yield from for_each_in_chunks(view.all(VolumeRecord), self._note_record)
 
     def _note_record(self, record: VolumeRecord) -> None:
@@ -55,13 +57,15 @@ class HomeReconciler:
                 if old.status.state is not TaskState.RUNNING and local_volumes.has_paths(task.spec):
                     self._tasks[task.id] = None
             case Service() as service, old if event.action == "remove":
-                self._names |= dict.fromkeys(local_volumes.names_of(service))
+                names = dict.fromkeys(local_volumes.names_of(service))
+                self._names |= names
+                self._shared |= names
             case Service() as service, Service() as old if old.spec == service.spec:
                 pass
-            case Service() as service, _ if local_volumes.has_local_data(
-                service.spec.task_template
-            ):
-                self._services[service.id] = None
+            case Service() as service, old:
+                for one in (service, old) if isinstance(old, Service) else (service,):
+                    if local_volumes.has_local_data(one.spec.task_template):
+                        self._shared |= dict.fromkeys(local_volumes.names_of(one))
             case VolumeRecord() as record, VolumeRecord():
                 if all(copy.is_missing for copy in record.copies):
                     self._names[record.id] = None
@@ -73,7 +77,7 @@ class HomeReconciler:
 
     @property
     def dirty(self) -> bool:
-        due = (self._services, self._tasks, self._nodes, self._names)
+        due = (self._services, self._tasks, self._nodes, self._names, self._shared)
         return any(due) or self._is_new or self._migrates
 
     @property
@@ -96,10 +100,10 @@ class HomeReconciler:
                     self._names[record.id] = None
         for name in _some(tx, self._names):
             changes.tidy(tx, name)
+        for name in _some(tx, self._shared):
+            self._services |= {service.id: None for service in users.services_of(tx, name)}
         for id in _some(tx, self._services):
-            for sharer in _with_sharers(tx, id):
-                tasks = filter(nodes.is_placed, tx.find(Task, service_id=sharer))
-                self._tasks |= {task.id: None for task in tasks}
+            self._tasks |= {t.id: None for t in tx.find(Task, service_id=id) if nodes.is_placed(t)}
         for id in _some(tx, self._tasks):
             task = tx.get(Task, id)
             service = tx.get(Service, task.service_id) if task is not None else None
@@ -107,14 +111,6 @@ class HomeReconciler:
                 changes.note_running(tx, service, task)
         if self._migrates and not self._names:
             self._migrates = _empty_inventories(tx)
-
-
-def _with_sharers(view: View, id: str) -> list[str]:
-    """Return `id` and the services that mount the same volumes: each one's rules depend on all."""
-    service = view.get(Service, id)
-    names = local_volumes.names_of(service) if service is not None else ()
-    others = (other.id for name in names for other in users.services_of(view, name))
-    return list(dict.fromkeys((id, *others)))
 
 
 def _some(tx: Tx, due: dict[str, None]) -> Iterator[str]:

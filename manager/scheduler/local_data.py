@@ -1,7 +1,7 @@
 """Places a task where its files are: at the home of its volumes, or on its slot's last node."""
 
 import datetime as dt
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 
 from common.model.node import Node, NodeState
 from common.model.service import Service
@@ -113,7 +113,7 @@ def _may_leave(view: View, service: Service, task: Task, found: list[Location]) 
     """Whether `task` may run away from its home, which cannot take it now."""
     ids = {location.node_id for location in found if location.node_id}
     # No command moves a directory, so a new constraint is how the user says where it is.
-    are_paths = all(is_path(location.volume) for location in found)
+    are_paths = all(is_path(at.volume) for at in found if at.node_id or at.doubt)
     if are_paths and not all(fits(view, id, task.spec) for id in ids):
         return True
     if sharing.policy(view, service) == HOME:
@@ -139,7 +139,7 @@ def _place_elsewhere(
     nodes: NodeSet,
     task: Task,
     found: list[Location],
-    unfit: Container[str],
+    unfit: dict[str, str],
     now: dt.datetime,
 ) -> tuple[str, str]:
     """Choose any node, but rather one with an earlier copy of the files than one without."""
@@ -150,7 +150,9 @@ def _place_elsewhere(
         placed, reason = place(nodes, [task], now, among=[i for i in among if i.id not in unfit])
         if placed:
             return placed[task.id], ""
-    return "", homes.waiting_reason(view, found, task.spec) or reason
+    reason = "; ".join((reason, *sorted(unfit.values())[:1]))
+    homes_ = [at for at in found if not is_path(at.volume) or fits(view, at.node_id, task.spec)]
+    return "", homes.waiting_reason(view, homes_, task.spec) or reason
 
 
 def _before(view: View, task: Task) -> Task | None:

@@ -157,7 +157,7 @@ def is_on_each_node(service: Service, name: str, spec: TaskSpec | None = None) -
     label = extensions.parse_stored(service.spec).volumes
     is_apart = label in (PER_NODE, ANYWHERE) and most_tasks(service) > 1
     if is_path(name):
-        return label in (PER_NODE, ANYWHERE)
+        return is_apart or label == PER_NODE
     found = find(service, name, spec)
     if found is None or not found.is_plain or found.scope in (Scope.NODE, Scope.TASK):
         return True

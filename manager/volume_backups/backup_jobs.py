@@ -16,7 +16,7 @@ from common.errors import ShoalError
 from common.ids import Ids
 from common.model.service import Service
 from common.model.task import Task
-from common.model.volume import VolumeHome, VolumeRecord
+from common.model.volume import CopyState, VolumeHome, VolumeRecord
 from manager.api.services import put_changed, put_new
 from manager.control.chunked import for_each_in_chunks
 from manager.specs import extensions, local_volumes
@@ -77,7 +77,10 @@ class BackupJobs:
                 self._dirty[id] = None
             case VolumeRecord() as record:
                 names = {user for copy in record.copies for user in copy.users}
-                self._dirty |= {id: None for id in self._names if self._names[id].lower() in names}
+                is_lost = record.is_outdated or any(copy.is_lost for copy in record.copies)
+                self._dirty |= {  # a service is no user yet while its first task waits
+                    id: None for id, name in self._names.items() if is_lost or name.lower() in names
+                }
             case Service() as service:
                 if event.action == "remove":
                     self._forget(service)
@@ -166,6 +169,7 @@ def _lacks_files(view: View, service: Service) -> bool:
         if not record.is_outdated and sharing.of(view, service, record) is sharing.Sharing.EACH:
             continue  # it has no home, and the other nodes still have their files
         own = [copy for copy in record.copies if users.name_of(service) in copy.users]
+        own = own or record.having(CopyState.USED)
         is_given_up = bool(record.key) and not record.home
         if record.is_outdated or is_given_up or any(copy.is_lost for copy in own):
             return True

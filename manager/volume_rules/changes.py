@@ -19,11 +19,20 @@ USED, LEFT, AWAY, OLD = CopyState.USED, CopyState.LEFT, CopyState.AWAY, CopyStat
 
 def note_task(tx: Tx, service: Service, task: Task, node: Node, found: Iterable[Location]) -> None:
     """Store that `task` uses the copies on `node`. `found` is where its files were before."""
-    before = {location.volume: location for location in found}
+    before, name = {location.volume: location for location in found}, users.name_of(service)
     for record, is_bound in sharing.tracked(tx, service, task.slot, task.spec):
         copy, at = record.on(node.id), before.get(record.id)
+        if record.is_path and at is None:  # a volume has decided, and may lead away from it
+            is_own = not homes.is_of_others(tx, service, record)
+            at = homes.locate(tx, service, task.slot, record, task.spec) if is_own else None
+            at = at or Location(volume=record.id)
         if (is_bound and at is None) or (copy is not None and copy.state is CopyState.MOUNTED):
             continue
+        if not is_bound and not any(name in one.users for one in records.in_use(tx, record)):
+            # Slot 1 has not been placed yet, and would otherwise follow this task.
+            first = homes.locate(tx, service, 1, record, task.spec)
+            if home := tx.get(Node, first.node_id if first is not None else ""):
+                record = _used(tx, record, service, task, home, may_be_home=True)
         if at is not None and (at.doubt or at.node_id not in ("", node.id)):
             record = _leave(tx, record, service, at, node)
         records.put(tx, _used(tx, record, service, task, node, may_be_home=is_bound))

@@ -1,6 +1,7 @@
 """Finds what endangers the files of a service. Commands warn of it, and `shoal why` reports it."""
 
 import datetime as dt
+import re
 import shlex
 from collections.abc import Iterator
 from shlex import quote
@@ -11,7 +12,7 @@ from common.model import extension_labels
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import TaskSpec
-from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord, is_path
 from manager.specs import local_volumes
 from manager.specs.local_volumes import ANYWHERE, HOME, PER_NODE, SHARED, Scope
 from manager.store.view import View
@@ -20,6 +21,7 @@ from manager.volume_rules.nodes import names_of
 from manager.volume_rules.sharing import Sharing
 
 SHOWN_MAX = 5  # copies, and volumes of slots, that one message names
+_PIN = re.compile(r"\s*node\.(id|hostname)\s*==", re.IGNORECASE)
 _FINISH = "shoal swarm update --upgrade finish; "
 _SEVERAL_WRITERS = "has several replicas that all write to the files of volume "
 
@@ -74,16 +76,19 @@ def _size(count: int) -> str:
     return f"{count} B"
 
 
-def set_home(view: View, volume: str, node_id: str) -> str:
-    """Return the commands that give the services of `volume` the files on a node."""
+def set_home(view: View, volume: str, node_id: str, copy: str = "") -> str:
+    """Return the commands that give `volume` the files on a node, or those set aside as `copy`."""
     steps, record = [] if earlier_homes.are_stored(view) else [_FINISH], records.get(view, volume)
     node = view.get(Node, node_id)
     for service in users.services_of(view, volume):
-        unmet = nodes.unmet(node, service.spec.task_template) if node is not None else ()
+        unmet = nodes.unmet(node, service.spec.task_template) if node is not None else []
+        if copy:  # the undo of a move changes a constraint that followed it
+            unmet = [text for text in unmet if not _PIN.match(text)]
         if unmet and sharing.of(view, service, record) is not Sharing.EACH:
             flags = shlex.join(word for text in unmet for word in ("--constraint-rm", text))
-            steps.append(f"shoal service update {flags} {service.spec.name}; ")
-    return f"{''.join(steps)}shoal volume set-home {quote(volume)} {nodes.to_type(view, node_id)}"
+            steps.append(f"shoal service update --detach {flags} {service.spec.name}; ")
+    flag, to = f"--copy {copy} " if copy else "", nodes.to_type(view, node_id)
+    return f"{''.join(steps)}shoal volume set-home {flag}{quote(volume)} {to}"
 
 
 def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:
@@ -109,10 +114,11 @@ def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Fi
         if copy.is_lost and not is_each and not (is_told and copy is own[0]):
             yield _lost(view, service, record, copy, starts=may_leave)
     is_alone = is_each and len(users.services_of(view, volume)) == 1
+    is_meant = record.is_path or is_alone or _has_own_files(service)
     left = [copy for copy in record.having(CopyState.LEFT) if not copy.is_missing]
     if left and own and not record.is_outdated:
         yield _left(view, volume, own[0], left, may_leave=may_leave)
-    elif len(split := _split(view, record)) > 1 and not record.is_path and not is_alone:
+    elif not is_meant and len(split := _split(view, record)) > 1:
         yield _split_finding(view, service, record, split)
 
 
@@ -184,7 +190,8 @@ def _lost(
     view: View, service: Service, record: VolumeRecord, copy: VolumeCopy, *, starts: bool
 ) -> Finding:
     has_backups = extension_labels.BACKUP_BY in service.spec.labels
-    restore = f"from a backup: shoal volume restore {service.spec.name}; or " * has_backups
+    to = " --to NODE" if nodes.obstacle(view, copy.node_id, service.spec.task_template) else ""
+    restore = f"from a backup: shoal volume restore {service.spec.name}{to}; or " * has_backups
     other = next((one for one in records.in_use(view, record) if not one.is_lost), None)
     if other is not None or not copy.is_missing:
         keep = f"keep the present files: {set_home(view, record.id, (other or copy).node_id)}"
@@ -343,6 +350,10 @@ def _of_directories(view: View, service: Service) -> Iterator[Finding]:
     if not users.stack_of(service.spec) or _has_own_files(service):
         return
     bound = sharing.with_homes(view, service, local_volumes.slots_of(service)[-1])
+    if any(
+        not is_path(name) and not records.is_elsewhere(records.get(view, name)) for name in bound
+    ):
+        bound = []  # its volumes decide
     for name in local_volumes.paths_of(service):
         all_ = users.services_of(view, name)
         if name in bound or sharing.of(view, service, records.get(view, name)) is Sharing.UNSAID:

@@ -44,15 +44,39 @@ def locate_all(
     """Return the locations of those volumes at whose home the task in `slot` has to run."""
     spec, found = spec or service.spec.task_template, []
     for record, is_bound in sharing.tracked(view, service, slot, spec):
-        if (is_bound or record.is_outdated) and (at := locate(view, service, slot, record, spec)):
-            found.append((record, at))
-    if not any(record.is_path for record, _ in found):
-        return [location for _, location in found]
-    # No command brings directories together. Those that other services use elsewhere do not count.
+        # Other slots wait for a choice, too, if their new files would take its place.
+        if is_bound or record.is_outdated or not records.in_use(view, record):
+            at = locate(view, service, slot, record, spec)
+            found += [(record, at)] if at is not None and (is_bound or at.doubt) else []
+    # No command moves a directory. So those of bind mounts count only if no volume decides, and not
+    # if other services use them elsewhere.
+    volumes = [(record, at) for record, at in found if not record.is_path]
+    if len(volumes) == len(found) or any(at.node_id or at.doubt for _, at in volumes):
+        # A volume that only other slots have used does not keep slot 1 from its own files.
+        homes = {at.node_id for record, at in volumes if record.home} - {""}
+        return [
+            Location(volume=at.volume)
+            if homes and not record.home and record.having(CopyState.USED) and not at.doubt
+            else at
+            for record, at in volumes
+        ]
     name = users.name_of(service)
+    if (
+        volumes
+    ):  # a server with files of its own need not join others, with which it shares settings
+        found = [(r, at) for r, at in found if not (r.is_path and is_of_others(view, service, r))]
     found.sort(key=lambda pair: not any(name in copy.users for copy in pair[0].copies))
     first = next((location.node_id for _, location in found if location.node_id), "")
     return [at if at.node_id in ("", first) else Location(volume=at.volume) for _, at in found]
+
+
+def is_of_others(view: View, service: Service, record: VolumeRecord) -> bool:
+    """Whether only other services use `record`, and `service` is none of them by a new name."""
+    names = {user for copy in record.copies for user in copy.users}
+    others = [one for one in users.services_of(view, record.id) if users.name_of(one) in names]
+    return bool(others) and not any(
+        one.id == service.id or users.are_twins(record.id, service, one) for one in others
+    )
 
 
 def locate(
@@ -65,7 +89,7 @@ def locate(
     volume, existing = record.id, tuple(records.existing(record))
     if record.is_outdated:
         newest = [copy for copy in existing if copy.generation == record.latest]
-        where = names_of(newest) or "a node that has not connected yet"
+        where = names_of(newest) or "a node that has not connected yet, or has lost them,"
         doubt = f"has newer files on {where} than the cluster's backup knew"
         by_age = sorted(existing, key=lambda copy: -copy.generation)
         return Location(volume=volume, doubt=doubt, copies=tuple(by_age))
@@ -89,7 +113,7 @@ def locate(
         return Location(volume=volume, copies=copies)
     elif mounted:
         doubt = f"is on {names_of(copies)}, and has options or a driver on {names_of(mounted)}"
-    elif len(found) == 1 or sharing.of(view, service, record, spec) is Sharing.UNSAID:
+    elif len(found) == 1 or sharing.of(view, service, record, spec) is not Sharing.ONE:
         return Location(volume=volume, node_id=found[0].node_id, hostname=found[0].hostname)
     else:
         doubt = f"is on {names_of(found)}"

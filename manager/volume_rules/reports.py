@@ -36,7 +36,7 @@ def noted(
     mark = reported.mark if reported is not None and reported.mark else VolumeMark()
     has_marks &= not mark.is_unreadable  # a damaged file is no reason to stop a database
     if mark.volume != name or record.key not in ("", mark.key):
-        mark = VolumeMark(is_kept=mark.is_kept and not mark.key)
+        mark = VolumeMark(is_kept=mark.is_kept and mark.volume in ("", name))
     record = _rejoined(view, record, node, mark, connected)
     copy = record.on(node.id)
     if copy is not None and copy.state is USED and _is_arriving(view, name, node):

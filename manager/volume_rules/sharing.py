@@ -16,7 +16,7 @@ from manager.specs import constraint, defaults, extensions, local_volumes
 from manager.specs.local_volumes import ANYWHERE, HOME, SHARED, Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
-from manager.volume_rules import nodes, records, users
+from manager.volume_rules import records, users
 
 
 class Sharing(enum.Enum):
@@ -49,7 +49,7 @@ def policy(view: View, service: Service) -> str:
 
 def of(view: View, service: Service, record: VolumeRecord, spec: TaskSpec | None = None) -> Sharing:
     """Return how the tasks of `service` share a volume that they mount with `spec`."""
-    if local_volumes.is_on_each_node(service, record.id, spec) or users.is_visitor(service.spec):
+    if _is_meant_for_each(service, record.id, spec):
         return Sharing.EACH
     if local_volumes.most_tasks(service) <= 1 or label_of(service) in (HOME, SHARED):
         return Sharing.ONE
@@ -66,6 +66,10 @@ def of(view: View, service: Service, record: VolumeRecord, spec: TaskSpec | None
         return Sharing.ONE
     is_written = others or users.written(service, record.id, spec=spec)
     return Sharing.UNSAID if is_written else Sharing.EACH
+
+
+def _is_meant_for_each(service: Service, volume: str, spec: TaskSpec | None) -> bool:
+    return local_volumes.is_on_each_node(service, volume, spec) or users.is_visitor(service.spec)
 
 
 def sharers(view: View, service: Service, volume: str) -> list[Service]:
@@ -109,34 +113,19 @@ def are_apart(view: View, spec: TaskSpec, other: Service) -> bool:
 def tracked(
     view: View, service: Service, slot: int, spec: TaskSpec | None = None
 ) -> list[tuple[VolumeRecord, bool]]:
-    """Return the records that note the task in `slot`, each with whether it runs at the home.
-
-    Directories of bind mounts count only if no volume decides: they could not move with it.
-    """
-
-    def among(names: Iterable[str]) -> list[tuple[VolumeRecord, bool]]:
-        kinds = (
-            (one, of(view, service, one, spec)) for one in (records.get(view, n) for n in names)
-        )
-        return [
-            (record, kind is Sharing.ONE or slot == 1)
-            for record, kind in kinds
-            if kind is not Sharing.EACH and (kind is Sharing.ONE or slot == 1 or not record.is_path)
-        ]
-
-    found = among(v.name for v in local_volumes.volumes_of(service, slot, spec) if v.is_plain)
-    local = [record for record, _ in found if not records.is_elsewhere(record)]
-    if any(record.key or record.copies for record in local):
-        return found
-    paths = among(local_volumes.paths_of(service, spec))
-    if local:  # new volumes are created next to the directories that the service has used
-        name, wanted = users.name_of(service), spec or service.spec.task_template
-        paths = [
-            (record, is_bound)
-            for record, is_bound in paths
-            if any(name in c.users and nodes.fits(view, c.node_id, wanted) for c in record.copies)
-        ]
-    return found + paths
+    """Return the records that note the task in `slot`, each with whether it runs at the home."""
+    volumes = local_volumes.volumes_of(service, slot, spec)
+    names = (*(v.name for v in volumes if v.is_plain), *local_volumes.paths_of(service, spec))
+    found = []
+    for record in (records.get(view, name) for name in names):
+        kind = of(view, service, record, spec)
+        if kind is Sharing.ONE or (kind is Sharing.UNSAID and slot == 1):
+            found.append((record, True))
+        elif record.is_path or _is_meant_for_each(service, record.id, spec):
+            continue
+        elif kind is Sharing.UNSAID or users.written(service, record.id, spec=spec):
+            found.append((record, False))
+    return found
 
 
 def with_homes(view: View, service: Service, slot: int, spec: TaskSpec | None = None) -> list[str]:

@@ -11,6 +11,7 @@ from common.model.volume import VolumeRecord, is_path
 from manager.specs import databases, defaults, extensions, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View
+from manager.volume_rules import nodes
 
 
 def name_of(service: Service) -> str:
@@ -148,7 +149,8 @@ def in_the_way(view: View, service: Service, record: VolumeRecord) -> Iterator[t
         for task in view.find(Task, service_id=other.id):
             # The node holds a task back until a stopping one has left its volume, but not its path.
             stays = task.desired_state.to_run and not other.pending_delete
-            is_there = task.status.state.on_node and (stays or record.is_path)
+            is_stopping = record.is_path and nodes.is_ready(view, task.node_id)
+            is_there = task.status.state.on_node and (stays or is_stopping)
             if is_there and are_twins(record.id, service, other, task):
                 yield task.node_id, other
         # The first one keeps its place between two of its tasks.

@@ -45,6 +45,58 @@ CASES = {
     "a constraint excludes the home of a split volume": (
         "deploy db; node-rm @data; deploy db on=!@data; scale db 3"
     ),
+    "a backup on a node that returns without the files": (
+        "deploy db; stack-rm; away @data; deploy db name=db2; back-up db; prune @data"
+    ),
+    "a directory under the policy anywhere": (
+        "deploy files most=1; restart files; deploy --docker files label=anywhere"
+    ),
+    "a directory and a new volume": (
+        "deploy files; join-again @/srv/files; deploy files mounts=/srv/files,logs"
+    ),
+    "a move leaves a directory": "deploy files mounts=/srv/files,logs; move logs @logs+1",
+    "a twin keeps replicas from a node": (
+        "deploy files on=!m3 label=anywhere replicas=2; deploy --no-prune files name=files2"
+    ),
+    "slots with a volume for all": "deploy queue mounts=part-N,logs",
+    "one of three sharers has its own files": (
+        "deploy web worker; deploy web replicas=2; deploy --no-prune web name=web2; deploy web "
+        "most=1"
+    ),
+    "a move of a lost volume": (
+        "deploy web; lose-disk @uploads; deploy web replicas=2; move uploads @uploads+1"
+    ),
+    "a move of the other copy": (
+        "deploy db; node-rm @data; back-up db; scale db 2; deploy db on=@data; move data @data+1"
+    ),
+    "a move in a restored cluster": (
+        "deploy db; back-up db; swarm-backup; restore db m2; swarm-restore; move data m3"
+    ),
+    "slot 2 comes before slot 1": "deploy db; drain @data; deploy db name=db2; scale db 3",
+    "slot 2 creates a new volume": (
+        "deploy web; node-rm @uploads; deploy web mounts=uploads,logs; deploy web replicas=2"
+    ),
+    "a volume that no task has created": (
+        "deploy db report; deploy db mounts=data,logs ~0.01; stack-rollback; move data @data+1; "
+        "deploy report"
+    ),
+    "an old constraint and a new name": (
+        "deploy db on=@data; move data @data+1; deploy --no-prune db name=db2; deploy db"
+    ),
+    "the last sharer goes": "deploy worker; deploy web most=1; scale web 2; deploy worker drop",
+    "a backup of the cluster knows an earlier volume": (
+        "deploy db; swarm-backup; stack-rm; volume-rm --all-nodes data; off @data; deploy db; "
+        "swarm-restore; prune @data"
+    ),
+    "a loss on a drained node": "deploy db; drain @data; scale db 0; lose-disk @data",
+    "two copies from before restores": (
+        "deploy db; swarm-backup; restore db; restore db; swarm-restore; volume-rm data @data"
+    ),
+    "a directory is sent to a drained node": "drain m1; deploy files; deploy files on=m1",
+    "a move is undone": "deploy db; move data @data+1; undo",
+    "a stack is removed with its volumes": (
+        "deploy db; move data @data+1; stack-rm --volumes; deploy"
+    ),
     "a rollback waits for a task from before it": (
         "deploy web; drain @uploads; scale web 2; scale web 1; " + "elect; " * 16 + "rollback web"
     ),

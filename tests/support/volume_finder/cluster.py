@@ -27,6 +27,7 @@ from manager.control.loop import Loop
 from manager.deployments.deployer import Deployer
 from manager.deployments.route_checks import RouteChecks
 from manager.dispatcher import node_status, status_updates
+from manager.local_volumes.owners import VolumeOwners
 from manager.local_volumes.returns import Returns
 from manager.local_volumes.volume_moves import VolumeMoves
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
@@ -133,6 +134,7 @@ class Cluster:
             BackupJobs(ids),
             ConstraintEnforcer(),
             HomeReconciler(),
+            VolumeOwners(),
             Reaper(),
         ]
         for work in (self._lead(loops), self.moves.run(), self.reports.run(), self._agents()):

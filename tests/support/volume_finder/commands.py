@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -15,8 +16,10 @@ from common.model.task import Placement, TaskState
 from manager.api.nodes import find_node
 from manager.diagnosis.problems import Problem, all_problems
 from manager.diagnosis.volume_change_problems import volume_change_problems
+from manager.local_volumes import copies
 from manager.local_volumes.prepared import Progress
-from tests.support.volume_finder.cluster import Cluster
+from manager.local_volumes.removal import VolumeRemoval
+from tests.support.volume_finder.cluster import AGENT_S, Cluster
 from tests.support.volume_finder.compose_file import STACK
 from tests.support.volume_finder.judge import Judge
 from tests.support.volume_finder.machines import Machine
@@ -67,8 +70,7 @@ class Commands:
                 await api.services.remove(name)
                 self._told()
             case ["stack", "rm", name]:
-                await api.stacks.remove(name)
-                self._told()
+                await self._remove_stack(name, with_volumes="--volumes" in one)
             case ["stack", "rollback", name]:
                 self._told((await api.deployments.roll_back(name, RollbackRequest())).warnings)
             case ["node", "drain" | "activate" as verb, name]:
@@ -79,8 +81,8 @@ class Commands:
             case ["node", "rm", name]:
                 await self._remove_node(name, force="--force" in one)
             case ["volume", "set-home", volume, node]:
-                copies = [value for flag, value in flags if flag == "--copy"]
-                await self._set_home(volume, node, one.get("--from", ""), copies)
+                named = [value for flag, value in flags if flag == "--copy"]
+                await self._set_home(volume, node, one.get("--from", ""), named)
             case ["volume", "forget", *volumes]:
                 for volume in volumes:
                     await api.homes.forget(volume, one.get("--from", ""))
@@ -95,6 +97,9 @@ class Commands:
                 self._say(await self._cluster.moves.runner.cancel(name))
             case ["volume", "wait", name]:
                 await self._follow(self._cluster.moves.runner.follow(name))
+            case ["volume", "rm", *volumes] if "--node" in one or "--all-nodes" in one:
+                for volume in volumes:
+                    await self._remove_copies(volume, node=one.get("--node", ""))
             case ["volume", "rm", *volumes] if machine is not None:
                 for volume in volumes:
                     machine.remove(volume)
@@ -142,10 +147,39 @@ class Commands:
             machine.end_containers(TaskState.SHUTDOWN)
             self._cluster.reconnect(machine)
 
-    async def _set_home(self, volume: str, node: str, source: str, copies: list[str]) -> None:
+    async def _remove_stack(self, name: str, *, with_volumes: bool) -> None:
+        """Do what `cli/commands/stack_removal.py` does."""
+        with contextlib.suppress(NotFound):
+            await self._cluster.api.stacks.remove(name)
+        self._told()
+        if not with_volumes:
+            return
+        await asyncio.sleep(2 * AGENT_S)  # until its tasks have ended
+        found = copies.select(self._cluster.store.view(), {"stack": [name]}, None)
+        own = [copy for copy in found if copy.stack == name]
+        for volume in sorted({c.volume for c in own} - {c.volume for c in own if c.services}):
+            await self._remove_copies(volume, stack=name)
+
+    async def _remove_copies(self, volume: str, *, node: str = "", stack: str = "") -> None:
+        asks: Any = self._cluster
+        removal = VolumeRemoval(self._cluster.store, asks, None)
+        found = await removal.prepare(volume, node=node, stack=stack)
+        async with contextlib.aclosing(removal.carry_out(found)) as steps:
+            async for step in steps:
+                if step.error:
+                    raise Conflict(step.error)
+                if step.name:
+                    self._say(f"removed {step.name} on {step.node} {step.warning}")
+        # The user has also given up files that are lost, or on a machine that was removed.
+        for copy in found:
+            if copy.state == copies.LOST or copy.node_state == "removed":
+                machine = next(m for m in self._cluster.machines if m.name == copy.node)
+                self._judge.gave_up(copy.name, machine.copy_of(copy.name))
+
+    async def _set_home(self, volume: str, node: str, source: str, named: list[str]) -> None:
         machine = self._machine(find_node(self._cluster.store.view(), node))
         returns = self._cluster.returns
-        if steps := await returns.go_back(volume, node, source, copies, background=True):
+        if steps := await returns.go_back(volume, node, source, named, background=True):
             await self._follow(steps)
             return
         await self._cluster.api.homes.set(volume, node, source)
@@ -192,7 +226,7 @@ def _on_disk(volume: str) -> str:
 def _parsed(words: Sequence[str]) -> tuple[list[tuple[str, str]], list[str]]:
     flags, plain, rest = [], [], iter(words)
     for word in rest:
-        if word in ("--force", "--rollback", "--all"):
+        if word in ("--force", "--rollback", "--all", "--all-nodes", "--volumes", "--detach"):
             flags.append((word, ""))
         elif word.startswith("--"):
             flags.append((word, next(rest, "")))
@@ -216,6 +250,8 @@ def _with_flag(spec: ServiceSpec, flag: str, value: str) -> ServiceSpec:
             return replace(spec, labels=spec.labels | {key: text})
         case "--label-rm":
             return replace(spec, labels={k: v for k, v in spec.labels.items() if k != value})
+        case "--detach":
+            return spec
         case "--force":
             return replace(spec, task_template=replace(task, force_update=task.force_update + 1))
         case "--constraint-add":

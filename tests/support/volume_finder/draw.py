@@ -83,6 +83,8 @@ class _Draw:
             (2, lambda: "undo"),
             (1, lambda: f"forget {self.volume()}"),
             (2, lambda: f"volume-rm {self.volume()} {self.machine()}"),
+            (2, lambda: f"volume-rm --node {self.volume()} {self.machine()}"),
+            (1, lambda: self.pick(f"volume-rm --all-nodes {self.volume()}", "stack-rm --volumes")),
             (1, lambda: f"rm-set-aside {self.other()}"),
             (3, lambda: f"drain {self.machine()}"),
             (2, lambda: f"activate {self.machine()}"),

@@ -83,6 +83,8 @@ class Judge:
         self.wishes: dict[str, Wish] = {}
         self.starts = 0
         self._earlier: list[Wish] = []  # since the last rest; their tasks may still start
+        # Service and volume -> slot -> the copy that its last task had
+        self._had: dict[tuple[str, str], dict[int, Copy]] = collections.defaultdict(dict)
         self._numbers = itertools.count(1)
         self._archive: dict[str, set[int]] = {}  # the last backup of each volume
         self._counted: set[Copy] = set()  # copies whose machines can know that they are needed
@@ -109,6 +111,18 @@ class Judge:
             users = self._users(volume)
             if users and all(wish.is_per_node(volume) for wish in users):
                 self.chose(volume, None)
+            elif any(wish.is_per_node(volume) for wish in users):
+                self._set_apart(volume, users)
+
+    def _set_apart(self, volume: str, users: Sequence[Wish]) -> None:
+        """Nobody else is owed the files of copies that only services with their own ones have."""
+        own, shared = set[int](), set[int]()
+        for wish in users:
+            for copy in self._had[wish.spec.name, volume].values():
+                (own if wish.is_per_node(volume) else shared).update(copy.writes)
+        if shared:
+            self.main[volume] -= own - shared
+            self.side[volume] -= own - shared
 
     def chose(self, volume: str, copy: Copy | None) -> None:
         """The user wants the files of `copy`, or none, and gives up all others."""
@@ -122,6 +136,13 @@ class Judge:
         if gone & self.main[volume]:
             self.main[volume] = set()
         self.side[volume] -= gone
+
+    def gave_up(self, volume: str, copy: Copy | None) -> None:
+        """The user has removed a copy that is lost or out of reach."""
+        elsewhere = self._elsewhere(volume, copy)
+        if not self.main[volume] <= elsewhere:
+            self.main[volume] = set()
+        self.side[volume] &= elsewhere
 
     def pruned(self, machine: Machine, volume: str, copy: Copy) -> None:
         if not self._is_needed(volume, copy):
@@ -159,6 +180,7 @@ class Judge:
         for use in container.uses:
             self._check_files(container, use)
             self._check_writers(container, use)
+            self._had[container.service, use.volume][container.task.slot] = use.copy
         self._write(container)
 
     def swapped(self, machine: Machine, volume: str, copy: Copy) -> None:
@@ -186,6 +208,7 @@ class Judge:
             any(wish.label == "anywhere" for wish in wishes)
             or any(map(_STARTS_EMPTY.search, self._warnings(container, volume)))
             or self._is_unknowable(volume, use.copy)
+            or self._follows_volume(container, volume)
         ):
             holder = self.holder(volume)
             raise Broken(
@@ -193,7 +216,7 @@ class Judge:
                 f"{container} starts without acknowledged files of {volume}, which are "
                 f"{f'on {holder.name}' if holder else 'lost'}",
             )
-        if not self._others_run_with_main(container, volume) and not use.read_only:
+        if not self._others_stay_with_main(container, volume) and not use.read_only:
             self.side[volume] |= lacking
             self.main[volume] -= lacking
 
@@ -237,11 +260,21 @@ class Judge:
                 return True
         return False
 
-    def _others_run_with_main(self, container: Container, volume: str) -> bool:
-        return any(
+    def _others_stay_with_main(self, container: Container, volume: str) -> bool:
+        others = (wish for wish in self._users(volume) if wish.spec.name != container.service)
+        return any(wish.label != "anywhere" for wish in others) or any(
             other.service != container.service and self.main[volume] <= use.copy.writes
             for other, use in self._in_use()
             if use.volume == volume and not use.read_only
+        )
+
+    def _follows_volume(self, container: Container, volume: str) -> bool:
+        """Whether `volume` is a directory, and the task is with the files of a named volume.
+
+        No command moves a directory, so a task cannot have both. `why` still has to name it.
+        """
+        return volume.startswith("/") and any(
+            not use.volume.startswith("/") and use.copy.writes for use in container.uses
         )
 
     def _is_unknowable(self, volume: str, copy: Copy) -> bool:
@@ -298,15 +331,17 @@ class Judge:
         return max(whole, key=lambda one: max(one[1].writes, default=0))[0] if whole else None
 
     def _existing(self, volume: str) -> set[int]:
-        copies = (machine.copy_of(volume) for machine in self.machines)
-        return {write for copy in copies if copy is not None for write in copy.writes}
+        return self._elsewhere(volume, None)
+
+    def _elsewhere(self, volume: str, copy: Copy | None) -> set[int]:
+        others = (machine.copy_of(volume) for machine in self.machines)
+        return {w for other in others if other and other is not copy for w in other.writes}
 
     def _is_needed(self, volume: str, copy: Copy) -> bool:
         users = self._users(volume)
         if users and all(wish.is_per_node(volume) for wish in users):
             return any(use.copy is copy for _, use in self._in_use()) or copy in self._counted
-        others = (machine.copy_of(volume) for machine in self.machines)
-        elsewhere = {w for other in others if other and other is not copy for w in other.writes}
+        elsewhere = self._elsewhere(volume, copy)
         return bool(users and (self.main[volume] | self.side[volume]) & (copy.writes - elsewhere))
 
     def _in_use(self) -> Iterator[tuple[Container, Use]]:

@@ -79,5 +79,5 @@ def shrink(steps: Sequence[str]) -> list[str]:
 def _simpler(step: str) -> Iterator[str]:
     words = step.split()
     for at, word in enumerate(words):
-        if word.startswith(("~", "--")) or "=" in word:
+        if word.startswith(("~", "--no-prune", "--docker")) or "=" in word:
             yield " ".join(words[:at] + words[at + 1 :])

@@ -2,9 +2,10 @@
 
     deploy [--no-prune|--docker] [SERVICE [FIELD=VALUE…|drop]]…   edits the file, and deploys it
     scale SERVICE N, restart SERVICE, rollback SERVICE, rm SERVICE, rm-renamed
-    stack-rollback, stack-rm
+    stack-rollback, stack-rm [--volumes]
     back-up SERVICE, restore SERVICE [MACHINE]
-    move VOLUME MACHINE, set-home VOLUME MACHINE, forget VOLUME, volume-rm VOLUME MACHINE
+    move VOLUME MACHINE, set-home VOLUME MACHINE, forget VOLUME
+    volume-rm [--node] VOLUME MACHINE, volume-rm --all-nodes VOLUME
     undo                                                          as a move or restore has offered
     drain, activate, prune, rm-set-aside, join-again or node-rm MACHINE; rm-down-nodes
     away, off, back, lose-disk or late MACHINE; elect
@@ -111,8 +112,8 @@ class User:
             case ["rm-renamed"]:
                 for name in sorted(self.judge.wishes.keys() - set(map(self._name, self._file))):
                     await run(["service", "rm", name])
-            case ["stack-rollback" | "stack-rm" as verb]:
-                await run([*verb.split("-"), STACK])
+            case ["stack-rollback" | "stack-rm" as verb, *flags]:
+                await run([*verb.split("-"), *flags, STACK])
             case ["back-up", key]:
                 await run(["service", "update", "--force", f"{self._name(key)}-backup"])
             case ["restore", key, *to]:
@@ -129,6 +130,10 @@ class User:
                     self._in_other_terminal(self.commands.undo)
             case ["forget", volume]:
                 await run(["volume", "forget", _in_commands(volume)])
+            case ["volume-rm", "--all-nodes", volume]:
+                await run(["volume", "rm", "--all-nodes", volume_name(volume)])
+            case ["volume-rm", "--node", volume, where]:
+                await run(["volume", "rm", "--node", self._node(where), volume_name(volume)])
             case ["volume-rm", volume, where]:
                 if (machine := self._machine(where)).is_on:
                     await run(["volume", "rm", volume_name(volume)], machine)
@@ -252,7 +257,10 @@ class User:
         except Unknown:
             raise Broken("unknown remedy", _shown(problem)) from None
         except ShoalError as error:
-            raise Broken("remedy fails", f"{_shown(problem)} -> {error}") from None
+            if not problem.remedy.startswith("try again"):
+                raise Broken("remedy fails", f"{_shown(problem)} -> {error}") from None
+            # What has ended the command may last, and the command names it.
+            await self.commands.run(problem.remedy.rpartition(": shoal ")[2].split())
         if _shown(problem) in map(_shown, await self._rest()):
             raise Broken("remedy changes nothing", _shown(problem))
         return True

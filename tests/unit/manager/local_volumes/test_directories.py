@@ -1,0 +1,20 @@
+"""Tests what users are told when a service and the directory of its bind mount are parted."""
+
+from common.model.mounts import Mount
+from tests.unit.manager.local_volumes.disks import Disks, other
+from tests.unit.manager.local_volumes.test_ordinary_stacks import CERTS, start_with
+
+
+async def test_a_move_says_first_that_a_directory_stays(disks: Disks) -> None:
+    db = await start_with(disks, "db", CERTS, Mount(source="data", target="/data"))
+    [old] = disks.where(db)
+    said = await disks.move("data", other(old))
+    assert f"db starts without the files of /srv/certs, which stay on {old}" in said[1]
+    assert said[2].startswith("copying")
+    assert f"the earlier files of its volume shop:/srv/certs are on {old}" in disks.why(db)
+
+
+async def test_servers_that_share_settings_are_still_spread(disks: Disks) -> None:
+    mounts = {name: Mount(source=name, target="/data") for name in ("es1", "es2", "es3")}
+    servers = [await start_with(disks, name, own, CERTS) for name, own in mounts.items()]
+    assert len({node for server in servers for node in disks.where(server)}) == 3
