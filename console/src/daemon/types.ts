@@ -57,7 +57,7 @@ export interface NodeRow {
 
 export interface Problem {
   Severity: "error" | "warning";
-  Kind: "cluster" | "node" | "service" | "stack";
+  Kind: "cluster" | "node" | "service" | "stack" | "alert";
   ID: string;
   Name: string;
   Text: string;
