@@ -9,7 +9,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_path
 from manager.diagnosis.advice import update
-from manager.specs import constraint, local_volumes
+from manager.specs import constraint, defaults, local_volumes
 from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
@@ -71,7 +71,7 @@ def _choose(view: View, service: Service, location: Location, in_the_way: list[V
     # What is on the node of a lost copy is a new, empty volume.
     copies = [copy for copy in location.copies if not copy.is_lost]
     present = (c for c in copies if not nodes.successor(view, c.node_id, c.hostname))
-    ids = [copy.node_id for copy in present if view.get(Node, copy.node_id)]
+    ids = [copy.node_id for copy in present if hazards.can_be_home(view, volume, copy.node_id)]
     ways = [hazards.set_home(view, volume, id) for id in ids[:SHOWN_MAX]]
     use = f"use the files of one node: {'; or '.join(ways)}; or " if ways else ""
     if not location.doubt:
@@ -85,8 +85,13 @@ def _choose(view: View, service: Service, location: Location, in_the_way: list[V
         use += f"from a backup: shoal volume restore {service.spec.name} --to NODE; or "
     services = users.services_of(view, volume)
     tasks = (task for one in services for task in users.tasks_with(view, one, volume))
-    if placed := next(filter(nodes.is_placed, tasks), None):  # `forget` would refuse
-        return f"{use}keep the present files: {hazards.set_home(view, volume, placed.node_id)}"
+    if placed := [task for task in tasks if nodes.is_placed(task)]:  # `forget` would refuse
+        if hazards.can_be_home(view, volume, node_id := placed[0].node_id):
+            return f"{use}keep the present files: {hazards.set_home(view, volume, node_id)}"
+        running = [one for one in services if any(task.service_id == one.id for task in placed)]
+        return (
+            f"{use}start empty: {_while_stopped(running, f'shoal volume forget {quote(volume)}')}"
+        )
     return f"{use}start empty: shoal volume forget {quote(volume)}"
 
 
@@ -113,6 +118,8 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> str:
         return _reach_home(view, service, [to])
     node = nodes.to_type(view, to.node_id)
     move = f"shoal volume move --from {nodes.to_type(view, at.node_id)} {at.volume} {node}"
+    if service.update_status is not None and "completed" not in service.update_status.state:
+        move = _while_stopped([service], move)  # a move does not interrupt an update
     if not has_copy:
         return move
     return (
@@ -120,6 +127,14 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> str:
         f"{hazards.set_home(view, at.volume, to.node_id)}; or replace them: shoal volume rm --node "
         f"{node} {at.volume}; {move}"
     )
+
+
+def _while_stopped(services: list[Service], command: str) -> str:
+    """Return the commands that stop `services`, run `command`, and start them again."""
+    counts = {s.spec.name: defaults.replicas(s.spec) for s in services if s.spec.mode.replicated}
+    before = (f"shoal service scale {name}=0" for name in counts)
+    after = (f"shoal service scale {name}={count}" for name, count in counts.items())
+    return "; ".join((*before, command, *after))
 
 
 def _undoings(view: View, service: Service, volume: str) -> list[str]:
@@ -171,7 +186,7 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> str:
         ways = []
     if extension_labels.BACKUP_BY in service.spec.labels and not record.is_path:
         ways.append(f"from a backup: shoal volume restore {service.spec.name} --to NODE")
-    if others:
+    if others := [copy for copy in others if hazards.can_be_home(view, volume, copy.node_id)]:
         ways.append(
             f"use the copy on {others[0].hostname}, which may be older: "
             + hazards.set_home(view, volume, others[0].node_id)

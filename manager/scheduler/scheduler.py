@@ -361,7 +361,7 @@ def _group(task: Task) -> GroupKey:
 def _may_have_data(view: View, task: Task) -> bool:
     """Whether files on some node may decide where `task` goes."""
     if task.node_id:  # it may be a second writer, also of a task that is not stored yet
-        return any(volume_mounts(task.spec))
+        return any(volume_mounts(task.spec)) or has_paths(task.spec)
     if not has_local_data(task.spec):
         return False
     has_records = any(volume_mounts(task.spec)) or has_paths(task.spec)

@@ -236,7 +236,7 @@ def _check_backup(spec: ServiceSpec, found: ServiceExtensions) -> None:
 
 def _check_affinity(spec: ServiceSpec, found: ServiceExtensions) -> None:
     given = [name for name in _PLACING if name in spec.labels]
-    if found.volumes == "per-node":  # it answers the warning about a volume that others mount, too
+    if found.volumes in ("per-node", "shared"):  # these are about others that mount its volumes
         given.remove(extension_labels.VOLUMES)
     if given and (spec.mode.global_ or spec.mode.global_job):
         raise Invalid(f"label {given[0]} has no meaning for a global service, which is everywhere")

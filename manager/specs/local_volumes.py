@@ -105,7 +105,7 @@ def _path_name(service: Service, mount: Mount) -> str:
 
 def paths_of(service: Service, spec: TaskSpec | None = None) -> list[str]:
     """Return the names of the records for the directories to which bind mounts let it write."""
-    if service.spec.mode.name != "replicated":
+    if service.spec.mode.is_job:
         return []
     found = _paths(spec or service.spec.task_template)
     return list(dict.fromkeys(_path_name(service, mount) for mount in found))

@@ -29,13 +29,21 @@ def note_task(tx: Tx, service: Service, task: Task, node: Node, found: Iterable[
         if (is_bound and at is None) or (copy is not None and copy.state is CopyState.MOUNTED):
             continue
         if not is_bound and not any(name in one.users for one in records.in_use(tx, record)):
-            # Slot 1 has not been placed yet, and would otherwise follow this task.
-            first = homes.locate(tx, service, 1, record, task.spec)
-            if home := tx.get(Node, first.node_id if first is not None else ""):
-                record = _used(tx, record, service, task, home, may_be_home=True)
+            record = _kept_for_first(tx, record, service, task)
         if at is not None and (at.doubt or at.node_id not in ("", node.id)):
             record = _leave(tx, record, service, at, node)
         records.put(tx, _used(tx, record, service, task, node, may_be_home=is_bound))
+
+
+def _kept_for_first(view: View, record: VolumeRecord, service: Service, task: Task) -> VolumeRecord:
+    """Give `service` the copy for slot 1, which would otherwise follow `task` in another slot."""
+    at = homes.locate(view, service, 1, record, task.spec)
+    copy = record.on(record.home if at.doubt else at.node_id) if at is not None else None
+    if copy is None or copy.state not in (USED, CopyState.FOUND):
+        return record
+    names = tuple(sorted({*copy.users, users.name_of(service)}))
+    home = record.home if copy.state is USED else copy.node_id
+    return replace(records.with_copy(record, replace(copy, state=USED, users=names)), home=home)
 
 
 def note_running(tx: Tx, service: Service, task: Task) -> None:

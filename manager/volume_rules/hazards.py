@@ -76,6 +76,21 @@ def _size(count: int) -> str:
     return f"{count} B"
 
 
+def can_be_home(view: View, volume: str, node_id: str) -> bool:
+    """Whether set-home takes a node: it has to have the other volumes of the services, too."""
+    record = records.get(view, volume)
+    needed = (
+        records.get(view, at.volume)
+        for one in users.services_of(view, volume)
+        if sharing.of(view, one, record) is not Sharing.EACH
+        for at in homes.locate_all(view, one, local_volumes.slot_with(one, volume) or 1)
+        if at.volume != volume and (at.doubt or at.node_id not in ("", node_id))
+    )
+    return view.get(Node, node_id) is not None and all(
+        other.is_path or other.on(node_id) in records.existing(other) for other in needed
+    )
+
+
 def set_home(view: View, volume: str, node_id: str, copy: str = "") -> str:
     """Return the commands that give `volume` the files on a node, or those set aside as `copy`."""
     steps, record = [] if earlier_homes.are_stored(view) else [_FINISH], records.get(view, volume)
@@ -114,7 +129,10 @@ def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Fi
         if copy.is_lost and not is_each and not (is_told and copy is own[0]):
             yield _lost(view, service, record, copy, starts=may_leave)
     is_alone = is_each and len(users.services_of(view, volume)) == 1
-    is_meant = record.is_path or is_alone or _has_own_files(service)
+    # Different programs often mount one path only for its settings.
+    others = (one for one in users.services_of(view, volume) if one.id != service.id)
+    is_common = record.is_path and not all(users.are_twins(volume, service, o) for o in others)
+    is_meant = is_common or is_alone or _has_own_files(service)
     left = [copy for copy in record.having(CopyState.LEFT) if not copy.is_missing]
     if left and own and not record.is_outdated:
         yield _left(view, volume, own[0], left, may_leave=may_leave)
@@ -168,6 +186,7 @@ def _split_finding(
         copy
         for copy in copies
         if all(nodes.fits(view, copy.node_id, s.spec.task_template) for s in users_)
+        and can_be_home(view, record.id, copy.node_id)
     ]
     allowed.sort(key=lambda copy: bool(nodes.obstacle(view, copy.node_id, TaskSpec())))
     ways = []
@@ -179,8 +198,9 @@ def _split_finding(
     ways.append(f"if each node may have its own files: {label(service, PER_NODE)}")
     text = f"has different files in its volume {record.id} on {names_of(copies[:SHOWN_MAX])}"
     reasons = tuple(map(described, copies[:SHOWN_MAX]))
-    if extension_labels.BACKUP in service.spec.labels and (home := record.on(record.home)):
-        reasons += (f"its backups have only the files on {home.hostname}",)
+    for at in homes.locate_all(view, service, 1):
+        if extension_labels.BACKUP in service.spec.labels and at.volume == record.id and at.node_id:
+            reasons += (f"its backups have only the files on {at.hostname}",)
     if len(ways) > 1 and _has_several_writers(service, record.id):
         reasons += ("after set-home, all replicas write to one directory: scale a database to 1",)
     return Finding(text, "; or ".join(ways), reasons, "warning")
@@ -192,7 +212,8 @@ def _lost(
     has_backups = extension_labels.BACKUP_BY in service.spec.labels
     to = " --to NODE" if nodes.obstacle(view, copy.node_id, service.spec.task_template) else ""
     restore = f"from a backup: shoal volume restore {service.spec.name}{to}; or " * has_backups
-    other = next((one for one in records.in_use(view, record) if not one.is_lost), None)
+    whole = (one for one in records.in_use(view, record) if not one.is_lost)
+    other = next((one for one in whole if can_be_home(view, record.id, one.node_id)), None)
     if other is not None or not copy.is_missing:
         keep = f"keep the present files: {set_home(view, record.id, (other or copy).node_id)}"
     else:
@@ -205,7 +226,7 @@ def _lost(
             + ", and the policy for volumes is anywhere" * starts,
             *["it gets no backups meanwhile, because they would replace good ones"] * has_backups,
         ),
-        remedy=restore + keep,
+        remedy=restore * (other is None or copy.node_id == record.home) + keep,
     )
 
 
@@ -217,9 +238,12 @@ def _left(
         if may_leave
         else "they may have writes that the present files lack"
     )
-    back = next((copy for copy in left if not nodes.obstacle(view, copy.node_id, TaskSpec())), None)
+    ready = (copy for copy in left if not nodes.obstacle(view, copy.node_id, TaskSpec()))
+    back = next((copy for copy in ready if can_be_home(view, volume, copy.node_id)), None)
     ways = [f"go back to them: {set_home(view, volume, back.node_id)}"] if back is not None else []
-    ways.append(f"keep the present ones: {set_home(view, volume, now.node_id)}")
+    if view.get(Node, now.node_id) is not None:
+        ways.append(f"keep the present ones: {set_home(view, volume, now.node_id)}")
+    ways = ways or [f"start empty: shoal volume forget {quote(volume)}"]
     wait = ". To let tasks wait for their files from now on: shoal swarm update --volumes home"
     return Finding(
         text=f"runs on {now.hostname}, but the earlier files of its volume {volume} are on "
@@ -310,7 +334,11 @@ def _of_change(view: View, service: Service) -> Iterator[Finding]:
         before = service.previous_spec.task_template if service.previous_spec else spec
         is_bound |= any(nodes.fits(view, c.node_id, before) for c in files)
         is_out_of_reach = files and not any(nodes.fits(view, c.node_id, spec) for c in files)
-        if is_bound and is_out_of_reach and (own or not record.is_path):
+        if (
+            is_bound
+            and is_out_of_reach
+            and not (record.is_path and homes.is_of_others(view, service, record))
+        ):
             yield Finding(
                 f"starts without the files of volume {volume}, because its constraints exclude "
                 + names_of(files[:SHOWN_MAX]),

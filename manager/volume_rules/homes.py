@@ -7,6 +7,7 @@ task runs only there. With `anywhere`, it leaves if that node cannot take it.
 from collections.abc import Iterator
 
 import msgspec
+from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model.node import Node
@@ -193,6 +194,7 @@ def volumes_text(found: list[Location]) -> str:
 
 def second_writer(view: View, service: Service, task: Task) -> dict[str, tuple[Service, str]]:
     """Return node id -> service and volume, where `task` would be a second writer."""
+    service = replace(service, spec=replace(service.spec, task_template=task.spec))
     return {
         node_id: (other, name)
         for name in _names(service, task)

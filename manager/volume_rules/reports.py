@@ -45,7 +45,7 @@ def noted(
     if copy is not None and (reported is None or (is_replaced and copy.state is USED)):
         record = _gone(view, record, copy, was_away=was_away)
     if reported is not None:
-        record = _present(record, node, reported, mark, was_away=was_away)
+        record = _adopted(view, _present(record, node, reported, mark, was_away=was_away))
     return record
 
 
@@ -116,18 +116,21 @@ def _present(
     record = replace(records.with_copy(record, copy), key=record.key or mark.key)
     if mark.latest > record.generation:
         record = replace(record, latest=max(record.latest, mark.latest))
-    return _adopted(record)
+    return record
 
 
-def _adopted(record: VolumeRecord) -> VolumeRecord:
+def _adopted(view: View, record: VolumeRecord) -> VolumeRecord:
     """Believe the marks of a volume that the cluster has not used, if its newest copy is there."""
     is_there = any(copy.generation == record.latest for copy in record.copies)
     if not record.is_outdated or record.having(USED) or not is_there:
         return record
+    # The loss of a copy that is only FOUND would not be reported.
+    newest = USED if users.services_of(view, record.id) else FOUND
     for copy in record.having(FOUND, OLD):
         if copy.generation:
-            state = FOUND if copy.generation == record.latest else OLD
+            state = newest if copy.generation == record.latest else OLD
             record = records.with_copy(record, replace(copy, state=state))
+            record = replace(record, home=copy.node_id) if state is USED else record
     return replace(record, generation=record.latest, latest=0)
 
 

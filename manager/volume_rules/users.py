@@ -143,7 +143,10 @@ def twins_of(volume: str, service: Service, others: Iterable[Service]) -> list[S
 
 def in_the_way(view: View, service: Service, record: VolumeRecord) -> Iterator[tuple[str, Service]]:
     """Yield the nodes on which a task of `service` would be a second writer, with the first one."""
-    for other in () if is_visitor(service.spec) else services_of(view, record.id, removed=True):
+    # A service whose spec has lost the volume may still have a task with it.
+    earlier = (s for c in record.copies for user in c.users for s in view.find(Service, name=user))
+    others = {one.id: one for one in (*services_of(view, record.id, removed=True), *earlier)}
+    for other in () if is_visitor(service.spec) else others.values():
         if other.id == service.id or may_write_together(record, service, other):
             continue
         for task in view.find(Task, service_id=other.id):

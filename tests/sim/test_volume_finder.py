@@ -93,6 +93,26 @@ CASES = {
         "deploy db; swarm-backup; restore db; restore db; swarm-restore; volume-rm data @data"
     ),
     "a directory is sent to a drained node": "drain m1; deploy files; deploy files on=m1",
+    "slot 2 comes before a lost slot 1": (
+        "deploy web replicas=2; lose-disk @uploads; deploy web name=web2"
+    ),
+    "a waiting twin gets another volume": (
+        "deploy web; deploy --docker web name=web2; deploy --no-prune web mounts=logs"
+    ),
+    "global twins": "deploy web replicas=global worker; deploy --no-prune web name=web2",
+    "global twins in a directory": (
+        "deploy files replicas=global; deploy --no-prune files name=files2"
+    ),
+    "a twin is sent away from a directory": "deploy files; deploy --docker files name=files2 on=m3",
+    "a move that an update waits for": "deploy queue label=shared; deploy queue mounts=part-N,logs",
+    "a restored cluster loses files that it has found": (
+        "deploy db replicas=0; swarm-backup; restore db @data+1; swarm-restore; lose-disk @data; "
+        "scale db 1"
+    ),
+    "a sharer needs another volume": (
+        "deploy web label=anywhere worker; deploy worker mounts=uploads,logs; drain @uploads; "
+        "volume-rm uploads @uploads"
+    ),
     "a move is undone": "deploy db; move data @data+1; undo",
     "a stack is removed with its volumes": (
         "deploy db; move data @data+1; stack-rm --volumes; deploy"

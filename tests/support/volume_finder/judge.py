@@ -22,6 +22,7 @@ from tests.support.volume_finder.machines import Container, Copy, Machine, Use
 
 SLOT = "{{.Task.Slot}}"
 _STARTS_EMPTY = re.compile(r"starts? (without|empty|with an empty)")
+_SPLIT = re.compile(r"has different files in its volume (?:\w+:)?(\S+)")
 
 
 class Broken(AssertionError):
@@ -85,6 +86,7 @@ class Judge:
         self._earlier: list[Wish] = []  # since the last rest; their tasks may still start
         # Service and volume -> slot -> the copy that its last task had
         self._had: dict[tuple[str, str], dict[int, Copy]] = collections.defaultdict(dict)
+        self._split: set[str] = set()  # volumes of which the user was told that they are split
         self._numbers = itertools.count(1)
         self._archive: dict[str, set[int]] = {}  # the last backup of each volume
         self._counted: set[Copy] = set()  # copies whose machines can know that they are needed
@@ -107,10 +109,13 @@ class Judge:
         for text, (name, wish) in itertools.product(warnings, self.wishes.items()):
             if names(text, name) and "backups of" not in text:
                 wish.warnings.append(text)
+                self._split.update(_SPLIT.findall(text))
         for volume in list(self.main):
             users = self._users(volume)
-            if users and all(wish.is_per_node(volume) for wish in users):
-                self.chose(volume, None)
+            if not users:
+                self._counted -= {machine.copy_of(volume) for machine in self.machines}
+            elif all(wish.is_per_node(volume) for wish in users):
+                self.main[volume], self.side[volume] = set(), set()
             elif any(wish.is_per_node(volume) for wish in users):
                 self._set_apart(volume, users)
 
@@ -128,6 +133,8 @@ class Judge:
         """The user wants the files of `copy`, or none, and gives up all others."""
         self.main[volume] = set(copy.writes) if copy is not None else set()
         self.side[volume] = set()
+        self._counted -= {machine.copy_of(volume) for machine in self.machines} - {copy}
+        self._split.discard(volume)
         self._outdated.discard(copy)  # type: ignore[arg-type]
 
     def deleted(self, volume: str, copy: Copy) -> None:
@@ -167,7 +174,8 @@ class Judge:
                 self._unheard[volume] = now
 
     def heard(self, machine: Machine) -> None:
-        self._unheard = {v: m for v, m in self._unheard.items() if m is not machine}
+        # A node stores no marks with the directories of bind mounts, so it has nothing to tell.
+        self._unheard = {v: m for v, m in self._unheard.items() if m is not machine or v[0] == "/"}
 
     # What happens on the machines
 
@@ -192,17 +200,28 @@ class Judge:
 
     def _job_started(self, job: Container, use: Use) -> None:
         volume = use.target.rpartition("/")[2]
+        saved = self.wishes.get(job.task.service_annotations.labels[labels.BACKUP_OF])
+        # If the service was allowed to start with other files, its backup has those.
+        is_own = saved is not None and (
+            saved.is_per_node(volume)
+            or (volume in self._split and use.copy is self._had[saved.spec.name, volume].get(1))
+        )
         if not use.read_only:
             use.copy.writes |= {*self._archive.get(volume, ()), next(self._numbers)}
         elif self.main[volume] <= use.copy.writes:
             self._archive[volume] = set(use.copy.writes)
-        elif not self._is_unknowable(volume, use.copy):
+        elif not (self._is_unknowable(volume, use.copy) or is_own):
             raise Broken("backup", f"{job} saves {volume} without its acknowledged files")
 
     def _check_files(self, container: Container, use: Use) -> None:
         volume, lacking = use.volume, self.main[use.volume] - use.copy.writes
         if not lacking or self._may_be_aside(container, volume):
             return
+        had = self._had[container.service, volume]
+        if volume in self._split and use.copy is had.get(container.task.slot):
+            return  # nothing moves by itself
+        if volume in self._split and container.task.slot > 1 and use.copy.writes:
+            return  # a further replica gets one of the copies that the user knows of
         wishes = self._wishes_of(container)
         if not (
             any(wish.label == "anywhere" for wish in wishes)
@@ -285,6 +304,7 @@ class Judge:
     def at_rest(self, problems: Sequence[Problem]) -> None:
         self._earlier.clear()
         said = "\n".join(" ".join((p.text, *p.reasons, p.remedy)) for p in problems)
+        self._split = set(_SPLIT.findall(said))
         for container, use in self._in_use():
             wish, volume = self.wishes.get(container.service), use.volume
             if wish is None or wish.is_per_node(volume) or names(said, volume):

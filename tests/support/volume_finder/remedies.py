@@ -23,7 +23,7 @@ class Action(NamedTuple):
 
 def first_way(problem: Problem) -> list[Action]:
     """Return the steps of the first remedy that has any, apart from looking at logs."""
-    ways = (_actions(way, problem.text) for way in problem.remedy.split("; or "))
+    ways = (_actions(way, problem.text) for way in re.split("; or,? ", problem.remedy))
     return next(filter(None, ways), [])
 
 

@@ -278,13 +278,27 @@ class User:
             flag = ("--label-add", "=".join(action.words))
             await self.commands.run(["service", "update", *flag, problem.name])
         elif action.verb == "shoal":
-            *others, last = self._filled_in(action.words)
-            for words in others:
-                try:
-                    return await self._type(words, machine)
-                except ShoalError as error:
-                    self._say(f"Error: {error}")
-            await self._type(last, machine)
+            try:
+                await self._try_nodes(action.words, machine)
+            except ShoalError:
+                if "NODE" not in action.words:
+                    raise
+                for other in self.machines:  # the user has to provide a node that takes tasks
+                    await self._bring_back(other)
+                    await self._on_machine("activate", other)
+                await asyncio.sleep(LATE_S + 1)
+                await self._try_nodes(action.words, machine)
+            if action.words[0] == "service" and "--detach" not in action.words:
+                await asyncio.sleep(1)  # the command waits for the tasks
+
+    async def _try_nodes(self, typed: Sequence[str], machine: Machine | None) -> None:
+        *others, last = self._filled_in(typed)
+        for words in others:
+            try:
+                return await self._type(words, machine)
+            except ShoalError as error:
+                self._say(f"Error: {error}")
+        await self._type(last, machine)
 
     async def _type(self, words: Sequence[str], machine: Machine | None) -> None:
         try:
