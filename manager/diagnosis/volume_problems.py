@@ -9,7 +9,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_path
 from manager.diagnosis.advice import update
-from manager.specs import constraint, defaults, local_volumes
+from manager.specs import constraint, local_volumes
 from manager.specs.local_volumes import Scope
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
@@ -82,17 +82,16 @@ def _choose(view: View, service: Service, location: Location, in_the_way: list[V
     if is_unseen and not all(nodes.is_ready(view, node.id) for node in view.all(Node)):
         use = f"start the other nodes; or {use}"
     if extension_labels.BACKUP_BY in service.spec.labels:
-        use += f"from a backup: shoal volume restore {service.spec.name} --to NODE; or "
+        use += f"{hazards.from_backup(view, service, volume)}; or "
     services = users.services_of(view, volume)
     tasks = (task for one in services for task in users.tasks_with(view, one, volume))
+    forget = f"shoal volume forget {quote(volume)}"
     if placed := [task for task in tasks if nodes.is_placed(task)]:  # `forget` would refuse
         if hazards.can_be_home(view, volume, node_id := placed[0].node_id):
             return f"{use}keep the present files: {hazards.set_home(view, volume, node_id)}"
         running = [one for one in services if any(task.service_id == one.id for task in placed)]
-        return (
-            f"{use}start empty: {_while_stopped(running, f'shoal volume forget {quote(volume)}')}"
-        )
-    return f"{use}start empty: shoal volume forget {quote(volume)}"
+        return f"{use}start empty: {hazards.while_stopped(running, forget)}"
+    return f"{use}start empty: {forget}"
 
 
 def _bring_together(view: View, service: Service, known: list[Location]) -> str:
@@ -119,7 +118,7 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> str:
     node = nodes.to_type(view, to.node_id)
     move = f"shoal volume move --from {nodes.to_type(view, at.node_id)} {at.volume} {node}"
     if service.update_status is not None and "completed" not in service.update_status.state:
-        move = _while_stopped([service], move)  # a move does not interrupt an update
+        move = hazards.while_stopped([service], move)  # a move does not interrupt an update
     if not has_copy:
         return move
     return (
@@ -127,14 +126,6 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> str:
         f"{hazards.set_home(view, at.volume, to.node_id)}; or replace them: shoal volume rm --node "
         f"{node} {at.volume}; {move}"
     )
-
-
-def _while_stopped(services: list[Service], command: str) -> str:
-    """Return the commands that stop `services`, run `command`, and start them again."""
-    counts = {s.spec.name: defaults.replicas(s.spec) for s in services if s.spec.mode.replicated}
-    before = (f"shoal service scale {name}=0" for name in counts)
-    after = (f"shoal service scale {name}={count}" for name, count in counts.items())
-    return "; ".join((*before, command, *after))
 
 
 def _undoings(view: View, service: Service, volume: str) -> list[str]:
@@ -185,7 +176,7 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> str:
     elif again is not None:
         ways = []
     if extension_labels.BACKUP_BY in service.spec.labels and not record.is_path:
-        ways.append(f"from a backup: shoal volume restore {service.spec.name} --to NODE")
+        ways.append(hazards.from_backup(view, service, volume))
     if others := [copy for copy in others if hazards.can_be_home(view, volume, copy.node_id)]:
         ways.append(
             f"use the copy on {others[0].hostname}, which may be older: "

@@ -7,7 +7,7 @@ names the old node, and adds one only for volumes that have no home.
 """
 
 import datetime as dt
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 import msgspec
 from msgspec.structs import replace
@@ -77,6 +77,16 @@ def services_of(view: View, volume: str, source: Node) -> list[Service]:
             )
         )
     ]
+
+
+def others_on(view: View, volume: str, node: Node, known: Container[str]) -> list[Service]:
+    """Return the services, apart from the ids `known`, whose files a swap on `node` replaces.
+
+    They have to stop, too. Raises Conflict as `check_services` does.
+    """
+    found = [service for service in services_of(view, volume, node) if service.id not in known]
+    check_services(view, found, volume, node)
+    return found
 
 
 def load_of(view: View, volume: str, source: Node) -> Load:

@@ -82,6 +82,9 @@ class Returns:
         for name, copy in chosen.items():
             move_plan.check_services(view, move_plan.services_of(view, name, old), name, old)
             there.check_unused(name, copy)
+        held = {service.id: service for service in load.services}
+        for name in chosen:
+            held |= {service.id: service for service in move_plan.others_on(view, name, new, held)}
         id = self._ids.new()
         swaps = [
             VolumeSwap(
@@ -107,7 +110,7 @@ class Returns:
             notes = []
         return Prepared(
             change=change,
-            services=load.services or (stored_changes.state_holder(change),),
+            services=tuple(held.values()) or (stored_changes.state_holder(change),),
             source=old,
             destination=new,
             work=partial(self._look_again, new, chosen),

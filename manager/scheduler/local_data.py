@@ -14,7 +14,7 @@ from manager.specs import constraint, defaults, local_volumes
 from manager.specs.local_volumes import HOME
 from manager.specs.task_dirty import constraints
 from manager.store.view import Tx, View
-from manager.volume_rules import changes, homes, records, sharing
+from manager.volume_rules import changes, homes, records, sharing, users
 from manager.volume_rules.homes import Location
 from manager.volume_rules.nodes import fits, obstacle, was_on_node
 
@@ -76,6 +76,12 @@ def _unfit(
     if any(t.desired_state.to_run and not t.node_id for t in first):
         for record in tracked if sharing.spread_by(view, service, ()) else ():
             unfit[record.home] = f"slot 1 needs the home of volume {record.id}"
+    # Slot 1 would take a copy on its last node for its own, though the user has chosen another.
+    before = next(filter(was_on_node, reversed(first)), None)
+    for record in tracked:
+        own = [c.node_id for c in records.in_use(view, record) if users.name_of(service) in c.users]
+        if before is not None and own and before.node_id not in own:
+            unfit[before.node_id] = f"slot 1 has to start at the home of volume {record.id} first"
     return unfit
 
 

@@ -182,4 +182,6 @@ def _nodes(view: View, service: Service) -> set[str]:
     if at_home := {location.node_id for location in found if location.node_id}:
         return at_home
     tasks = view.find(Task, service_id=service.id)
+    if sharing.tracked(view, service, 1):  # nobody has said that each node has files of its own
+        tasks = [task for task in tasks if task.slot == 1]
     return {t.node_id for t in tasks if t.node_id and t.desired_state.to_run}

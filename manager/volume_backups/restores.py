@@ -134,7 +134,7 @@ class Restores:
             users = {user.id: user for user in move_plan.services_of(view, volume, old)}
             users[service.id] = service
             move_plan.check_services(view, users.values(), volume, old)
-            services |= users
+            services |= users | {s.id: s for s in move_plan.others_on(view, volume, node, users)}
         # If the old node is lost, such a service waits until its other volumes are restored, too.
         if old.id != node.id and old.status.state is NodeState.READY:
             _check_nothing_stays(view, services.values(), volumes, old)

@@ -13,7 +13,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import TaskSpec
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, is_path
-from manager.specs import local_volumes
+from manager.specs import defaults, local_volumes
 from manager.specs.local_volumes import ANYWHERE, HOME, PER_NODE, SHARED, Scope
 from manager.store.view import View
 from manager.volume_rules import earlier_homes, homes, nodes, records, sharing, users
@@ -74,6 +74,28 @@ def _size(count: int) -> str:
         if count >= unit:
             return f"{count / unit:.1f} {name}"
     return f"{count} B"
+
+
+def while_stopped(services: list[Service], command: str) -> str:
+    """Return the commands that stop `services`, run `command`, and start them again."""
+    counts = {s.spec.name: defaults.replicas(s.spec) for s in services if s.spec.mode.replicated}
+    before = (f"shoal service scale {name}=0" for name in counts)
+    after = (f"shoal service scale {name}={count}" for name, count in counts.items())
+    return "; ".join((*before, command, *after))
+
+
+def from_backup(view: View, service: Service, volume: str, to: str = " --to NODE") -> str:
+    """Return the way to restore `service`. That is refused while tasks have other copies."""
+    home = records.get(view, volume).home
+    elsewhere = [
+        one
+        for one in users.services_of(view, volume)
+        if any(
+            nodes.is_placed(t) and t.node_id != home for t in users.tasks_with(view, one, volume)
+        )
+    ]
+    restore = f"shoal volume restore {service.spec.name}{to}"
+    return f"from a backup: {while_stopped(elsewhere, restore)}"
 
 
 def can_be_home(view: View, volume: str, node_id: str) -> bool:
@@ -211,7 +233,7 @@ def _lost(
 ) -> Finding:
     has_backups = extension_labels.BACKUP_BY in service.spec.labels
     to = " --to NODE" if nodes.obstacle(view, copy.node_id, service.spec.task_template) else ""
-    restore = f"from a backup: shoal volume restore {service.spec.name}{to}; or " * has_backups
+    restore = f"{from_backup(view, service, record.id, to)}; or " if has_backups else ""
     whole = (one for one in records.in_use(view, record) if not one.is_lost)
     other = next((one for one in whole if can_be_home(view, record.id, one.node_id)), None)
     if other is not None or not copy.is_missing:

@@ -106,6 +106,7 @@ def locate(
     mounted = [c for c in record.having(CopyState.MOUNTED) if nodes.fits(view, c.node_id, spec)]
     deleted = [c for c in record.having(CopyState.USED) if records.is_void(view, record, c)]
     found = [copy for copy in copies if copy.state is CopyState.FOUND]
+    marked = [copy for copy in found if copy.generation]  # a restored cluster does not know these
     if mounted and not copies:
         return None
     if deleted and copies:
@@ -114,8 +115,11 @@ def locate(
         return Location(volume=volume, copies=copies)
     elif mounted:
         doubt = f"is on {names_of(copies)}, and has options or a driver on {names_of(mounted)}"
-    elif len(found) == 1 or sharing.of(view, service, record, spec) is not Sharing.ONE:
-        return Location(volume=volume, node_id=found[0].node_id, hostname=found[0].hostname)
+    elif len(found) == 1 or (
+        len(marked) <= 1 and sharing.of(view, service, record, spec) is not Sharing.ONE
+    ):
+        first = (marked or found)[0]
+        return Location(volume=volume, node_id=first.node_id, hostname=first.hostname)
     else:
         doubt = f"is on {names_of(found)}"
     return Location(volume=volume, doubt=doubt, copies=copies)
@@ -141,7 +145,7 @@ def _copy_for(
     copies = [c for c in copies if c in home or nodes.fits(view, c.node_id, spec)] or copies
     if len(copies) > 1:  # the volume is split, and nothing moves by itself
         earlier = filter(nodes.was_on_node, reversed(view.find(Task, slot=(service.id, slot))))
-        last = next((task.node_id for task in earlier), "")
+        last = next((t.node_id for t in earlier if users.uses(service, t, record.id)), "")
         copies.sort(key=lambda copy: copy.node_id != last)
     return next(iter(copies), None)
 

@@ -8,6 +8,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, origin_of
 from common.protocol.local_volumes import ReportedVolume, VolumeMark
+from manager.specs.local_volumes import PER_NODE
 from manager.store.view import Tx, View
 from manager.volume_rules import changes, nodes, records, sharing, users
 from manager.volume_rules.changes import AWAY, LEFT, OLD, USED
@@ -170,5 +171,7 @@ def is_counted_on(view: View, record: VolumeRecord, copy: VolumeCopy) -> bool:
         return True
     if any(sharing.of(view, service, record) is Sharing.EACH for service in services):
         return True
+    if any(sharing.label_of(service) == PER_NODE for service in services):
+        return True  # also while it has only one replica
     used = record.having(USED)
     return any(one.is_lost for one in used) or (copy.state is FOUND and not used)

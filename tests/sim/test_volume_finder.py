@@ -113,6 +113,27 @@ CASES = {
         "deploy web label=anywhere worker; deploy worker mounts=uploads,logs; drain @uploads; "
         "volume-rm uploads @uploads"
     ),
+    "slot 2 gets the node that slot 1 has left": (
+        "deploy db; drain @data; restore db @data+1; set-home data @data+2; scale db 3"
+    ),
+    "a restore replaces the files of a running task": (
+        "deploy db report label=anywhere; away @data; restore db m3; restore db m2"
+    ),
+    "a restore while other replicas run": (
+        "deploy db; away @data; rm-down-nodes; lose-disk @data; scale db 3"
+    ),
+    "a backup of spread replicas": "deploy db most=1 report; deploy db replicas=2; back-up db",
+    "a prune after scaling down": (
+        "deploy web label=per-node replicas=3; scale web 1; prune m2; prune m3"
+    ),
+    "a restored cluster finds two copies": (
+        "deploy web mounts=logs; swarm-backup; deploy web mounts=uploads replicas=2; "
+        "swarm-restore; deploy"
+    ),
+    "slot 1 last ran without this volume": (
+        "deploy web worker; swarm-backup; move uploads m2; deploy worker env=3; move uploads m3; "
+        "deploy web mounts=logs; deploy --docker web replicas=2 ~0.01; swarm-restore; deploy worker"
+    ),
     "a move is undone": "deploy db; move data @data+1; undo",
     "a stack is removed with its volumes": (
         "deploy db; move data @data+1; stack-rm --volumes; deploy"
