@@ -64,7 +64,9 @@ def _used(
         if void.node_id != node.id and records.is_void(view, record, void):
             record = records.without(record, void.node_id)
     copy = record.on(node.id) or replace(_new(node), is_missing=True)
-    known = (user for user in copy.users if view.has(Service, name=user))
+    # A removed service that came back would otherwise know only its other copies.
+    elsewhere = {user for one in record.copies if one != copy for user in one.users}
+    known = (user for user in copy.users if user in elsewhere or view.has(Service, name=user))
     copy = replace(copy, state=USED, users=tuple(sorted({*known, users.name_of(service)})))
     if record.is_path and task.status.state in (TaskState.RUNNING, TaskState.COMPLETE):
         copy = replace(copy, is_missing=False)  # a node without the directory rejects the task

@@ -101,7 +101,12 @@ def _present(
     copy = record.on(node.id)
     if copy is None or (copy.state is MOUNTED) == reported.is_plain:
         state = OLD if mark.latest > mark.generation else FOUND
-        if state is FOUND and was_away and mark.is_kept and record.having(USED):
+        if (
+            state is FOUND
+            and was_away
+            and (mark.is_kept or mark.generation)
+            and record.having(USED)
+        ):
             state = LEFT  # tasks have used it of which a restored cluster knows nothing
         state = state if reported.is_plain else MOUNTED
         copy = VolumeCopy(node_id=node.id, state=state)

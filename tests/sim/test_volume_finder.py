@@ -134,6 +134,12 @@ CASES = {
         "deploy web worker; swarm-backup; move uploads m2; deploy worker env=3; move uploads m3; "
         "deploy web mounts=logs; deploy --docker web replicas=2 ~0.01; swarm-restore; deploy worker"
     ),
+    "a service gets its old name again": (
+        "deploy db replicas=2; deploy --docker db name=db2; deploy; deploy db name=db"
+    ),
+    "a node returns with files of a removed stack": (
+        "deploy db; swarm-backup; restore db m2; stack-rm; away m2; swarm-restore; restore db m3"
+    ),
     "a move is undone": "deploy db; move data @data+1; undo",
     "a stack is removed with its volumes": (
         "deploy db; move data @data+1; stack-rm --volumes; deploy"

@@ -52,6 +52,7 @@ def main() -> int:
             seconds += took
             if text:
                 found[text].append(seed)
+                print(f"seed {seed}: {text}", flush=True)
         failed = sum(map(len, found.values()))
         print(
             f"{failed} of {len(seeds)} sequences failed; {seconds / len(seeds):.2f} s of CPU each"
