@@ -53,7 +53,7 @@ def note_running(tx: Tx, service: Service, task: Task) -> None:
         copy = record.on(task.node_id)
         if node is None or record.is_outdated:
             continue
-        if copy is None or copy.state in (CopyState.FOUND, USED):
+        if copy is None or copy.state in (CopyState.FOUND, USED, OLD):
             records.put(tx, _used(tx, record, service, task, node, may_be_home=is_bound))
 
 
@@ -63,6 +63,9 @@ def _used(
     for void in record.having(USED):
         if void.node_id != node.id and records.is_void(view, record, void):
             record = records.without(record, void.node_id)
+    for found in record.having(CopyState.FOUND) if may_be_home and not record.home else ():
+        if found.generation and found.node_id != node.id:  # a restored cluster's tasks have used it
+            record = records.with_copy(record, replace(found, state=LEFT))
     copy = record.on(node.id) or replace(_new(node), is_missing=True)
     # A removed service that came back would otherwise know only its other copies.
     elsewhere = {user for one in record.copies if one != copy for user in one.users}
@@ -130,15 +133,20 @@ def relocate(
     restore puts the files there. `key` is any unique text, for a volume that no task has used.
     """
     record = old = records.get(tx, volume)
+    if record.on(source) is None and (earlier := tx.get(Node, source)) is not None:
+        # Its machine may have joined again during the move or restore.
+        same = (c.node_id for c in record.copies if c.hostname == nodes.name_of(earlier))
+        source = next(same, source)
     gone = [c for c in _concerned(record, source) if c.node_id != node.id]
     here = record.on(node.id) or _new(node)
     names = {user for copy in (here, *gone) for user in copy.users}
     elsewhere = {user for copy in record.copies for user in copy.users} - names
+    is_of_home = record.home in ("", source)  # where services wait that have no copy yet
     services = [
         service
         for service in users.services_of(tx, volume)
         if sharing.of(tx, service, old) is not Sharing.EACH
-        and (users.name_of(service) not in elsewhere or not source)
+        and (not source or (users.name_of(service) not in elsewhere and is_of_home))
     ]
     names |= set(map(users.name_of, services))
     record = _given_up(tx, record, gone, names)

@@ -147,7 +147,8 @@ def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Fi
         text = f"has newer files in its volume {volume} than the cluster's backup knew"
         yield Finding(text, f"choose the files: {set_home(view, volume, newest.node_id)}", reasons)
         return
-    for copy in own:
+    orphans = [c for c in used if not any(view.has(Service, name=user) for user in c.users)]
+    for copy in (copy for copy in used if copy in own or copy in orphans):
         if copy.is_lost and not is_each and not (is_told and copy is own[0]):
             yield _lost(view, service, record, copy, starts=may_leave)
     is_alone = is_each and len(users.services_of(view, volume)) == 1
@@ -231,7 +232,9 @@ def _split_finding(
 def _lost(
     view: View, service: Service, record: VolumeRecord, copy: VolumeCopy, *, starts: bool
 ) -> Finding:
-    has_backups = extension_labels.BACKUP_BY in service.spec.labels
+    has_another = any(users.name_of(service) in c.users for c in record.copies if c != copy)
+    is_own = users.name_of(service) in copy.users or not has_another
+    has_backups = is_own and extension_labels.BACKUP_BY in service.spec.labels
     to = " --to NODE" if nodes.obstacle(view, copy.node_id, service.spec.task_template) else ""
     restore = f"{from_backup(view, service, record.id, to)}; or " if has_backups else ""
     whole = (one for one in records.in_use(view, record) if not one.is_lost)
@@ -350,7 +353,7 @@ def _of_change(view: View, service: Service) -> Iterator[Finding]:
         yield from _of_sharing(view, service, record, [o for o in others if o.id != service.id])
         files = [c for c in records.existing(record) if c.state is not CopyState.OLD]
         own = [copy for copy in files if users.name_of(service) in copy.users]
-        files = own or files
+        files = own or [copy for copy in files if copy.node_id == record.home] or files
         is_bound = sharing.of(view, service, record) is not Sharing.EACH
         # A global service, too, may be a database that a constraint keeps on one node.
         before = service.previous_spec.task_template if service.previous_spec else spec

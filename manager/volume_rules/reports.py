@@ -75,6 +75,8 @@ def _rejoined(
         return record
     if old and old.status.state is not NodeState.DOWN and copy.hostname != nodes.name_of(node):
         return record
+    if any(one.node_id == node.id for one in record.having(USED)):  # the user has chosen it already
+        return records.without(record, mark.node_id)
     copy = replace(copy, node_id=node.id, hostname=nodes.name_of(node))
     record = records.with_copy(records.without(record, mark.node_id), copy)
     return replace(record, home=node.id) if record.home == mark.node_id else record
@@ -179,4 +181,7 @@ def is_counted_on(view: View, record: VolumeRecord, copy: VolumeCopy) -> bool:
     if any(sharing.label_of(service) == PER_NODE for service in services):
         return True  # also while it has only one replica
     used = record.having(USED)
-    return any(one.is_lost for one in used) or (copy.state is FOUND and not used)
+    # `why` offers it in the place of a lost copy, or of that of the node's earlier id.
+    return any(one.is_lost or one.hostname == copy.hostname for one in used) or (
+        copy.state is FOUND and not used
+    )

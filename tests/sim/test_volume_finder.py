@@ -140,6 +140,32 @@ CASES = {
     "a node returns with files of a removed stack": (
         "deploy db; swarm-backup; restore db m2; stack-rm; away m2; swarm-restore; restore db m3"
     ),
+    "the old node joins again during a restore": (
+        "deploy db report; restore db @data+1 ~0.01; join-again @data"
+    ),
+    "the copy of a removed service is lost": (
+        "deploy db on=@data; deploy --no-prune db name=db2; deploy --no-prune db on=!@data; "
+        "deploy; lose-disk @data"
+    ),
+    "a last replica runs with files that were given up": (
+        "deploy web worker; off @uploads; deploy web replicas=2; deploy web label=anywhere; "
+        "set-home uploads @uploads; scale web 1"
+    ),
+    "a prune takes the copy that why offers": (
+        "deploy db; swarm-backup; stack-rm; prune @data; deploy db; stack-rm; join-again @data; "
+        "swarm-restore; join-again @data; prune @data"
+    ),
+    "a node is chosen before its hello": "deploy db; join-again @data ~0.01; set-home data @data",
+    "a constraint excludes files that were found": (
+        "swarm-backup; deploy db most=1; deploy db mounts=logs; swarm-restore; deploy db on=m1"
+    ),
+    "a move of another copy takes no waiting service along": (
+        "deploy worker label=anywhere; off @uploads ~1; deploy web; deploy web name=web2; "
+        "move uploads @uploads+2"
+    ),
+    "a new service is sent to another replica's copy": (
+        "deploy web replicas=2; deploy --docker web name=web2 on=@uploads+2"
+    ),
     "a move is undone": "deploy db; move data @data+1; undo",
     "a stack is removed with its volumes": (
         "deploy db; move data @data+1; stack-rm --volumes; deploy"

@@ -56,6 +56,8 @@ class Commands:
         api = self._cluster.api
         flags, plain = _parsed(words)
         one = dict(flags)
+        if plain[1] in ("restore", "set-home"):
+            self._judge.unseen = {m for m in self._cluster.machines if not m.is_connected}
         match plain:
             case ["service", "scale", wish]:
                 name, _, count = wish.partition("=")

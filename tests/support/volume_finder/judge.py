@@ -83,6 +83,7 @@ class Judge:
         self.side: dict[str, set[int]] = collections.defaultdict(set)
         self.wishes: dict[str, Wish] = {}
         self.starts = 0
+        self.unseen: set[Machine] = set()  # those that were away when the user asked for a restore
         self._earlier: list[Wish] = []  # since the last rest; their tasks may still start
         # Service and volume -> slot -> the copy that its last task had
         self._had: dict[tuple[str, str], dict[int, Copy]] = collections.defaultdict(dict)
@@ -195,8 +196,10 @@ class Judge:
         """A restore has replaced the files. Those of a node that is away are not given up."""
         old, before = self.holder(volume), self.main[volume]
         self.chose(volume, copy)
-        if old is not None and old is not machine and not old.is_connected:
-            self.side[volume] = before - copy.writes
+        if old is None or old is machine or old.is_connected:
+            return
+        if old in self.unseen or any(old.running()):
+            self.side[volume] = before - self._elsewhere(volume, old.copy_of(volume))
 
     def _job_started(self, job: Container, use: Use) -> None:
         volume = use.target.rpartition("/")[2]
