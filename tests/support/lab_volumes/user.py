@@ -292,8 +292,8 @@ class VolumeUser:
         problem = min(problems, key=lambda one: (one["Kind"] == "node", one["Severity"] != "error"))
         self._say(f"    why: {problem['Name']}: {problem['Text']}; do: {problem['Remedy']}")
         ways = re.split(r"[;,] or ", problem["Remedy"])
-        # A machine that is away cannot be started yet.
-        remedy = next((way for way in ways if not re.match(r"start m\d", way)), "")
+        # A machine that is away cannot be started yet, and reading logs changes nothing.
+        remedy = next((way for way in ways if "shoal" in way and " logs " not in way), "")
         commands = _COMMAND.findall(remedy)
         if not commands and (label := re.search(r"shoal\.volumes[:=] ?([a-z-]+)", remedy)):
             for entry in self._entries.values():
