@@ -66,6 +66,21 @@ def test_a_backup_needs_all_records(ledger: Ledger, files: Files, is_broken: boo
     assert bool(ledger.broken) == is_broken
 
 
+@pytest.mark.parametrize(
+    ("told", "files", "is_broken"),
+    [({"db"}, {"b": 1}, False), ({"db"}, {}, True), (set(), {"b": 1}, True)],
+)
+def test_a_replica_may_stay_with_its_part_of_a_split_volume(
+    ledger: Ledger, told: set[str], files: Files, is_broken: bool
+) -> None:
+    ledger.consents = {"db": Consent(replicas=True)}
+    start(ledger, Writer("b", "db", "db", 2, "m2"), {})
+    ledger.wrote("b", 1)
+    ledger.consents, ledger.told_split = {"db": Consent(frozenset({"home"}))}, told
+    start(ledger, Writer("c", "db", "db", 2, "m2"), files)
+    assert bool(ledger.broken) == is_broken
+
+
 def test_a_lost_disk_excuses_no_empty_start(ledger: Ledger) -> None:
     ledger.lost([])
     assert not ledger.is_gone([], {"a": 5})

@@ -66,6 +66,8 @@ class Judge:
             if line.lower().startswith("warning") or (is_docker and done.returncode == 0):
                 named = set(re.findall(r"[\w-]+", line))
                 self.warned |= set(itertools.product(named & self.ledgers.keys(), named))
+            if split := re.search(r"(\S+) has different files in its volume (\S+)", line):
+                self.ledgers[split[2]].told_split.add(split[1])
         return done
 
     def type(self, *words: str, on: Machine | None = None) -> subprocess.CompletedProcess[str]:

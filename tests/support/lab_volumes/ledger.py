@@ -77,6 +77,7 @@ class Ledger:
         self._newer: dict[str, list[Writer]] = {}  # started on its node since its last record
         self._given_up: set[str] = set()  # writers whose records the user no longer expects
         self._unseen: set[str] = set()  # those of them whose node was down at that choice
+        self.told_split: set[str] = set()  # services, since the user's last choice of files
         self._is_lost = False  # a disk is gone with the files, and the user has not chosen others
 
     @property
@@ -94,6 +95,10 @@ class Ledger:
         for other in self.writers.values():
             if other.node == writer.node:
                 self._newer.setdefault(other.id, []).append(writer)
+        # A split volume stays so until the user chooses, also under a new label.
+        slot = writer.service, writer.slot
+        last = [id for id, one in self.writers.items() if (one.service, one.slot) == slot][-1:]
+        stays = writer.service in self.told_split and any(id in files for id in last)
         self.writers[writer.id] = writer
         own = self.consents.get(writer.service, Consent())
         if own.is_per_node(writer.slot):
@@ -102,7 +107,7 @@ class Ledger:
         chosen = (one for one in self._choosing or () if one.node in ("", writer.node))
         histories = [*self._histories, *chosen]
         kept = [one for one in histories if not lacks(files, one.owed(before))]
-        is_extra = own.replicas and writer.slot > 1
+        is_extra = (own.replicas or stays) and writer.slot > 1
         if is_extra or own.apart or own.is_per_node(writer.slot):
             # An empty volume is no sign that it has the files of the others.
             kept = [one for one in kept if any(one.owed(before).values())]
@@ -162,6 +167,8 @@ class Ledger:
                 history.writers -= set(ended)
             self._histories = self._choosing + ([] if worked else self._histories)
             self._is_lost &= not worked
+            if worked:
+                self.told_split.clear()
         self._choosing = None
 
     def give_up(self, down: Collection[str] = ()) -> None:
