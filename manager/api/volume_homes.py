@@ -106,9 +106,14 @@ def _set(tx: Tx, volume: str, new: Node, source: str) -> list[str]:
                     f"{text} does not hold there; remove the constraint first"
                 )
     changes.relocate(tx, volume, new, key=new.id, source=source_id)
-    slots = ((service, local_volumes.slot_with(service, volume) or 1) for service in services)
-    found = (at for service, slot in slots for at in homes.locate_all(tx, service, slot))
-    return [at.volume for at in found if at.doubt or at.node_id not in ("", new.id)]
+    others = []
+    for service in services:
+        for at in homes.locate_all(tx, service, local_volumes.slot_with(service, volume) or 1):
+            used = records.in_use(tx, records.get(tx, at.volume))
+            is_split = sum(users.name_of(service) in copy.users for copy in used) > 1
+            if at.doubt or at.node_id not in ("", new.id) or is_split:
+                others.append(at.volume)
+    return others
 
 
 def _concerned(

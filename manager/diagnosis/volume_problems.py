@@ -33,7 +33,13 @@ def waiting(view: View, service: Service, task: Task) -> Finding | None:
     found = homes.locate_all(view, service, task.slot, task.spec)
     known = [location for location in found if location.node_id]
     text = homes.waiting_reason(view, found, task.spec) or task.status.err
-    for location in found:
+    for record, is_bound in sharing.tracked(view, service, task.slot, task.spec):
+        # Its loss keeps the task from a node, or has to be dealt with before another choice.
+        is_cause = f"volume {record.id} is gone from" in task.status.err
+        if not is_bound and (is_cause or any(location.copies for location in found)):
+            at = homes.locate(view, service, task.slot, record, task.spec)
+            found += [at] if at is not None and at.doubt else []
+    for location in sorted(found, key=lambda location: not location.doubt):
         in_the_way = [c for c in location.copies if not known or c.node_id == known[0].node_id]
         in_the_way = [copy for copy in in_the_way if not obstacle(view, copy.node_id, task.spec)]
         if location.doubt or in_the_way:
@@ -77,11 +83,11 @@ def _choose(view: View, service: Service, location: Location, in_the_way: list[V
     if not location.doubt:
         node = nodes.reference(view, in_the_way[0])
         return f"{use}delete them: shoal volume rm --node {node} {volume}"
-    use += "".join(f"{way}; or " for way in _undoings(view, service, volume))
+    use += "".join(f"{way}; or " for way in _undoings(view, volume))
     is_unseen = record.is_outdated and all(copy.generation < record.latest for copy in copies)
     if is_unseen and not all(nodes.is_ready(view, node.id) for node in view.all(Node)):
         use = f"start the other nodes; or {use}"
-    if extension_labels.BACKUP_BY in service.spec.labels:
+    if hazards.can_restore(view, service):
         use += f"{hazards.from_backup(view, service, volume)}; or "
     services = users.services_of(view, volume)
     tasks = (task for one in services for task in users.tasks_with(view, one, volume))
@@ -101,6 +107,9 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> str:
         return (
             bool(obstacle(view, to.node_id, service.spec.task_template)),
             local_volumes.scope_of(service, at.volume) is not Scope.SLOT,  # other slots need it
+            # A move would take this copy along, and find its name taken.
+            records.get(view, to.volume).on(at.node_id) is not None
+            and records.get(view, at.volume).on(to.node_id) is None,
             records.get(view, at.volume).on(to.node_id) is not None,
         )
 
@@ -112,7 +121,7 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> str:
     at, to = min(pairs, key=lambda pair: cost(*pair))
     if not nodes.is_ready(view, at.node_id):
         return _reach_home(view, service, [at])
-    is_unfit, _, has_copy = cost(at, to)
+    is_unfit, *_, has_copy = cost(at, to)
     if is_unfit:
         return _reach_home(view, service, [to])
     node = nodes.to_type(view, to.node_id)
@@ -128,12 +137,16 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> str:
     )
 
 
-def _undoings(view: View, service: Service, volume: str) -> list[str]:
+def _undoings(view: View, volume: str) -> list[str]:
     """Return the ways back to copies that moves and restores have set aside, if these are whole."""
     if len(records.in_use(view, records.get(view, volume))) > 1:
         return []
-    slot = local_volumes.slot_with(service, volume) or 1
-    needed = [at.volume for at in homes.locate_all(view, service, slot) if not is_path(at.volume)]
+    needed = [
+        at.volume
+        for one in users.services_of(view, volume)
+        for at in homes.locate_all(view, one, local_volumes.slot_with(one, volume) or 1)
+        if not is_path(at.volume)
+    ]
 
     def has(node_id: str, name: str) -> bool:
         found = (records.get(view, name), *records.set_aside(view, name))
@@ -141,7 +154,7 @@ def _undoings(view: View, service: Service, volume: str) -> list[str]:
 
     return [
         f"use the earlier files in {old.id} on {copy.hostname}: "
-        + hazards.set_home(view, volume, copy.node_id, old.id)
+        + hazards.unhindered(view, volume, hazards.set_home(view, volume, copy.node_id, old.id))
         for old in reversed(records.set_aside(view, volume))
         for copy in (records.existing(old) if ".restored-" not in old.id else ())
         if not obstacle(view, copy.node_id, TaskSpec())
@@ -175,14 +188,14 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> str:
         ways, others = [f"{home} has joined again; use its files: {use}"], []
     elif again is not None:
         ways = []
-    if extension_labels.BACKUP_BY in service.spec.labels and not record.is_path:
+    if hazards.can_restore(view, service) and not record.is_path:
         ways.append(hazards.from_backup(view, service, volume))
     if others := [copy for copy in others if hazards.can_be_home(view, volume, copy.node_id)]:
         ways.append(
             f"use the copy on {others[0].hostname}, which may be older: "
             + hazards.set_home(view, volume, others[0].node_id)
         )
-    ways += [move] if record.is_path else _undoings(view, service, volume)
+    ways += [move] if record.is_path else _undoings(view, volume)
     ways.append(f"start empty: shoal volume forget {' '.join(quote(k.volume) for k in known)}")
     return "; or ".join(ways)
 

@@ -72,6 +72,9 @@ def _unfit(
         if not location.node_id
         for copy in location.copies
     }
+    for record in tracked if not found and sharing.policy(view, service) == HOME else ():
+        if (home := record.on(record.home)) is not None and home.is_lost:
+            unfit[home.node_id] = f"volume {record.id} is gone from {home.hostname}"
     first = view.find(Task, slot=(service.id, 1)) if task.slot > 1 and not found else ()
     if any(t.desired_state.to_run and not t.node_id for t in first):
         for record in tracked if sharing.spread_by(view, service, ()) else ():
@@ -124,6 +127,9 @@ def _may_leave(view: View, service: Service, task: Task, found: list[Location]) 
         return True
     if sharing.policy(view, service) == HOME:
         return False
+    for at in (at for at in found if at.doubt):  # it would choose for the others, too
+        if any(sharing.policy(view, one) == HOME for one in users.services_of(view, at.volume)):
+            return False
     at_home = [node for id in ids if (node := view.get(Node, id)) is not None]
     if any(node.status.state is NodeState.UNKNOWN for node in at_home):
         return False  # the leader is new

@@ -180,7 +180,7 @@ def _nodes(view: View, service: Service) -> set[str]:
     """Return the ids of the nodes that have the volumes of `service`."""
     found = homes.locate_all(view, service, local_volumes.slots_of(service)[0])
     if at_home := {location.node_id for location in found if location.node_id}:
-        return at_home
+        return at_home if len(at_home) == 1 else set()  # no node has all the files
     tasks = view.find(Task, service_id=service.id)
     if sharing.tracked(view, service, 1):  # nobody has said that each node has files of its own
         tasks = [task for task in tasks if task.slot == 1]

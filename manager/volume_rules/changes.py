@@ -75,11 +75,16 @@ def _used(
         copy = replace(copy, is_missing=False)  # a node without the directory rejects the task
     record = records.with_copy(record, copy)
     home = record.on(record.home)
+    is_free = home is None or home.state is not USED
+    # Of a split volume, the first replica has the home, unless another service counts on it.
+    if home is not None and task.slot == 1 and users.name_of(service) in home.users:
+        is_free |= homes.is_only_for(view, service, record, home)
     return replace(
         record,
-        home=node.id if may_be_home and (home is None or home.state is not USED) else record.home,
+        home=node.id if may_be_home and is_free else record.home,
         key=record.key or task.id,
-        generation=record.generation or 1,
+        # So it is higher than that of any earlier volume with this name.
+        generation=record.generation or max(view.version, 1),
         is_shared=record.is_shared or bool(sharing.sharers(view, service, record.id)),
     )
 
@@ -100,6 +105,14 @@ def _leave(
         if old.node_id == node.id or old.state is OLD:
             continue
         others = [o for user in old.users for o in view.find(Service, name=user) if o != service]
+        if old.node_id == record.home and not record.is_path:  # new services wait there, too
+            placed = {user for copy in record.copies for user in copy.users}
+            others += (
+                o
+                for o in users.services_of(view, record.id)
+                if o != service and users.name_of(o) not in placed
+                if sharing.policy(view, o) == HOME and record.id in sharing.with_homes(view, o, 1)
+            )
         must_go = bool(at.doubt or nodes.obstacle(view, old.node_id, TaskSpec()))
         going = [
             other

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from common.model.cluster import Cluster
 from common.model.node import Node, VolumeInventory
 from common.model.service import Service
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeHome, VolumeRecord
 from common.protocol.local_volumes import VolumeReport, is_reportable
 from common.releases import is_older
 from manager.specs import extensions, local_volumes
-from manager.specs.node_release import VOLUME_HOMES
+from manager.specs.node_release import VOLUME_HOMES, VOLUME_RECORDS
 from manager.store.view import Tx, View
 from manager.volume_rules import nodes, users
 
@@ -129,9 +129,12 @@ def _together(
     """Return the twins that have been on one node. Those without a home have only their tasks."""
     twins = [s for s in services if users.is_active(s) and users.twins_of(name, s, services)]
     by_node: dict[str, list[Service]] = {}
+    is_earlier = any(is_older(cluster.release, VOLUME_RECORDS) for cluster in view.all(Cluster))
     for service in twins:
         ids = {copy.node_id for copy in copies if users.name_of(service) in copy.users}
-        ids |= {t.node_id for t in users.tasks_with(view, service, name) if nodes.was_on_node(t)}
+        # A global task has a node while it waits, and is shut down there without having run.
+        tasks = filter(nodes.was_on_node, users.tasks_with(view, service, name))
+        ids |= {t.node_id for t in tasks if is_earlier or t.status.state is not TaskState.SHUTDOWN}
         for id in ids:
             by_node.setdefault(id, []).append(service)
     found = (s for there in by_node.values() for s in there if users.twins_of(name, s, there))

@@ -7,11 +7,12 @@ from collections.abc import Iterator
 from shlex import quote
 
 import msgspec
+from msgspec.structs import replace
 
 from common.model import extension_labels
 from common.model.node import Node
 from common.model.service import Service
-from common.model.task import TaskSpec
+from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, is_path
 from manager.specs import defaults, local_volumes
 from manager.specs.local_volumes import ANYWHERE, HOME, PER_NODE, SHARED, Scope
@@ -40,6 +41,18 @@ def lasting(view: View, service: Service) -> Iterator[Finding]:
     for record in () if users.is_visitor(service.spec) else records.of_service(view, service):
         yield from _of_files(view, service, record)
         yield from _of_spec(view, service, record)
+    # While an update waits, tasks go on with volumes that the spec no longer has.
+    known = set(local_volumes.names_of(service))
+    for task in view.find(Task, service_id=service.id) if service.previous_spec else ():
+        spec = task.spec
+        if spec.container_spec == service.spec.task_template.container_spec:
+            continue
+        before = replace(service, spec=replace(service.spec, task_template=spec))
+        is_there = nodes.is_placed(task) and not users.is_visitor(service.spec)
+        for record in records.of_service(view, before) if is_there else ():
+            if record.id not in known:
+                known.add(record.id)
+                yield from _of_files(view, before, record)
 
 
 def warnings(view: View, service: Service) -> list[str]:
@@ -84,18 +97,30 @@ def while_stopped(services: list[Service], command: str) -> str:
     return "; ".join((*before, command, *after))
 
 
+def unhindered(view: View, volume: str, command: str) -> str:
+    """Return `command`, a restore or its undoing, with the stops that it needs."""
+    home, stopped = records.get(view, volume).home, []
+    for one in users.services_of(view, volume):
+        places = {t.node_id for t in users.tasks_with(view, one, volume) if t.desired_state.to_run}
+        is_updating = one.update_status is not None and "completed" not in one.update_status.state
+        may_spread = "" in places and not sharing.stays(view, one)
+        if users.is_active(one) and (places - {home, ""} or is_updating or may_spread):
+            stopped.append(one)
+    return while_stopped(stopped, command)
+
+
+def can_restore(view: View, service: Service) -> bool:
+    """Whether `service` has backups, and no global service holds one of its volumes."""
+    all_ = (
+        one for name in local_volumes.names_of(service) for one in users.services_of(view, name)
+    )
+    has_global = any(one.spec.mode.global_ is not None for one in all_)
+    return extension_labels.BACKUP_BY in service.spec.labels and not has_global
+
+
 def from_backup(view: View, service: Service, volume: str, to: str = " --to NODE") -> str:
-    """Return the way to restore `service`. That is refused while tasks have other copies."""
-    home = records.get(view, volume).home
-    elsewhere = [
-        one
-        for one in users.services_of(view, volume)
-        if any(
-            nodes.is_placed(t) and t.node_id != home for t in users.tasks_with(view, one, volume)
-        )
-    ]
     restore = f"shoal volume restore {service.spec.name}{to}"
-    return f"from a backup: {while_stopped(elsewhere, restore)}"
+    return f"from a backup: {unhindered(view, volume, restore)}"
 
 
 def can_be_home(view: View, volume: str, node_id: str) -> bool:
@@ -142,10 +167,13 @@ def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Fi
         for task in tasks
     )
     if record.is_outdated and not is_told:
-        newest = max(record.copies, key=lambda copy: copy.generation)
+        known = (c for c in records.existing(record) if view.get(Node, c.node_id) is not None)
+        newest = max(known, key=lambda copy: copy.generation, default=None)
+        way = f"start empty: shoal volume forget {quote(volume)}"
+        way = f"choose the files: {set_home(view, volume, newest.node_id)}" if newest else way
         reasons = tuple(map(described, records.existing(record)[:SHOWN_MAX]))
         text = f"has newer files in its volume {volume} than the cluster's backup knew"
-        yield Finding(text, f"choose the files: {set_home(view, volume, newest.node_id)}", reasons)
+        yield Finding(text, way, reasons)
         return
     orphans = [c for c in used if not any(view.has(Service, name=user) for user in c.users)]
     for copy in (copy for copy in used if copy in own or copy in orphans):
@@ -234,7 +262,7 @@ def _lost(
 ) -> Finding:
     has_another = any(users.name_of(service) in c.users for c in record.copies if c != copy)
     is_own = users.name_of(service) in copy.users or not has_another
-    has_backups = is_own and extension_labels.BACKUP_BY in service.spec.labels
+    has_backups = is_own and can_restore(view, service)
     to = " --to NODE" if nodes.obstacle(view, copy.node_id, service.spec.task_template) else ""
     restore = f"{from_backup(view, service, record.id, to)}; or " if has_backups else ""
     whole = (one for one in records.in_use(view, record) if not one.is_lost)
@@ -266,7 +294,7 @@ def _left(
     ready = (copy for copy in left if not nodes.obstacle(view, copy.node_id, TaskSpec()))
     back = next((copy for copy in ready if can_be_home(view, volume, copy.node_id)), None)
     ways = [f"go back to them: {set_home(view, volume, back.node_id)}"] if back is not None else []
-    if view.get(Node, now.node_id) is not None:
+    if view.get(Node, now.node_id) is not None and not now.is_missing:
         ways.append(f"keep the present ones: {set_home(view, volume, now.node_id)}")
     ways = ways or [f"start empty: shoal volume forget {quote(volume)}"]
     wait = ". To let tasks wait for their files from now on: shoal swarm update --volumes home"
@@ -353,7 +381,9 @@ def _of_change(view: View, service: Service) -> Iterator[Finding]:
         yield from _of_sharing(view, service, record, [o for o in others if o.id != service.id])
         files = [c for c in records.existing(record) if c.state is not CopyState.OLD]
         own = [copy for copy in files if users.name_of(service) in copy.users]
-        files = own or [copy for copy in files if copy.node_id == record.home] or files
+        home = [copy for copy in own or files if copy.node_id == record.home]
+        is_each = sharing.of(view, service, record) is Sharing.EACH
+        files = (own if is_each else home) or own or home or files
         is_bound = sharing.of(view, service, record) is not Sharing.EACH
         # A global service, too, may be a database that a constraint keeps on one node.
         before = service.previous_spec.task_template if service.previous_spec else spec
@@ -369,9 +399,27 @@ def _of_change(view: View, service: Service) -> Iterator[Finding]:
                 + names_of(files[:SHOWN_MAX]),
                 "if it needs them, change the constraints",
             )
+    yield from _of_first_start(view, service)
     yield from _of_new_names(view, service)
     yield from _of_directories(view, service)
     yield from _of_other_owners(view, service)
+
+
+def _of_first_start(view: View, service: Service) -> Iterator[Finding]:
+    """Yield which part of a split volume the first replica will lack, unless it runs already."""
+    tasks = list(filter(nodes.was_on_node, view.find(Task, slot=(service.id, 1))))
+    for at in homes.locate_all(view, service, 1):
+        split = _split(view, records.get(view, at.volume)) if at.node_id else []
+        rest = [copy for copy in split if copy.node_id != at.node_id and not copy.is_missing]
+        has_run = any(
+            t.node_id == at.node_id and t.status.state >= TaskState.RUNNING for t in tasks
+        )
+        if rest and len(split) > 1 and not has_run and not is_path(at.volume):
+            yield Finding(
+                f"starts without the files of volume {at.volume} on {names_of(rest[:SHOWN_MAX])}, "
+                f"and with those on {at.hostname}",
+                f"if it needs the others: {set_home(view, at.volume, rest[0].node_id)}",
+            )
 
 
 def _of_other_owners(view: View, service: Service) -> Iterator[Finding]:

@@ -136,12 +136,24 @@ def inherited(view: View, record: VolumeRecord, spec: TaskSpec) -> VolumeCopy | 
     return None
 
 
+def is_only_for(view: View, service: Service, record: VolumeRecord, copy: VolumeCopy) -> bool:
+    """Whether no service but `service` uses `copy`, or would get it for lack of another one."""
+    elsewhere = {user for one in record.copies for user in one.users} - set(copy.users)
+    others = (one for one in users.services_of(view, record.id) if one.id != service.id)
+    return all(users.name_of(one) in elsewhere for one in others)
+
+
 def _copy_for(
     view: View, service: Service, slot: int, record: VolumeRecord, spec: TaskSpec
 ) -> VolumeCopy | None:
     """Return the copy to which the task in `slot` belongs, even if a constraint excludes it."""
     copies = _candidates(view, service, record, spec)
     home = [c for c in copies if c.node_id == record.home and users.name_of(service) in c.users]
+    home = home or [
+        c for c in copies if c.node_id == record.home and is_only_for(view, service, record, c)
+    ]
+    # Another node may have got a task, but no files yet.
+    copies = [c for c in copies if c in home or c.is_lost or not c.is_missing] or copies
     copies = [c for c in copies if c in home or nodes.fits(view, c.node_id, spec)] or copies
     if len(copies) > 1:  # the volume is split, and nothing moves by itself
         earlier = filter(nodes.was_on_node, reversed(view.find(Task, slot=(service.id, slot))))
@@ -159,7 +171,13 @@ def _candidates(
     """
     used = records.in_use(view, record)
     if own := [copy for copy in used if users.name_of(service) in copy.users]:
-        return own
+        # It may have had another name meanwhile.
+        home = [
+            c
+            for c in used[:1]
+            if c.node_id == record.home and is_only_for(view, service, record, c)
+        ]
+        return [*home, *(copy for copy in own if copy not in home)]
 
     def is_apart(copy: VolumeCopy) -> bool:
         others = (one for user in copy.users for one in view.find(Service, name=user))

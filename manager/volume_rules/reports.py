@@ -36,8 +36,11 @@ def noted(
     record = records.get(view, name)
     mark = reported.mark if reported is not None and reported.mark else VolumeMark()
     has_marks &= not mark.is_unreadable  # a damaged file is no reason to stop a database
-    if mark.volume != name or record.key not in ("", mark.key):
-        mark = VolumeMark(is_kept=mark.is_kept and mark.volume in ("", name))
+    # After the backup of a restored cluster, the volume may have been removed and created again.
+    is_later = mark.node_id == node.id and mark.generation > record.generation
+    if mark.volume != name or not (record.key in ("", mark.key) or is_later):
+        is_used = mark.is_kept or bool(mark.generation)
+        mark = VolumeMark(is_kept=is_used and mark.volume in ("", name))
     record = _rejoined(view, record, node, mark, connected)
     copy = record.on(node.id)
     if copy is not None and copy.state is USED and _is_arriving(view, name, node):
@@ -83,6 +86,8 @@ def _rejoined(
 
 
 def _gone(view: View, record: VolumeRecord, copy: VolumeCopy, *, was_away: bool) -> VolumeRecord:
+    if was_away and record.is_outdated and copy.generation == record.latest:
+        copy = replace(copy, state=USED)  # it had the newest files, so their loss counts
     if copy.state is not USED:
         return records.without(record, copy.node_id)
     if copy.is_missing:

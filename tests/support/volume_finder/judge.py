@@ -21,7 +21,7 @@ from manager.diagnosis.problems import Problem
 from tests.support.volume_finder.machines import Container, Copy, Machine, Use
 
 SLOT = "{{.Task.Slot}}"
-_STARTS_EMPTY = re.compile(r"starts? (without|empty|with an empty)")
+_STARTS_EMPTY = re.compile(r"starts? (without|empty|with an empty)|has lost the files")
 _SPLIT = re.compile(r"has different files in its volume (?:\w+:)?(\S+)")
 
 
@@ -87,6 +87,8 @@ class Judge:
         self._earlier: list[Wish] = []  # since the last rest; their tasks may still start
         # Service and volume -> slot -> the copy that its last task had
         self._had: dict[tuple[str, str], dict[int, Copy]] = collections.defaultdict(dict)
+        self._ever: dict[tuple[str, str], set[Copy]] = collections.defaultdict(set)
+        self._aside: set[int] = set()  # main writes of tasks that were allowed files of their own
         self._split: set[str] = set()  # volumes of which the user was told that they are split
         self._numbers = itertools.count(1)
         self._archive: dict[str, set[int]] = {}  # the last backup of each volume
@@ -122,11 +124,15 @@ class Judge:
 
     def _set_apart(self, volume: str, users: Sequence[Wish]) -> None:
         """Nobody else is owed the files of copies that only services with their own ones have."""
-        own, shared = set[int](), set[int]()
+        own, shared, has_started = set[int](), set[int](), False
         for wish in users:
-            for copy in self._had[wish.spec.name, volume].values():
-                (own if wish.is_per_node(volume) else shared).update(copy.writes)
-        if shared:
+            key = wish.spec.name, volume
+            if wish.is_per_node(volume):
+                own.update(*(copy.writes for copy in self._ever[key]))
+            else:
+                shared.update(*(copy.writes for copy in self._had[key].values()))
+                has_started |= bool(self._had[key])
+        if has_started:
             self.main[volume] -= own - shared
             self.side[volume] -= own - shared
 
@@ -173,6 +179,8 @@ class Judge:
         for volume in self.main:
             if (now := self.holder(volume)) and now is not holders.get(volume):
                 self._unheard[volume] = now
+            elif now is None and volume not in holders:
+                self.main[volume] = set()  # no backup and no disk knows of these files
 
     def heard(self, machine: Machine) -> None:
         # A node stores no marks with the directories of bind mounts, so it has nothing to tell.
@@ -190,6 +198,7 @@ class Judge:
             self._check_files(container, use)
             self._check_writers(container, use)
             self._had[container.service, use.volume][container.task.slot] = use.copy
+            self._ever[container.service, use.volume].add(use.copy)
         self._write(container)
 
     def swapped(self, machine: Machine, volume: str, copy: Copy) -> None:
@@ -207,6 +216,7 @@ class Judge:
         # If the service was allowed to start with other files, its backup has those.
         is_own = saved is not None and (
             saved.is_per_node(volume)
+            or saved.label == "anywhere"
             or (volume in self._split and use.copy is self._had[saved.spec.name, volume].get(1))
         )
         if not use.read_only:
@@ -218,7 +228,10 @@ class Judge:
 
     def _check_files(self, container: Container, use: Use) -> None:
         volume, lacking = use.volume, self.main[use.volume] - use.copy.writes
+        is_first = container.task.slot == 1 and bool(use.copy.writes)
         if not lacking or self._may_be_aside(container, volume):
+            return
+        if is_first and lacking <= self._aside:  # a further replica was quicker, on an equal copy
             return
         had = self._had[container.service, volume]
         if volume in self._split and use.copy is had.get(container.task.slot):
@@ -263,6 +276,8 @@ class Judge:
                 continue
             if is_main and (main or not self._may_be_aside(container, use.volume)):
                 main.add(number)
+                if container.task.slot > 1 and self._may_be_aside(container, use.volume):
+                    self._aside.add(number)
             else:
                 self.side[use.volume].add(number)
 
