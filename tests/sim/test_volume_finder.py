@@ -173,6 +173,90 @@ CASES = {
     "a rollback waits for a task from before it": (
         "deploy web; drain @uploads; scale web 2; scale web 1; " + "elect; " * 16 + "rollback web"
     ),
+    "a prune after a restore from before the volume's removal": (
+        "deploy db; swarm-backup; stack-rm; volume-rm --all-nodes data; off @data; deploy db; "
+        "stack-rm; swarm-restore; prune @data"
+    ),
+    "a restored cluster finds a volume that was created again": (
+        "deploy db drop worker; swarm-backup; node-rm @data; stack-rm --volumes; deploy db; "
+        "swarm-restore"
+    ),
+    "a node that a restored cluster does not know returns": (
+        "swarm-backup; deploy queue replicas=1; join-again @part-1; deploy queue "
+        "mounts=part-N,logs; stack-rollback; swarm-restore; deploy queue"
+    ),
+    "a backup of volumes on two nodes": (
+        "deploy db replicas=2; deploy db name=db2; deploy db mounts=data,logs; deploy db "
+        "replicas=0; deploy db on=@data+2; deploy db name=db; back-up db"
+    ),
+    "a choice holds for other split volumes": (
+        "deploy files mounts=/srv/files,logs; elect; deploy files replicas=2; deploy files "
+        "label=shared; set-home /srv/files @/srv/files+2"
+    ),
+    "a restore beside spread readers": (
+        "deploy db report; drain @data; drain @data+2; volume-rm data @data; deploy report "
+        "most=1; deploy report replicas=2; remedy; lose-disk @data; drain @data+1"
+    ),
+    "a loss beside a global reader": (
+        "deploy db mounts=data,logs report replicas=global; lose-disk @data"
+    ),
+    "a waiting global twin is updated": (
+        "deploy queue replicas=global; deploy --docker queue name=queue2; deploy --docker queue "
+        "env=8"
+    ),
+    "a task keeps a volume that its spec has lost": (
+        "deploy web; deploy --docker web mounts=logs; volume-rm --node uploads @uploads; deploy "
+        "web label=anywhere; join-again @uploads; stack-rollback"
+    ),
+    "an undo during an update": (
+        "deploy db; move data @data+2; move data @data+1; lose-disk @data; deploy db replicas=2; "
+        "deploy db env=7"
+    ),
+    "volumes on two nodes with a copy in the way": (
+        "deploy db most=1; deploy db mounts=logs; deploy db mounts=data,logs; join-again @data+2;"
+        " restore db @data+1; deploy db name=db2"
+    ),
+    "a new service waits while another one leaves": (
+        "deploy web drop worker; drain @uploads; deploy web; deploy worker label=anywhere"
+    ),
+    "the node with the newest files is removed": (
+        "deploy queue; swarm-backup; move part-1 @part-1+2; swarm-restore; scale queue 0; node-rm"
+        " @part-2; remedy"
+    ),
+    "the home follows the first replica": (
+        "deploy db; off @data; deploy db most=1; deploy db replicas=2; deploy db label=anywhere; "
+        "deploy db replicas=1; away @data; deploy db on=@data+2; deploy db label="
+    ),
+    "a replica that has never started has no files": (
+        "off @data+2 ~0.01; deploy db replicas=2 ~2.5; deploy db label=home"
+    ),
+    "a split volume after two renames": (
+        "deploy db; off @data; deploy db replicas=2; deploy db label=anywhere; deploy db "
+        "name=db2; deploy db label=home; deploy db name=db"
+    ),
+    "a service that may leave chooses for no other": (
+        "deploy db report; swarm-backup; off @data; deploy db label=anywhere; restore db; "
+        "swarm-restore; deploy report ~6"
+    ),
+    "an undo needs the volumes of all services": (
+        "deploy web worker; move uploads @uploads+2; deploy worker mounts=uploads,logs; drain "
+        "@uploads; volume-rm uploads @uploads"
+    ),
+    "a constraint excludes the home of a split directory": (
+        "deploy files replicas=2; deploy files replicas=1; deploy files on=@/srv/files+2"
+    ),
+    "the newest files of a restored cluster are lost": (
+        "deploy db; swarm-backup; move data @data+1; deploy db replicas=2; swarm-restore; "
+        "lose-disk @data; deploy db drop; volume-rm data @data; deploy db"
+    ),
+    "a spread replica avoids a lost home": (
+        "deploy web replicas=2 worker; move uploads @uploads+2 ~1; deploy web most=1; lose-disk "
+        "@uploads"
+    ),
+    "the present files are missing": (
+        "deploy queue; elect; scale queue 0; volume-rm --all-nodes part-1; swarm-backup; deploy "
+        "queue; move part-2 @part-1+2; off @part-2; swarm-restore; remedy"
+    ),
 }
 
 

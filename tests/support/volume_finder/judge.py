@@ -217,6 +217,10 @@ class Judge:
         is_own = saved is not None and (
             saved.is_per_node(volume)
             or saved.label == "anywhere"
+            or any(
+                (one.service, one.task.slot) == (saved.spec.name, 1) and its.copy is use.copy
+                for one, its in self._in_use()
+            )
             or (volume in self._split and use.copy is self._had[saved.spec.name, volume].get(1))
         )
         if not use.read_only:
