@@ -414,7 +414,8 @@ def _of_first_start(view: View, service: Service) -> Iterator[Finding]:
         has_run = any(
             t.node_id == at.node_id and t.status.state >= TaskState.RUNNING for t in tasks
         )
-        if rest and len(split) > 1 and not has_run and not is_path(at.volume):
+        is_common = is_path(at.volume) and len(users.services_of(view, at.volume)) > 1
+        if rest and len(split) > 1 and not has_run and not is_common:
             yield Finding(
                 f"starts without the files of volume {at.volume} on {names_of(rest[:SHOWN_MAX])}, "
                 f"and with those on {at.hostname}",
