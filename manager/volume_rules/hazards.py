@@ -409,7 +409,9 @@ def _of_first_start(view: View, service: Service) -> Iterator[Finding]:
     """Yield which part of a split volume the first replica will lack, unless it runs already."""
     tasks = list(filter(nodes.was_on_node, view.find(Task, slot=(service.id, 1))))
     for at in homes.locate_all(view, service, 1):
-        split = _split(view, records.get(view, at.volume)) if at.node_id else []
+        record = records.get(view, at.volume)
+        marked = [copy for copy in record.having(CopyState.FOUND) if copy.generation]
+        split = (_split(view, record) or marked) if at.node_id else []
         rest = [copy for copy in split if copy.node_id != at.node_id and not copy.is_missing]
         has_run = any(
             t.node_id == at.node_id and t.status.state >= TaskState.RUNNING for t in tasks

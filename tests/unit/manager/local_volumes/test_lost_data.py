@@ -308,3 +308,16 @@ async def test_a_renamed_stack_finds_its_directory_or_is_warned(disks: Disks, fi
 async def test_a_backup_by_hand_gets_no_warning(disks: Disks) -> None:
     await with_backups(disks)
     assert warnings(disks, disks.world.services.get("db-backup")) == ""
+
+
+async def test_replicas_start_on_machines_from_an_earlier_cluster(disks: Disks) -> None:
+    await disks.remove(await disks.create("web", replicas=3))
+    await disks.world.store.update(lambda tx: tx.delete(VolumeRecord, "data"))
+    for node in NODES:
+        await disks.connect(node)
+    container = ContainerSpec(image="web:1", mounts=(Mount(source="data", target="/data"),))
+    web = await disks.world.create("web", container_spec=container, replicas=3)
+    assert "starts without the files of volume data on n2 and n3" in warnings(disks, web)
+    await disks.rest()
+    assert sorted(disks.where(web)) == list(NODES)
+    assert "has different files" in disks.why(web)
