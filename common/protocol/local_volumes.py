@@ -14,6 +14,7 @@ new node sends `GET /volumes/MOVE` to the old node's cluster listener, over mutu
 import msgspec
 
 from common.model.node import VolumeInventory
+from common.protocol.backups import BackupResult, BackupTask
 
 PROGRESS_S = 1.0  # seconds between two replies of a node that copies a volume
 INVENTORY_BYTES_MAX = 64 * 1024  # of the inventory that leaders of release 0.3.0 store with a node
@@ -29,6 +30,7 @@ SWAP = "swap"  # rename the volume `name` to `old_name`, and the volume `new_nam
 DISCARD = "discard"  # remove the unfinished copy, and stop offering the volume to other nodes
 REMOVE = "remove"  # remove the volume `name`, and the containers of ended tasks that have it
 MARK = "mark"  # write `marks` next to the files of their volumes; missing volumes are skipped
+BACKUPS = "backups"  # do the task `backup`; see `backups.py`
 CANCEL = "cancel"  # stop working on the request with this id
 
 
@@ -82,6 +84,7 @@ class VolumeRequest(msgspec.Struct, frozen=True, kw_only=True, tag="volume"):
     new_name: str = ""
     old_name: str = ""
     marks: dict[str, VolumeMark] = {}  # by the name of the volume
+    backup: BackupTask | None = None
 
 
 class LocalVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,6 +107,7 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, tag="volume-is"):
     volumes: tuple[LocalVolume, ...] = ()
     free_bytes: int = 0  # free bytes on the disk with the node's volumes
     copied_bytes: int = 0
+    backup: BackupResult | None = None
 
 
 class VolumesChanged(msgspec.Struct, frozen=True, kw_only=True, tag="volumes-changed"):

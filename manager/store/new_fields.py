@@ -15,6 +15,7 @@ from common.errors import Conflict, ShoalError
 from common.model.access import Access, AccessRoot
 from common.model.alert import Alert
 from common.model.audit import AuditPage
+from common.model.backups import BackupPlan, BackupStatus
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
@@ -64,6 +65,8 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
     AcmeAccount: (NewField("id", "0.3.0", "certificates for routes"),),
     Certificate: (NewField("id", "0.3.0", "certificates for routes"),),
     Alert: (NewField("id", "0.4.0", "alerts"),),
+    BackupPlan: (NewField("id", "0.4.0", "backups in a repository"),),
+    BackupStatus: (NewField("id", "0.4.0", "backups in a repository"),),
     Deployment: (NewField("id", "0.4.0", "deployments of stacks"),),
     VolumeOutcome: (NewField("id", "0.4.0", "results of moves and restores"),),
     Service: (

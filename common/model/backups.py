@@ -1,0 +1,128 @@
+"""Backups of a cluster and its volumes in a restic repository: what is stored, and the API."""
+
+import datetime as dt
+
+import msgspec
+
+from common.model.base import Model, Object
+
+# Names of backups that are no volumes. No volume has a slash in its name.
+CLUSTER = "/cluster"  # the cluster's state and its shared images
+REPOSITORY = "/repository"  # only in a `BackupStatus`: the removal of old versions, and its check
+
+SCHEDULE = "0 3 * * *"
+KEEP = "7d,4w,6m"
+PAUSE_S = 10.0
+
+
+class Repository(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All that restic needs to open a repository. Only `address` may be shown or logged."""
+
+    address: str  # s3:URL, sftp:USER@HOST:PATH, sftp://USER@HOST:PORT/PATH, or an absolute path
+    password: str
+    access_key_id: str = ""
+    secret_access_key: str = ""
+    region: str = ""
+    ca_certificate: str = ""  # in PEM, for an S3 server that the nodes do not trust
+    ssh_key: str = ""
+    known_hosts: str = ""
+
+    def __repr__(self) -> str:
+        return f"Repository({self.address!r})"
+
+
+class Kit(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All that a user needs besides the repository to get a cluster back."""
+
+    repository: Repository
+    # Encrypts the cluster's state once more, because workers get `repository`, and must not read
+    # the secrets or the CA's key. It has the form of a backup key, but is never rotated.
+    state_key: str
+
+    def __repr__(self) -> str:
+        return f"Kit({self.repository.address!r})"
+
+
+class BackupPlan(Object, frozen=True, kw_only=True):
+    """Exists once while backups are enabled.
+
+    A restored cluster gets a plan with another `id`. Snapshots have that id, so that two clusters
+    notice if they write to one repository.
+    """
+
+    kit: Kit
+    schedule: str  # as in crontab
+    keep: str  # see `manager/backups/retention.py`
+    # New machines do not have the restored cluster's volumes yet, so no backup is made
+    is_recovering: bool = False
+
+
+class BackupStatus(Object, frozen=True, kw_only=True):
+    """The last results for the volume `id`, for CLUSTER or for REPOSITORY."""
+
+    made_at: dt.datetime | None = None  # of the last good backup; see `version_of`
+    size: int = 0  # of its files, in bytes
+    warning: str = ""  # about it
+    failed_at: dt.datetime | None = None  # of the last attempt, unless that has succeeded
+    error: str = ""
+    checked_at: dt.datetime | None = None  # of the last good check
+    check_result: str = ""  # what it has shown
+    check_failed_at: dt.datetime | None = None  # of the last check, unless that has succeeded
+    check_error: str = ""
+
+
+class Snapshot(Model, frozen=True, kw_only=True):
+    """A complete backup of one volume, or of CLUSTER. Volumes of one pause have one `made_at`."""
+
+    id: str  # restic's
+    name: str  # of the volume, or CLUSTER
+    made_at: dt.datetime  # in whole seconds
+    size: int  # of the files, in bytes
+    stack: str = ""
+    cluster_id: str
+    plan_id: str
+
+
+def version_of(made_at: dt.datetime) -> str:
+    """Return the name by which users choose a backup, such as 2026-03-01T03:00:00Z."""
+    return made_at.astimezone(dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+class NewBackupPlan(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The body of `POST /shoal/backups`. An empty setting keeps its value, or gets its default."""
+
+    kit: Kit
+    schedule: str = ""
+    keep: str = ""
+
+
+class Covered(Model, frozen=True, kw_only=True):
+    """A volume that backups cover, or CLUSTER, as the API shows it."""
+
+    name: str
+    node: str = ""  # host name of its home
+    stack: str = ""
+    services: tuple[str, ...] = ()
+    status: BackupStatus | None = None
+
+
+class Uncovered(Model, frozen=True, kw_only=True):
+    """A volume, or the directory of a bind mount, to which a service writes without a backup."""
+
+    name: str
+    services: tuple[str, ...]
+    reason: str
+    is_wanted: bool = False  # a label leaves it out, or a job of the user backs it up
+
+
+class BackupOverview(Model, frozen=True, kw_only=True):
+    """The answer to `GET /shoal/backups`."""
+
+    address: str = ""  # "": backups are not enabled
+    schedule: str = ""
+    keep: str = ""
+    next_at: dt.datetime | None = None
+    is_recovering: bool = False
+    covered: tuple[Covered, ...] = msgspec.field(default_factory=lambda: ())
+    uncovered: tuple[Uncovered, ...] = msgspec.field(default_factory=lambda: ())
+    note: str = ""  # one line about data without any backup, for `shoal why`; "": there is none

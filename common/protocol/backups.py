@@ -1,0 +1,56 @@
+"""What the leader has a node do with the repository of the backups.
+
+A `BackupTask` travels in a `VolumeRequest` with the action BACKUPS. The node sends a `VolumeReply`
+each second, and the last one has the `BackupResult`. It stops when its session ends.
+
+The leader has one task at a time write to the repository. LIST and RESTORE run at any time.
+"""
+
+import datetime as dt
+
+import msgspec
+
+from common.model.backups import Repository, Snapshot
+
+OPEN = "open"  # fail unless this node can read the repository, and write to it
+CREATE = "create"  # like OPEN, but first create the repository if there is none
+LIST = "list"  # return all complete snapshots that Shoal has made
+SAVE = "save"  # back up `volumes` as they are at one moment
+SAVE_CLUSTER = "save-cluster"  # back up the state and the shared images of this manager
+RESTORE = "restore"  # create each of `volumes` from its snapshot; after a failure, none is left
+CHECK = "check"  # restore `volumes` into scratch space, and try the containers of `task_ids` on it
+CHECK_CLUSTER = "check-cluster"  # read the state and the images in the snapshot of `volumes[0]`
+CHECK_REPOSITORY = "check-repository"
+FORGET = "forget"  # remove `snapshot_ids`, and the unfinished snapshots of `plan_id`
+PRUNE = "prune"  # free the space of removed snapshots
+
+
+class TaskVolume(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume to save, to create or to check."""
+
+    name: str
+    stack: str = ""  # SAVE: for the snapshot; RESTORE: for the new volume's label
+    may_be_empty: bool = False  # SAVE: if not, a volume without data is refused
+    snapshot: Snapshot | None = None  # RESTORE and checks; it may be of another volume
+
+
+class BackupTask(msgspec.Struct, frozen=True, kw_only=True):
+    action: str
+    repository: Repository
+    cluster_id: str = ""
+    plan_id: str = ""
+    made_at: dt.datetime | None = None  # for the new snapshots
+    volumes: tuple[TaskVolume, ...] = ()
+    pause_s: float = 0.0  # SAVE: the longest pause of the volumes' writers; 0: they keep running
+    task_ids: tuple[str, ...] = ()
+    snapshot_ids: tuple[str, ...] = ()
+
+
+class BackupResult(msgspec.Struct, frozen=True, kw_only=True):
+    snapshots: tuple[Snapshot, ...] = ()  # those found by LIST, or the new ones
+    # SAVE: volume -> why it has no new snapshot. Its companions in the task are saved all the same.
+    refused: dict[str, str] = {}
+    sent_bytes: int = 0  # what the repository has grown by
+    paused_s: float = 0.0
+    repository_id: str = ""  # OPEN and CREATE: the id in restic's config
+    notes: tuple[str, ...] = ()  # for the user: what a check has shown, or a warning of OPEN
