@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from cli.backups import kit_file
 from cli.daemon import ssh
 from cli.daemon.errors import CliError
 from cli.flags import container_create, swarm_settings, types
@@ -111,6 +112,12 @@ IMAGE = f"""{{"architecture":"amd64","os":"linux","config":{{"Env":["A=b"],"Cmd"
 # only the outline of a certificate: version, four fields, subject, key
 CERTIFICATE = bytes.fromhex("3015 3013 a003020102 020101 3000 3000 3000 300105 3000")
 KEY_TEXT = backup_key.new_backup_key(random.Random(1))
+KIT = f"""\
+SHOAL_KIT_FORMAT=1
+RESTIC_REPOSITORY=/srv
+RESTIC_PASSWORD='a b'"'"
+SHOAL_BACKUP_KEY={KEY_TEXT}
+"""
 KEY: DataKey = backup_key.parse_backup_key(KEY_TEXT)
 WAL = wal.Writer().encode([wal.Record(wal.RecordKind.ENTRY, 1, n, b"\0data") for n in (1, 2)])
 ENTRY = raft.Entry(1, 2, raft.EntryKind(0), b"x")
@@ -315,6 +322,7 @@ PARSERS = {
     "listen_address": Parser(lambda text: address.split_port(text, 1, "f"), ["[::1]:2377", "a:1"]),
     "join_token": Parser(join_tokens.parse, [f"SWMTKN-1-{'0' * 50}-{'0' * 25}"]),
     "backup_key": Parser(backup_key.parse_backup_key, [KEY_TEXT]),
+    "kit": Parser(lambda text: kit_file.parse_kit(text.encode(errors="replace")), [KIT]),
     "unlock_key": Parser(keyring.parse_unlock_key, [f"SWMKEY-1-{'A' * 43}"]),
     # values of flags and compose files
     "duration": Parser(docker_values.duration, ["1h30m0.5s"]),

@@ -1,0 +1,1 @@
+"""The recovery kit, and the credentials of the repository for backups."""
