@@ -77,7 +77,7 @@ class Forwarder:
                 while True:
                     grown.clear()
                     live = self._container.live
-                    if frames := await asyncio.to_thread(self._reader.batch):
+                    if frames := await run_in_thread_shielded(self._reader.batch):
                         await self._send(frames)
                         await self._save_now_and_then()
                     elif live:
@@ -101,7 +101,7 @@ class Forwarder:
         """
         while True:
             try:
-                return await asyncio.to_thread(self._resume)
+                return await run_in_thread_shielded(self._resume)
             except OSError as error:
                 _log.warning(
                     "log of %s: cannot read how many lines were sent, so no more are sent yet: %s",

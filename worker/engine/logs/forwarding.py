@@ -84,6 +84,9 @@ class Forwarding:
                     ).run()
                 except OSError as error:
                     _log.warning("log of %s: cannot read new lines: %s", container.name, error)
+                    if self._tasks[container.id].cancelling():
+                        # An error in the forwarder's clean-up has replaced the cancellation.
+                        raise asyncio.CancelledError from error
                     await asyncio.sleep(_AGAIN_S)
                     continue
                 if not container.live:  # otherwise the container was started again meanwhile

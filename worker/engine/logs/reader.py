@@ -153,14 +153,15 @@ class Reader:
 
         In this case, the reader goes to the beginning of the log.
         """
-        for number in self._numbers():
-            if self._open(number):
-                assert self._file is not None
-                if self._file.start == place.start:
-                    self._file.offset = place.offset
-                    return True
-        self._leave()
-        return False
+        with self._lock:
+            for number in () if self._closed else self._numbers():
+                if self._open(number):
+                    assert self._file is not None
+                    if self._file.start == place.start:
+                        self._file.offset = place.offset
+                        return True
+            self._leave()
+            return False
 
     def seek_back(self, size: int) -> bool:
         """Go to a frame about `size` bytes before the end of the log.
@@ -323,6 +324,7 @@ class Reader:
         return -1
 
     def _leave(self) -> None:
-        if self._file is not None:
-            self._file.close()
-            self._file = None
+        # Forget the file first: after a failed `close`, its number may belong to another file.
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()

@@ -10,13 +10,17 @@ import threading
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from common.clock import SystemClock
 from common.model.base import ZERO_TIME
-from common.model.container import ContainerConfig, HostConfig
+from common.model.container import ContainerConfig, HostConfig, LogConfig
 from tests.support.certificates import Authority
+from worker.background_tasks import BackgroundTasks
 from worker.engine.logs.forwarder import Forwarder
+from worker.engine.logs.forwarding import Forwarding
 from worker.engine.logs.logs import Logs
+from worker.engine.logs.reader import Reader
 from worker.engine.model.container import Container, ContainerRecord, State
 from worker.logdrivers.connection import Connection
 from worker.logdrivers.driver import load
@@ -251,6 +255,72 @@ async def test_the_connection_is_closed_if_the_daemon_stops_at_the_log_end(
     await asyncio.wait([task])
     assert task.cancelled()
     assert len(closed) == 1
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("step", ["seek", "batch"])
+async def test_a_stopping_daemon_closes_the_log_only_after_it_has_read_it(
+    tmp_path: Path, server: LogServer, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    write(tmp_path, range(4))
+    if step == "seek":
+        await forward(tmp_path)
+    loop, steps = asyncio.get_running_loop(), []
+    read, close, closed = getattr(Reader, step), Reader.close, threading.Event()
+
+    def slow_read(*arguments: object) -> object:
+        loop.call_soon_threadsafe(task.cancel)
+        closed.wait(0.3)
+        steps.append("read")
+        return read(*arguments)
+
+    def noted_close(reader: Reader) -> None:
+        steps.append("close")
+        closed.set()
+        close(reader)
+
+    monkeypatch.setattr(Reader, step, slow_read)
+    monkeypatch.setattr(Reader, "close", noted_close)
+    task = loop.create_task(forward(tmp_path))
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert (steps[0], steps[-1]) == ("read", "close")
+
+
+async def test_the_daemon_stops_although_the_log_cannot_be_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def close(_: Reader) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(Reader, "close", close)
+    following = asyncio.Event()
+
+    async def follow(_: Container, on: bool) -> None:
+        following.set()
+
+    host = HostConfig(log_config=LogConfig(type="syslog"))
+    container = Container(replace(RECORD, host_config=host), State(status="running"))
+    background = BackgroundTasks()
+    logs = Logs(directory=lambda _: tmp_path, clock=SystemClock(), follow=follow)
+    Forwarding(directory=lambda _: tmp_path, logs=logs, background=background, hostname="a").begin(
+        container
+    )
+    await following.wait()
+    async with asyncio.timeout(20):
+        await background.close()
+    assert background.count == 0
+
+
+def test_a_closed_reader_opens_no_file(tmp_path: Path) -> None:
+    write(tmp_path, range(4))
+    reader = Reader(tmp_path / logfile.NAME)
+    reader.batch()
+    place = reader.place
+    assert place is not None
+    reader.close()
+    assert not reader.seek(place)
+    assert reader.place is None
 
 
 async def test_tls_sends_a_client_certificate_and_checks_the_server(
