@@ -18,6 +18,7 @@ COMMANDS = {
     "image": ("image:image", "Build, pull, show and remove images."),
     "container": ("container:container", "Run, show, change and stop containers of this node."),
     "volume": ("volume:volume", "Create, show, move, restore and remove volumes."),
+    "backup": ("backup:backup", "Back up the cluster and its volumes, and restore them."),
     "login": ("registry:login", "Log in to a registry."),
     "logout": ("registry:logout", "Log out from a registry (default: Docker Hub)."),
     "search": ("registry:search", "Search for images in a registry."),

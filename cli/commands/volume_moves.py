@@ -6,8 +6,21 @@ from cli.daemon.client import Client
 from cli.output.command import pass_client
 from cli.output.volume_move import Follower, change_path
 
-_detach = click.option(
+detach_option = click.option(
     "-d", "--detach", is_flag=True, help="Return when it has begun; see: shoal volume wait."
+)
+to_option = click.option(
+    "--to",
+    metavar="NODE",
+    default="",
+    help="Node that gets the restored volumes and the service (default: their home). The home may "
+    "be down.",
+)
+allow_empty_option = click.option(
+    "--allow-empty",
+    metavar="VOLUME",
+    multiple=True,
+    help="Replace this volume even if the backup leaves it empty.",
 )
 
 
@@ -19,7 +32,7 @@ _detach = click.option(
     default="",
     help="Node that has the volume; needed if several nodes have a volume of this name.",
 )
-@_detach
+@detach_option
 @click.argument("name")
 @click.argument("node")
 @pass_client
@@ -47,26 +60,15 @@ def move(client: Client, source: str, detach: bool, name: str, node: str) -> Non
         "as $SHOAL_BACKUP_VERSION."
     ),
 )
-@click.option(
-    "--to",
-    metavar="NODE",
-    default="",
-    help="Node that gets the restored volumes and the service (default: their home). The home may "
-    "be down.",
-)
-@click.option(
-    "--allow-empty",
-    metavar="VOLUME",
-    multiple=True,
-    help="Replace this volume even if the backup leaves it empty.",
-)
-@_detach
+@to_option
+@allow_empty_option
+@detach_option
 @click.argument("service")
 @pass_client
 def restore(
     client: Client, version: str, to: str, allow_empty: tuple[str, ...], detach: bool, service: str
 ) -> None:
-    """Restore the volumes of a service from its backup.
+    """Restore a service's volumes with its own backup job.
 
     The service is stopped, and its backup program fills new volumes. Then the service starts with
     these. If anything fails, or you press Ctrl-C, the service starts again with its old volumes.
@@ -75,6 +77,7 @@ def restore(
     The restore goes on if the connection is lost; `shoal volume wait` then follows it again.
 
     The label shoal.backup.by of the service contains the name of the job with the backup program.
+    For the backups of `shoal backup enable`, use `shoal backup restore`.
     """
     query: dict[str, object] = {"version": version, "to": to, "allowEmpty": list(allow_empty)}
     path = f"/shoal/services/{service}/restore"

@@ -1,8 +1,8 @@
-"""Shows the steps of a volume's move to another node, or of a restore from a backup."""
+"""Shows the steps of a volume's move to another node, of a backup, or of a restore."""
 
 import contextlib
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import click
@@ -22,7 +22,6 @@ class Follower:
         self._client = client
         self._name = name
         self._id = ""  # stays empty with daemons before release 0.4.0, which need their client
-        self._screen = LiveLine()
 
     def start(self, method: str, path: str, query: dict[str, object], *, detach: bool) -> bool:
         """Ask for the change, and print its steps. Ctrl-C cancels it.
@@ -47,9 +46,12 @@ class Follower:
                 return False
             response.remove_time_limit()
             try:
-                error = self._print((json.loads(line) for line in response if line.strip()), detach)
+                last = _print(self._reports(response), detach=detach)
             except (OSError, ValueError, HttpError) as cause:
                 raise CliError(self._lost()) from cause
+        if not _is_last(last):
+            click.echo(f"it runs in the cluster; to see its result: shoal volume wait {self._name}")
+        error = last.get("Error")
         if error and self._id:
             with contextlib.suppress(*_FAILURES):  # then `shoal why` reports the failure, too
                 self._client.delete(change_path(self._name), id=self._id)
@@ -57,28 +59,10 @@ class Follower:
             raise CliError(error)
         return True
 
-    def _print(self, reports: Iterable[dict[str, Any]], detach: bool) -> str:
-        """Print `reports`, and return the error of the last one, or ""."""
-        step = ""
-        try:
-            for item in reports:
-                self._id = item.get("ID", self._id)
-                if item.get("Error") or item.get("IsDone"):
-                    return str(item.get("Error", ""))
-                if item.get("HasBegun") and detach:
-                    break
-                if text := item.get("Step"):
-                    if step:
-                        self._screen.end()
-                    step = text
-                self._screen.line(f"{step}{_amount(item)}")
-            else:
-                raise HttpError("the last report is missing")
-        finally:
-            if step:
-                self._screen.end()
-        click.echo(f"it runs in the cluster; to see its result: shoal volume wait {self._name}")
-        return ""
+    def _reports(self, lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
+        for item in _decoded(lines):
+            self._id = item.get("ID", self._id)
+            yield item
 
     def _lost(self) -> str:
         if self._id:
@@ -107,6 +91,46 @@ class Follower:
         except _FAILURES as error:
             reason = str(error)
         return f"It goes on ({reason}); to cancel it: shoal volume cancel {self._name}"
+
+
+def follow_steps(client: Client, path: str, query: dict[str, object], body: bytes = b"") -> None:
+    """Post a request whose work ends with its connection, and print its steps. Raises CliError."""
+    with client.open("POST", path, query=query, body=body) as response:
+        response.remove_time_limit()
+        try:
+            last = _print(_decoded(response), detach=False)
+        except (OSError, ValueError, HttpError) as cause:
+            raise CliError(
+                "the connection to the leader was lost before the end; repeat the command"
+            ) from cause
+    if error := last.get("Error"):
+        raise CliError(error)
+
+
+def _decoded(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
+    return (json.loads(line) for line in lines if line.strip())
+
+
+def _is_last(report: dict[str, Any]) -> bool:
+    return bool(report.get("Error") or report.get("IsDone"))
+
+
+def _print(reports: Iterable[dict[str, Any]], *, detach: bool) -> dict[str, Any]:
+    """Print `reports`, and return the last one, or with `detach`, the one that has `HasBegun`."""
+    screen, step = LiveLine(), ""
+    try:
+        for item in reports:
+            if _is_last(item) or (detach and item.get("HasBegun")):
+                return item
+            if text := item.get("Step"):
+                if step:
+                    screen.end()
+                step = text
+            screen.line(f"{step}{_amount(item)}")
+        raise HttpError("the last report is missing")
+    finally:
+        if step:
+            screen.end()
 
 
 def change_path(name: str) -> str:
