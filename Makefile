@@ -84,6 +84,7 @@ test-programs: packages
 conda-programs: setup
 	@./tests/support/traefik.sh
 	@./tests/support/gitea.sh
+	@./tests/support/minio.sh
 	@./tests/support/newest_docker.sh
 
 .PHONY: other-tests

@@ -66,6 +66,8 @@ KINDS: dict[KindName, Kind] = {
             "curl",
             "docker.io",
             "haproxy",
+            "openssh-client",
+            "restic",
         ),
         finish="""\
 rm -rf /etc/apt/sources.list.d/* /var/lib/apt/lists/*

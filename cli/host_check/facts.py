@@ -113,3 +113,4 @@ class Facts(NamedTuple):
     disk: Disk
     shoal_runs: bool
     haproxy: str  # version of the program for routes; "" if there is none
+    has_restic: bool

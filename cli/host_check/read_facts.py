@@ -22,7 +22,7 @@ from cli.host_check.facts import (
     Port,
     Settings,
 )
-from common import architecture, haproxy, port_holder
+from common import architecture, haproxy, port_holder, restic
 from common.disk import consumers, disk_room
 from common.disk.mount_table import mount_of, read_mounts
 from common.model import routes
@@ -55,6 +55,7 @@ def read_facts(settings: Settings) -> Facts:
         disk=_disk(Path(settings.state_dir)),
         shoal_runs="shoald" in programs.values(),
         haproxy=_haproxy(),
+        has_restic=bool(restic.find()),
     )
 
 

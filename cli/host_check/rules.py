@@ -53,6 +53,8 @@ def findings(facts: Facts) -> list[Finding]:
     ):
         problems = [Finding(level, subject, text, fix) for level, text, fix in check(facts)]
         found += problems or [Finding("ok", subject, fine)]
+    if not facts.has_restic:  # no warning, because many nodes never make a backup
+        found.append(Finding("ok", "backups", "to make them, install the package restic"))
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
 

@@ -12,7 +12,7 @@ from cli.machines.login import Login
 _INSTALL_S = 3600
 # apt writes to a file and ignores the end of the connection, so that Ctrl-C cannot leave dpkg half
 # done. The next run waits for its lock. If `update` fails, `install` says what is missing.
-# Routes need haproxy, which the package recommends; apt may be set to leave such packages out.
+# The package recommends haproxy for routes and restic for backups; apt may be set to skip those.
 _INSTALL = """
 directory=$(mktemp -d) || exit
 trap 'rm -rf "$directory"' EXIT

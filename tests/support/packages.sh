@@ -10,6 +10,8 @@
 #   git                        repositories, to build images from them
 #   haproxy                    serves routes; also a proxy that finds the tasks of a service by DNS
 #   nginx, postgresql, redis   the programs in the lab's images for examples/shop
+#   restic, openssh-server     make backups, and keep them by SFTP
+#   mariadb-*-core, sqlite3    more databases to back up
 #   pebble                     a certificate authority for tests, with a DNS server
 #   prometheus                 reads and checks the metrics
 #   npm, chromium              build and open the web console
@@ -59,6 +61,11 @@ if [ "${1:-}" != base ]; then
     need prometheus prometheus
     need chromium chromium
     need sshd openssh-server
+    need ssh openssh-client
+    need restic restic
+    need mariadbd mariadb-server-core
+    need mariadb mariadb-client-core
+    need sqlite3 sqlite3
     need sudo sudo
     [ -x /usr/bin/docker ] || missing+=(docker.io) # Debian's old one, even if the PATH has another
     need dockerd docker.io
@@ -73,7 +80,6 @@ if [ "${1:-}" = vm ]; then
     need qemu-img qemu-utils
     need mmdebstrap mmdebstrap
     need dpkg-scanpackages dpkg-dev
-    need ssh openssh-client
     if [ "${2:-}" = arm64 ]; then
         need qemu-system-aarch64 qemu-system-arm
         need qemu-aarch64-static qemu-user-static

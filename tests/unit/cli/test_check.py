@@ -46,6 +46,7 @@ GOOD = Facts(
     disk=DISK,
     shoal_runs=False,
     haproxy="2.6",
+    has_restic=True,
 )
 
 
