@@ -23,6 +23,8 @@ from manager.access import allow_list
 from manager.access.ownership import refusal, stack_of
 from manager.access.references import References
 from manager.routes import proxy_service
+from manager.specs.backup_names import backup_name
+from manager.specs.backup_template import template_of
 from manager.store.change import Event
 from manager.store.view import View
 from manager.volume_rules import records
@@ -36,11 +38,13 @@ def judge(before: View, after: View, events: Iterable[Event], caller: Caller) ->
     # An object can be written several times. Only its first and its last state count.
     for kind, id in dict.fromkeys((type(event.object), event.object.id) for event in events):
         old, new = before.get(kind, id), after.get(kind, id)
-        if _is_by_product(before, old, new, caller):
+        if _is_by_product(before, after, old, new, caller):
             continue
         for view, object in ((before, old), (after, new)):
             if object is not None:
                 _check_owner(view, object, caller, is_new=view is after)
+        if isinstance(old, Service) and BACKUP_OF in old.spec.labels and not caller.has_stack(""):
+            _check_is_new_run(old, new, caller)
         if new is not None:
             _check_content(references, old, new, caller)
         if isinstance(old, Service) and isinstance(new, Service):
@@ -62,7 +66,9 @@ def check_exec(view: View, task: Task, caller: Caller) -> None:
         raise Forbidden(f"exec in service {service.spec.name} is refused: {error}") from None
 
 
-def _is_by_product(before: View, old: Object | None, new: Object | None, caller: Caller) -> bool:
+def _is_by_product(
+    before: View, after: View, old: Object | None, new: Object | None, caller: Caller
+) -> bool:
     """Whether the cluster makes this change outside of the stack, because the stack needs it."""
     if isinstance(new, Network):
         return (
@@ -81,12 +87,27 @@ def _is_by_product(before: View, old: Object | None, new: Object | None, caller:
     if old is None:
         return proxy_service.is_proxy(new.spec) and not new.spec.labels
     backed_up = before.find(Service, name=new.spec.labels.get(BACKUP_OF, "").lower())
-    return (
-        new.pending_delete
-        and isinstance(old, Service)
-        and old.spec == new.spec
-        and any(caller.has_stack(stack_of(before, one)) for one in backed_up)
-    )
+    own = [
+        after.get(Service, one.id) or one
+        for one in backed_up
+        if caller.has_stack(stack_of(before, one))
+    ]
+    if not isinstance(old, Service):
+        return False
+    if new.pending_delete:
+        return old.spec == new.spec and any(one.pending_delete for one in own)
+    templates = filter(None, (template_of(after, one) for one in own))
+    return any(_follows_template(old, new, template) for template in templates)
+
+
+def _follows_template(old: Service, new: Service, template: Service) -> bool:
+    """Whether a backup job only gets the new versions of its template's secrets and configs."""
+    task, model = old.spec.task_template, template.spec.task_template.container_spec
+    if task.container_spec is None or model is None or old.credentials != new.credentials:
+        return False
+    container = replace(task.container_spec, secrets=model.secrets, configs=model.configs)
+    expected = replace(old.spec, task_template=replace(task, container_spec=container))
+    return old.spec != new.spec == expected
 
 
 def _check_owner(view: View, object: Object, caller: Caller, *, is_new: bool) -> None:
@@ -100,6 +121,20 @@ def _check_owner(view: View, object: Object, caller: Caller, *, is_new: bool) ->
     if not is_new:
         raise Forbidden(f"{caller.limit}, but this changes a {what} outside of it")
     raise Forbidden(f"{caller.limit}; give the {what} the label {STACK}={caller.stacks[0]}")
+
+
+def _check_is_new_run(job: Service, new: Object | None, caller: Caller) -> None:
+    """A stack's role may start its backup job, but not change the jobs that the cluster creates."""
+    name = backup_name(job.spec.labels[BACKUP_OF])
+    if not (
+        isinstance(new, Service)
+        and job.spec.name == name
+        and _runs_the_same(job.spec, new.spec)
+        and (new.spec.mode, new.credentials) == (job.spec.mode, job.credentials)
+        and not new.pending_delete
+    ):
+        remedy = f"to start a backup: shoal service update --force {name}"
+        raise refusal(caller, f"change the job {job.spec.name}, which the cluster keeps", remedy)
 
 
 def _check_content(references: References, old: Object | None, new: Object, caller: Caller) -> None:

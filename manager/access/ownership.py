@@ -4,10 +4,10 @@ from common.errors import Forbidden
 from common.model.access import Caller
 from common.model.base import Object
 from common.model.deployment import Deployment
-from common.model.extension_labels import OPEN_TO, STACK
+from common.model.extension_labels import BACKUP_OF, OPEN_TO, STACK
 from common.model.network import Network
 from common.model.secret import Config, Secret
-from common.model.service import Service
+from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
@@ -35,7 +35,20 @@ def stack_of(view: View, object: Object) -> str:
     if isinstance(object, Task | VolumeHome):
         service = view.get(Service, object.service_id)
         return "" if service is None else stack_of(view, service)
+    if isinstance(object, Service):
+        return stack_of_service(object.spec)
     return labels_of(object).get(STACK, "")
+
+
+def stack_of_service(spec: ServiceSpec) -> str:
+    """Return the stack of a service, or of a job that the cluster has created for backups.
+
+    Only the containers of such a job have the stack's label, so that no deployment prunes the job.
+    """
+    container = spec.task_template.container_spec
+    if BACKUP_OF in spec.labels and container is not None:
+        return container.labels.get(STACK, "")
+    return spec.labels.get(STACK, "")
 
 
 def is_open_to(object: Object, stacks: tuple[str, ...]) -> bool:
@@ -46,7 +59,9 @@ def is_open_to(object: Object, stacks: tuple[str, ...]) -> bool:
 
 def may_use(view: View, caller: Caller, object: Object, stack: str) -> bool:
     """Whether `caller` may let a service of `stack` use `object`."""
-    return caller.has_stack(stack_of(view, object)) or is_open_to(object, (stack,))
+    # As the template of another backup, such a job would pass its rights on.
+    owner = "" if BACKUP_OF in labels_of(object) else stack_of(view, object)
+    return caller.has_stack(owner) or is_open_to(object, (stack,))
 
 
 def refusal(caller: Caller, what: str, remedy: str = "") -> Forbidden:

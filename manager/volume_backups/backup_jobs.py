@@ -17,6 +17,7 @@ from common.ids import Ids
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import CopyState, VolumeHome, VolumeRecord
+from manager.access.ownership import stack_of_service
 from manager.api.services import put_changed, put_new
 from manager.control.chunked import for_each_in_chunks
 from manager.specs import extensions, local_volumes
@@ -144,6 +145,10 @@ class BackupJobs:
             # Keep the job as it is: the volumes may still be on the nodes of earlier tasks.
             return
         spec = backup_job(service, template.spec, nodes)
+        if job is not None and stack_of_service(job.spec) != stack_of_service(spec):
+            # Its earlier revisions and logs must not reach the roles of another stack.
+            tx.put(replace(job, pending_delete=True))
+            job = None
         if job is None:
             job = put_new(tx, self._ids.new(), spec, now)
         else:

@@ -110,8 +110,15 @@ def _job(
 ) -> ServiceSpec:
     task = template.task_template
     container = task.container_spec or ContainerSpec()
+    # By this label, the job belongs to the stack, whose roles can then read all its settings. So it
+    # belongs to none if these come from outside of the stack.
+    stack = service.labels.get(labels.STACK, "")
+    marks = {key: value for key, value in container.labels.items() if key != labels.STACK}
+    if stack and template.labels.get(labels.STACK) == stack:
+        marks[labels.STACK] = stack
     container = replace(
         container,
+        labels=marks,
         mounts=(*container.mounts, *mounts),
         env=(*container.env, f"SHOAL_BACKUP_SERVICE={service.name}"),
         api_socket=False,
