@@ -11,6 +11,7 @@ from cli.daemon.errors import CliError
 from cli.flags import cluster_volume, types
 from cli.flags.option_groups import GroupedCommand, option_group
 from cli.output import format as fmt
+from cli.output.backup_lists import age, try_overview
 from cli.output.command import (
     for_each,
     list_options,
@@ -190,7 +191,7 @@ def homes(client: Client, quiet: bool, output: str) -> None:
     without its files (anywhere). Services in parentheses were removed.
     """
     found = client.get("/shoal/volume-homes")
-    rows = [
+    rows: list[tuple[str, ...]] = [
         (
             home["Volume"],
             home["Service"] if home["ServiceID"] else f"({home['Service'] or 'none'})",
@@ -200,7 +201,14 @@ def homes(client: Client, quiet: bool, output: str) -> None:
         )
         for home in found
     ]
-    headings = ("VOLUME", "SERVICE", "HOME", "POLICY", "OTHER COPIES")
+    headings: tuple[str, ...] = ("VOLUME", "SERVICE", "HOME", "POLICY", "OTHER COPIES")
+    if output == "table" and not quiet and (backups := try_overview(client)).get("Address"):
+        made = {
+            one["Name"]: age(one.get("Status", {}).get("MadeAt"))
+            for one in backups.get("Covered", ())
+        }
+        rows = [(*row, made.get(row[0], "-")) for row in rows]
+        headings += ("LAST BACKUP",)
     fmt.show(headings, rows, found, quiet=quiet, output=output)
 
 

@@ -12,6 +12,7 @@ from cli.commands.why_subject import Subject, find_subject
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.output import format as fmt
+from cli.output.backup_lists import try_overview
 from cli.output.command import Output, pass_client
 from cli.output.safe_terminal import draw
 from cli.output.wrap import wrapped
@@ -68,6 +69,8 @@ def _show(
         draw("\n".join(lines_of(problem)) + "\n")
     if not problems:
         click.echo(f"{name or 'The cluster'} has no problems.")
+    if name is None and (note := try_overview(client).get("Note")):
+        draw(click.style("\n".join(wrapped(fmt.printable(note), _width(), "", "  ")), dim=True))
     if subject and (events := subject.events(client)):
         click.echo("In the last hour:")
         for event in events[-EVENTS:]:

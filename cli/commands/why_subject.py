@@ -56,6 +56,11 @@ def find_subject(client: Client, name: str) -> Subject:
     if not chosen:
         raise CliError(f"there is no service, stack or node {name}")
     ids = tuple(each["ID"] for each in chosen if each is not node)
+    names = {each["Spec"]["Name"] for each in chosen if each is not node}
+    jobs = client.get("/services", filters={"label": [extension_labels.BACKUP_OF]}) if ids else ()
+    ids += tuple(
+        job["ID"] for job in jobs if job["Spec"]["Labels"].get(extension_labels.BACKUP_OF) in names
+    )
     stack = name if members else ""
     if node is None or node not in chosen:
         return Subject(ids, stack)

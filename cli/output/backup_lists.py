@@ -6,11 +6,25 @@ from typing import Any
 
 import click
 
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError, HttpError
 from cli.output import format as fmt
 from cli.output.times import moment_of
 from cli.output.wrap import wrapped
 
 _REPOSITORY = "/repository"
+
+
+def try_overview(client: Client) -> dict[str, Any]:
+    """Return the state of the backups for a command that also works without it, or {}."""
+    if client.was_stale:  # the request would wait for a leader
+        return {}
+    try:
+        return dict(client.get("/shoal/backups"))
+    except (CliError, HttpError, OSError):  # such as an earlier release, or no leader
+        return {}
+    finally:
+        client.was_stale = False  # the command's own result is up to date
 
 
 def show_overview(found: dict[str, Any], output: str) -> None:

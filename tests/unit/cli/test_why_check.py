@@ -14,8 +14,14 @@ class Daemon(BaseHTTPRequestHandler):
     def do_GET(self):
         path = self.path.partition("?")[0]
         found = self.server.problems if path.endswith("/problems") else []
-        raw = json.dumps({"ID": "id"} if path.endswith("/web") else found).encode()
-        self.send_response(404 if "/nodes/" in path else 200)
+        if path == "/shoal/backups":
+            found = {"Note": "1 volume has no backup"}
+        raw = json.dumps(
+            {"ID": "id", "Spec": {"Name": "web"}} if path.endswith("/web") else found
+        ).encode()
+        self.send_response(
+            self.server.backups if path == "/shoal/backups" else 404 if "/nodes/" in path else 200
+        )
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(raw)))
         if self.server.is_stale:
@@ -24,13 +30,14 @@ class Daemon(BaseHTTPRequestHandler):
         self.wfile.write(raw)
 
 
-def why(*words, severity="", is_stale=False, stdout=subprocess.PIPE):
+def why(*words, severity="", is_stale=False, backups=200, stdout=subprocess.PIPE):
     problem = {
         "Severity": severity, "Kind": "service", "ID": "id", "Name": "web", "Text": "waits",
         "Reasons": [], "Tried": "", "Remedy": "",
     }  # fmt: skip
     with HTTPServer(("127.0.0.1", 0), Daemon) as server:
         server.problems, server.is_stale = [problem] * bool(severity), is_stale
+        server.backups = backups
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         host = f"tcp://127.0.0.1:{server.server_port}"
         command = [sys.executable, "-m", "cli.main", "--host", host, "why", *words]
@@ -57,3 +64,15 @@ def test_only_an_error_fails_even_if_nobody_reads_it(severity, code):
 def test_an_answer_without_a_leader_passes_no_check(words, code):
     ended = why(*words, is_stale=True)
     assert (ended.returncode, "no leader has answered" in ended.stderr) == (code, bool(code))
+
+
+@pytest.mark.parametrize("status", [200, 403, 404, 503])
+def test_data_without_a_backup_is_only_mentioned(status):
+    ended = why("--check", backups=status)
+    note = "1 volume has no backup\n" if status == 200 else ""
+    assert (ended.returncode, ended.stderr) == (0, "")
+    assert ended.stdout == f"The cluster has no problems.\n{note}"
+
+
+def test_json_has_only_problems():
+    assert why("--format", "json").stdout == ""
