@@ -6,7 +6,8 @@ and the shim's reports in `open`, and runs creations, updates and removals to th
 the caller is cancelled.
 
 `Engine` connects the parts, and passes the shim's events to them. Callers use some parts
-directly: `execs`, `files`, `limits`, `references`, `statistics`, `streams` and `volumes`.
+directly: `execs`, `files`, `freezer`, `limits`, `references`, `statistics`, `streams` and
+`volumes`.
 """
 
 import asyncio
@@ -109,6 +110,7 @@ class Engine:
             shared, bundles=bundles, auto_remove=lambda one: self._removal.remove_after_end(one)
         )
         lifecycle.on_started, lifecycle.on_ended = self._on_started, self._on_ended
+        self.freezer = lifecycle.freezer
         available = capabilities.own()
         if not bundles.device_filter:
             available &= ~capabilities.mask(["CAP_MKNOD"])
@@ -131,7 +133,11 @@ class Engine:
         self.execs = Execs(shared, lifecycle=lifecycle, bundles=bundles)
         background, directory = shared.background, shared.disk.directory
         self._monitors = Monitors(
-            execs=self.execs, clock=clock, background=background, publish=lifecycle.publish
+            execs=self.execs,
+            clock=clock,
+            background=background,
+            publish=lifecycle.publish,
+            wait_for_backup=self.freezer.wait_for_backup,
         )
         self._logs = logs = Logs(directory=directory, clock=clock, follow=self._follow)
         self.streams = Streams(shared, logs=logs, lifecycle=lifecycle)

@@ -113,6 +113,7 @@ class Execs:
         Raises NotFound, Conflict, Unavailable, and Invalid if the command cannot be executed.
         """
         entry = self.find(exec_id)
+        await self._lifecycle.freezer.wait_for_backup(entry.container)
         if entry.running or entry.ended.is_set():
             raise Conflict(f"exec {exec_id} has been started already")
         if entry.container.state != "running":

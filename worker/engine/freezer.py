@@ -2,8 +2,9 @@
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
 
 from common.errors import Conflict, ShoalError
 from worker.background_tasks import BackgroundTasks
@@ -14,6 +15,11 @@ from worker.runtime.cgroups import Hierarchy
 _THAW_AGAIN_S = 0.2
 
 
+class _Reservation(NamedTuple):
+    wanted: asyncio.Event  # somebody waits for its end
+    over: asyncio.Event
+
+
 class Freezer:
     """Freezes containers, and thaws those that a failed request has left frozen."""
 
@@ -21,17 +27,21 @@ class Freezer:
         self,
         *,
         hierarchy: Hierarchy,
+        cgroup_root: Path,
         bundles: Bundles,
         background: BackgroundTasks,
         save: Callable[[Container], Awaitable[None]],
         publish: Callable[[Container, str], None],
     ) -> None:
         self._hierarchy = hierarchy
-        self._bundles = bundles
+        self.cgroup_root = cgroup_root
+        self.cgroup = bundles.cgroup
         self._background = background
         self._save = save
         self._publish = publish
         self._thaws: dict[str, asyncio.Task[Any]] = {}
+        self._reservations: dict[str, _Reservation] = {}
+        self._changing: list[str] = []  # a container's id for each `changing` that is under way
 
     async def pause(self, container: Container) -> None:
         if container.state == "paused":
@@ -64,7 +74,7 @@ class Freezer:
                 with contextlib.suppress(OSError):  # the container has just ended
                     self._hierarchy.freeze(cgroup, False)
 
-        await asyncio.to_thread(thaw, [self._bundles.cgroup(container) for container in containers])
+        await asyncio.to_thread(thaw, [self.cgroup(container) for container in containers])
 
     def thaw_later(self, container: Container) -> None:
         """Try to unfreeze a container until it works, because nobody wants it to be frozen."""
@@ -85,11 +95,57 @@ class Freezer:
         if container.id not in self._thaws:
             self._thaws[container.id] = self._background.start(thaw(), f"thaw {container.name}")
 
+    def pids(self, containers: Iterable[Container]) -> Iterator[int]:
+        """Yield the processes of these containers. This function blocks: call it in a thread."""
+        for container in containers:
+            with contextlib.suppress(FileNotFoundError):  # the container has just ended
+                yield from self._hierarchy.pids(self.cgroup(container))
+
+    @contextlib.contextmanager
+    def reserved(self, containers: Sequence[Container]) -> Iterator[asyncio.Event]:
+        """Within this context, let a backup freeze and thaw these containers' cgroups by itself.
+
+        None of them may be `is_changing` or reserved. The caller must leave the context as soon as
+        the event is set.
+        """
+        reservation = _Reservation(asyncio.Event(), asyncio.Event())
+        for container in containers:
+            self._reservations[container.id] = reservation
+            container.backup_pauses += 1
+        try:
+            yield reservation.wanted
+        finally:
+            for container in containers:
+                del self._reservations[container.id]
+            reservation.over.set()
+
+    async def wait_for_backup(self, container: Container) -> None:
+        """Wait until no backup keeps the container frozen."""
+        while reservation := self._reservations.get(container.id):
+            await reservation.over.wait()
+
+    def is_changing(self, container: Container) -> bool:
+        """Whether a backup must wait before it may reserve the container."""
+        return container.id in self._changing or container.id in self._reservations
+
+    @contextlib.asynccontextmanager
+    async def changing(self, container: Container) -> AsyncIterator[None]:
+        """End a backup's pause of the container, and allow no new one within this context."""
+        self._changing.append(container.id)
+        try:
+            if reservation := self._reservations.get(container.id):
+                reservation.wanted.set()
+                await reservation.over.wait()
+            yield
+        finally:
+            self._changing.remove(container.id)
+
     async def _freeze(self, container: Container, frozen: bool) -> None:
         if planned := self._thaws.pop(container.id, None):
             planned.cancel()
         try:
-            await asyncio.to_thread(self._hierarchy.freeze, self._bundles.cgroup(container), frozen)
+            async with self.changing(container):
+                await asyncio.to_thread(self._hierarchy.freeze, self.cgroup(container), frozen)
         except FileNotFoundError:
             raise Conflict(f"container {container.name} is not running") from None
         except (OSError, TimeoutError) as error:

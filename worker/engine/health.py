@@ -13,7 +13,7 @@ Otherwise the node would replace working containers, and become even busier.
 import asyncio
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from common.clock import Clock
@@ -148,7 +148,9 @@ class Monitors:
         clock: Clock,
         background: BackgroundTasks,
         publish: Callable[[Container, str], None],
+        wait_for_backup: Callable[[Container], Awaitable[None]],
     ) -> None:
+        self._wait_for_backup = wait_for_backup
         self._execs = execs
         self._clock = clock
         self._background = background
@@ -178,11 +180,12 @@ class Monitors:
         verdict, begin = Verdict(rules_), loop.time()
         line = command(config, container.config.shell)
         while container.live:
+            await self._wait_for_backup(container)
             if container.state == "running":
-                began = loop.time()
+                began, pauses = loop.time(), container.backup_pauses
                 async with self._slots.one():
                     times = timeout_factor(os.getloadavg()[0], os.cpu_count() or 1)
-                    good = await self._probe(container, line, rules_.timeout * times)
+                    good = await self._probe(container, line, rules_.timeout * times, pauses)
                 if good is not None:
                     self.counts.ended += 1
                     self.counts.failed += not good
@@ -193,12 +196,12 @@ class Monitors:
             await asyncio.sleep(verdict.wait(loop.time() - begin))
 
     async def _probe(
-        self, container: Container, line: tuple[str, ...], timeout_s: float
+        self, container: Container, line: tuple[str, ...], timeout_s: float, pauses: int
     ) -> bool | None:
         """Run one check, and return whether it succeeded.
 
         Return None if the container has ended, if a pause has interrupted the check, or if the node
-        could not run it.
+        could not run it. `pauses` is the container's `backup_pauses` when it last was not frozen.
         """
         begin = self._clock.now()
         try:
@@ -212,6 +215,8 @@ class Monitors:
                 return None
             code, output = getattr(error, "code", -1) or -1, str(error).encode()
         if not container.live or (code is None and container.state == "paused"):
+            return None
+        if container.backup_pauses != pauses:
             return None
         text = output.decode(errors="replace")
         if code is None:

@@ -58,6 +58,7 @@ class Lifecycle:
         self._shared = shared
         self.freezer = Freezer(
             hierarchy=shared.hierarchy,
+            cgroup_root=shared.config.cgroup_root,
             bundles=bundles,
             background=shared.background,
             save=self.save,
@@ -387,11 +388,12 @@ class Lifecycle:
     async def _end(
         self, container: Container, seen: int, timeout_s: float | None, number: int
     ) -> None:
-        await self._signal(container, number)
-        if container.state == "paused":
-            await self.freezer.unpause(container)
-        if not await self._ends(container, seen, self._grace(container, timeout_s)):
-            await self._kill(container, seen)
+        async with self.freezer.changing(container):
+            await self._signal(container, number)
+            if container.state == "paused":
+                await self.freezer.unpause(container)
+            if not await self._ends(container, seen, self._grace(container, timeout_s)):
+                await self._kill(container, seen)
 
     async def halt(self, container: Container) -> None:
         """Stop a container because the machine shuts down.
@@ -428,7 +430,8 @@ class Lifecycle:
         return True
 
     async def _kill(self, container: Container, seen: int) -> None:
-        await self._signal(container, 9)
+        async with self.freezer.changing(container):
+            await self._signal(container, 9)
         if container.state == "paused":
             await self.freezer.unpause(container)
         if not await self._ends(container, seen, _KILL_S):

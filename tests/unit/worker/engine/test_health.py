@@ -62,6 +62,12 @@ async def test_a_check_of_a_paused_container_does_not_fail(state: str, result: o
         return None, b""
 
     clock = SimpleNamespace(now=lambda: dt.datetime(2026, 1, 1, tzinfo=dt.UTC))
-    monitors = Monitors(execs=SimpleNamespace(run=run), clock=clock, background=None, publish=None)
-    container = SimpleNamespace(state=state, live=True, probes=[])
-    assert await monitors._probe(container, ("check",), 1.0) is result
+    monitors = Monitors(
+        execs=SimpleNamespace(run=run),
+        clock=clock,
+        background=None,
+        publish=None,
+        wait_for_backup=None,
+    )
+    container = SimpleNamespace(state=state, live=True, probes=[], backup_pauses=0)
+    assert await monitors._probe(container, ("check",), 1.0, 0) is result

@@ -1,0 +1,1 @@
+"""Backups of volumes with restic, as a node makes, checks and restores them."""

@@ -1,0 +1,129 @@
+"""Makes a copy of volumes as they are at one moment, for restic to read.
+
+The files are copied while the containers run. Then the containers are frozen, and what has changed
+is copied again. So the copy is what a power cut would have left, and databases can start from it.
+
+Large amounts of cold files, such as uploads, are hard links to the originals instead. They need no
+room, but can still change: ask `Staged.changed` after reading them.
+"""
+
+import asyncio
+import contextlib
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
+from common.disk.remove_tree import remove_tree
+from common.errors import Conflict
+from worker.backups.pause import Disturbed, while_paused, writers
+from worker.backups.staging_copy import Copy
+from worker.backups.staging_writers import InUse, files_in_use
+from worker.engine.engine import Engine
+from worker.volumes.disk_errors import disk_errors
+from worker.volumes.uninterrupted import uninterrupted
+
+T = TypeVar("T")
+
+_PASSES = 3  # the most passes before a pause
+_SHORT_SHARE = 0.05  # a pass that takes less than this share of the limit is the last one before it
+_ATTEMPTS = 4  # the most pauses, if containers start or stop during them
+
+
+class Staged:
+    """The copy. `directory` has a directory for each volume, with the volume's name."""
+
+    def __init__(self, copy: Copy, paused_s: float) -> None:
+        self._copy = copy
+        self.directory = copy.tree
+        self.sizes = copy.sizes  # the bytes in each volume's files
+        self.paused_s = paused_s
+        self.has_links = copy.has_links
+
+    async def changed(self) -> set[Path]:
+        """Return the linked files that have changed since the pause, relative to `directory`."""
+        return await _in_thread(self._copy, self._copy.changed)
+
+
+def scratch_root(engine: Engine) -> Path:
+    """Return the directory for temporary files on the volumes' file system. It may not exist yet.
+
+    Its name is that of a volume that is being removed, so each release deletes it when it starts.
+    """
+    return engine.volumes.root / ".0.removing"
+
+
+@contextlib.asynccontextmanager
+async def staged(
+    engine: Engine, volumes: Sequence[str], pause_s: float, also_copy: Collection[Path] = ()
+) -> AsyncIterator[Staged]:
+    """Within this context, provide a copy of `volumes`. Raises ShoalError and OSError.
+
+    Their writers are paused for at most `pause_s` seconds. With 0, they keep running, and the files
+    are copied once. `also_copy` are results of `Staged.changed`, which are not linked again.
+    """
+    sources = {name: engine.volumes.path(name) for name in volumes}
+    mounted = [one.name for one in map(engine.volumes.record, volumes) if one and not one.plain]
+    made: list[Path] = []
+
+    def begin() -> Copy:
+        scratch_root(engine).mkdir(0o700, exist_ok=True)
+        made.append(Path(tempfile.mkdtemp(prefix="staged-", dir=scratch_root(engine))))
+        return Copy(sources, made[0], also_copy)
+
+    try:
+        with disk_errors(f"copy {', '.join(volumes)} for a backup"):
+            copy = await run_in_thread_shielded(begin)
+            async with engine.volumes.held(mounted, made[0].name):
+                paused_s = await _fill(engine, volumes, pause_s, copy)
+            await _in_thread(copy, copy.finish)
+        yield Staged(copy, paused_s)
+    finally:
+        for directory in made:
+            await run_in_thread_shielded(remove_tree, directory)
+
+
+async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: Copy) -> float:
+    """Make the passes, and return for how many seconds the containers were paused."""
+
+    async def run(work: Callable[[InUse], None]) -> None:
+        live = [one for one in writers(engine, volumes) if one.live]
+        await _in_thread(copy, lambda: work(files_in_use(engine.freezer.pids(live))))
+
+    await run(copy.check_room)
+    if not pause_s:
+        await run(copy.update)
+        return 0.0
+    for _ in range(_ATTEMPTS):
+        for _ in range(_PASSES):
+            begin = time.monotonic()
+            await run(copy.update)
+            if time.monotonic() - begin < _SHORT_SHARE * pause_s:
+                break
+        try:
+            return await while_paused(engine, volumes, pause_s, lambda: run(copy.update))
+        except Disturbed as error:
+            reason = error
+    raise Conflict(
+        f"cannot copy {', '.join(volumes)} at one moment, in {_ATTEMPTS} attempts: {reason}. "
+        "Try again when its containers run steadily"
+    )
+
+
+async def _in_thread(copy: Copy, work: Callable[[], T]) -> T:
+    """Run `work` in a thread. If the caller is cancelled, stop the work, and wait for its end."""
+    copy.stop.clear()
+    running = run_in_own_thread(work)
+
+    async def wait() -> None:
+        await asyncio.gather(running, return_exceptions=True)
+
+    try:
+        await asyncio.wait([running])
+    except asyncio.CancelledError:
+        copy.stop.set()
+        await uninterrupted(wait())
+        raise
+    return running.result()

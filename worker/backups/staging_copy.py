@@ -1,0 +1,281 @@
+"""Copies volumes in several passes, of which each copies only what has changed.
+
+Its methods block: call them in a thread.
+
+    pool/KEY    one copy of each file, named after its inode, so that renamed files need no new copy
+    listing     the directories of the last pass, with the key of each name
+    tree/NAME   the volumes; made of links into the pool, after the last pass
+
+So the pass in the pause only reads the status of each file, and updates those that have changed.
+"""
+
+import contextlib
+import os
+import pickle
+import stat
+import threading
+import time
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from common.disk.consumers import size_text
+from common.disk.disk_room import read_room
+from common.disk.remove_tree import remove_tree
+from common.errors import ShoalError
+from worker.backups import staging_files as files
+from worker.backups.staging_tree import Directory, build, walk
+from worker.backups.staging_writers import InUse, file_key
+
+COLD_NS = 2 * 24 * 3600 * 10**9  # a file is cold if nobody has written to it for so long
+COLD_BUDGET = 256 << 20  # so many bytes of cold files are copied, and the others are linked
+# A file that has changed so shortly before a pass can change again and keep its ctime: times
+# advance in ticks of up to a second, and are set when a write begins.
+SETTLED_NS = 2 * 10**9
+_BLOCK = 4096  # what a file is taken to need besides its content
+_ROOM_STEP = 8 << 20  # the free space is read again after so many bytes
+_UNSURE = -1
+
+
+class Stopped(Exception):
+    """`Copy.stop` has ended the work."""
+
+
+class _Linked(NamedTuple):
+    """What shows whether a file has changed that is linked instead of copied."""
+
+    ctime_ns: int
+    names: int
+    attributes: int  # a hash, which takes less memory
+
+    @staticmethod
+    def of(info: os.stat_result) -> "_Linked":
+        attributes = (info.st_mtime_ns, info.st_size, info.st_mode, info.st_uid, info.st_gid)
+        return _Linked(info.st_ctime_ns, info.st_nlink, hash(attributes))
+
+    def still_is(self, info: os.stat_result) -> bool:
+        """Whether the file is unchanged. Deleting it changes its ctime, but not what we link to."""
+        now = _Linked.of(info)
+        is_deleted = now.names < self.names
+        return now.attributes == self.attributes and (now.ctime_ns == self.ctime_ns or is_deleted)
+
+
+class Copy:
+    """A copy of the volumes `sources` (name -> path) in the empty `directory`.
+
+    The files `also_copy`, whose paths begin with the volume's name, are never linked. All methods
+    raise OSError, ShoalError and Stopped.
+    """
+
+    def __init__(
+        self, sources: Mapping[str, Path], directory: Path, also_copy: Collection[Path] = ()
+    ) -> None:
+        self.tree = directory / "tree"
+        self.sizes: dict[str, int] = {}  # the bytes of each volume's files in the last pass
+        self.stop = threading.Event()
+        self._sources = sources
+        self._directory = directory
+        self._also_copy = set(map(str, also_copy))
+        self._pool = directory / "pool"
+        self._links = directory / "links"  # like the pool, for the volumes' own files
+        self._pool.mkdir()
+        self._links.mkdir()
+        self._device = directory.stat().st_dev
+        self._has_reflinks = files.has_reflinks(directory)
+        # For each copy, the ctime of the original. While that stays the same, the copy is good.
+        self._copied: dict[int, int] = {}
+        self._linked: dict[int, _Linked] = {}
+        self._changed: set[int] = set()  # keys of linked files
+        self._updated: set[int] = set()  # keys of the unsure copies that this pass has made
+        self._budget = COLD_BUDGET
+        self._unchecked = 0  # bytes since the free space was read
+        self._in_use = InUse(0, set(), set())
+
+    @property
+    def has_links(self) -> bool:
+        return bool(self._linked)
+
+    def check_room(self, in_use: InUse) -> None:
+        """Raise ShoalError if the copy would not fit."""
+        self._in_use, needed, budget, seen = in_use, 0, self._budget, set()
+
+        def count(_: int, path: str, name: str, info: os.stat_result) -> None:
+            nonlocal needed, budget
+            self._step(0)
+            if info.st_nlink > 1:
+                if file_key(info) in seen:
+                    return
+                seen.add(file_key(info))
+            if self._may_link(path, name, info):
+                if _taken(info) > budget:
+                    return
+                budget -= _taken(info)
+            needed += 0 if self._shares_blocks(info) else _taken(info)
+
+        for volume, source in self._sources.items():
+            for _ in walk(volume, source, count):
+                self._step(0)
+        self._need(needed, f"needs {size_text(needed)}")
+
+    def update(self, in_use: InUse) -> None:
+        """Make a pass. `in_use` must have been found just before.
+
+        If nothing writes to the volumes during the last pass, the copy is exact.
+        """
+        self._in_use, self._updated = in_use, set()
+        self.sizes = dict.fromkeys(self._sources, 0)
+        with (self._directory / "listing").open("wb") as listing:
+            for volume, source in self._sources.items():
+                for directory in walk(volume, source, self._visit):
+                    self._step(0)
+                    pickle.dump(directory, listing)
+
+    def finish(self) -> None:
+        """Create `tree`, as the last pass has seen the volumes."""
+        self.tree.mkdir()
+        build(self.tree, self._listing(), self._put, lambda: self._step(_BLOCK))
+        self._copied.clear()
+        remove_tree(self._pool)
+
+    def changed(self) -> set[Path]:
+        """Return the paths of the linked files that have changed since the last pass."""
+        for key, linked in self._linked.items():
+            self._step(0)
+            if not linked.still_is(os.lstat(f"{self._links}/{key:x}")):
+                self._changed.add(key)
+        return {
+            Path(directory.path, name)
+            for directory in (self._listing() if self._changed else ())
+            for name, key in directory.files.items()
+            if key in self._changed
+        }
+
+    def _listing(self) -> Iterator[Directory]:
+        with (self._directory / "listing").open("rb") as listing:
+            while listing.peek(1):
+                yield pickle.load(listing)
+
+    def _visit(self, parent: int, path: str, name: str, info: os.stat_result) -> int | None:
+        self._step(0)
+        key = file_key(info)
+        if key in self._linked and self._may_link(path, name, info):
+            self._linked[key] = _Linked.of(info)
+        elif self._copied.get(key) != info.st_ctime_ns or key in self._in_use.mapped:
+            try:  # O_PATH, because the name may be a FIFO or a device by now
+                source = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+            except FileNotFoundError:
+                return None
+            try:
+                info = os.fstat(source)
+                key = file_key(info)
+                if stat.S_ISDIR(info.st_mode):
+                    return None
+                if key not in self._updated and not self._link(source, path, name, info):
+                    self._copy(source, info)
+            finally:
+                os.close(source)
+        if stat.S_ISREG(info.st_mode):
+            self.sizes[path.partition("/")[0]] += info.st_size
+        return key
+
+    def _may_link(self, path: str, name: str, info: os.stat_result) -> bool:
+        """Whether a file is cold. Its ctime does not tell, because each new link changes that."""
+        key, in_use = file_key(info), self._in_use
+        return (
+            stat.S_ISREG(info.st_mode)
+            and info.st_dev == self._device
+            and info.st_mtime_ns < in_use.at_ns - COLD_NS
+            and key not in in_use.opened
+            and key not in in_use.mapped
+            and f"{path}/{name}" not in self._also_copy
+        )
+
+    def _link(self, source: int, path: str, name: str, info: os.stat_result) -> bool:
+        """Link the file if it is cold and the budget is used up. Return whether it is linked."""
+        key = file_key(info)
+        if self._linked.pop(key, None) is not None:
+            os.unlink(f"{self._links}/{key:x}")
+        if key in self._copied or not self._may_link(path, name, info):
+            return False
+        if _taken(info) <= self._budget:
+            self._budget -= _taken(info)
+            return False
+        try:  # only with a `dir_fd` does Python call linkat, which follows the path in /proc
+            os.link(files.fd_path(source), f"{self._links}/{key:x}", src_dir_fd=source)
+        except OSError:  # it is deleted, immutable, or below another mount point
+            return False
+        self._linked[key] = _Linked.of(os.fstat(source))
+        return True
+
+    def _copy(self, source: int, info: os.stat_result) -> None:
+        key, in_use = file_key(info), self._in_use
+        path, is_file = f"{self._pool}/{key:x}", stat.S_ISREG(info.st_mode)
+        self._step(_BLOCK)
+        self._copied[key] = _UNSURE
+        with contextlib.suppress(FileNotFoundError):
+            # The number of an inode can be used again for a file of another kind.
+            if not (is_file and stat.S_ISREG(os.lstat(path).st_mode)) or self._shares_blocks(info):
+                os.unlink(path)
+        if stat.S_ISLNK(info.st_mode):
+            os.symlink(os.readlink("", dir_fd=source), path)
+        elif not is_file:
+            os.mknod(path, stat.S_IFMT(info.st_mode) | 0o600, info.st_rdev)
+        flags = os.O_RDWR | os.O_CREAT if is_file else os.O_PATH
+        with contextlib.ExitStack() as opened:
+            target = os.open(path, flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+            opened.callback(os.close, target)
+            if is_file:
+                content = os.open(files.fd_path(source), os.O_RDONLY | os.O_NOATIME | os.O_CLOEXEC)
+                opened.callback(os.close, content)
+                files.copy_content(content, target, info.st_size, self._step)
+            attributes = files.read_attributes(source, info)
+            if key in in_use.mapped:  # with its old time, restic would take it for unchanged
+                attributes = attributes._replace(mtime_ns=time.time_ns())
+            files.write_attributes(target, attributes)
+        # The first write through a newer mapping sets the ctime, so `mapped` misses no file.
+        if key not in in_use.mapped and info.st_ctime_ns < in_use.at_ns - SETTLED_NS:
+            self._copied[key] = info.st_ctime_ns
+        else:
+            self._updated.add(key)
+
+    def _put(self, key: int, directory: int, name: str) -> None:
+        self._step(0)
+        linked = self._linked.get(key)
+        path = f"{self._pool if linked is None else self._links}/{key:x}"
+        if linked is not None and not linked.still_is(os.lstat(path)):
+            self._changed.add(key)
+        os.link(path, name, dst_dir_fd=directory, follow_symlinks=False)
+        if linked is not None:  # the new link has changed the ctime
+            self._linked[key] = _Linked.of(os.lstat(path))._replace(attributes=linked.attributes)
+
+    def _shares_blocks(self, info: os.stat_result) -> bool:
+        return self._has_reflinks and info.st_dev == self._device
+
+    def _step(self, size: int) -> None:
+        """Raise if the work is to stop, or if `size` more bytes may not fit."""
+        if self.stop.is_set():
+            raise Stopped
+        self._unchecked += size
+        if self._unchecked >= _ROOM_STEP:
+            self._unchecked = 0
+            self._need(_ROOM_STEP, "has run out of room")
+
+    def _need(self, size: int, trouble: str) -> None:
+        # Twice the reserve, so that the node stays clear of the state in which its disk is full.
+        room = read_room(self._directory)
+        if size > room.free - 2 * room.reserve or room.lacks_files:
+            has = (
+                f"only {room.free_files} more files fit"
+                if room.lacks_files
+                else f"{size_text(room.free)} are free, of which {size_text(2 * room.reserve)} "
+                "must stay free"
+            )
+            raise ShoalError(
+                f"a backup first copies {', '.join(self._sources)} on the node's own disk, and "
+                f"this copy {trouble}: {has}. Make room on the disk of {self._directory.parents[1]}"
+            )
+
+
+def _taken(info: os.stat_result) -> int:
+    """Return about how many bytes the copy of a file takes."""
+    return min(info.st_size, info.st_blocks * 512) + _BLOCK
