@@ -1,0 +1,197 @@
+"""Changes a volume at random while it is copied, and compares the copy with the volume."""
+
+import contextlib
+import mmap
+import os
+import random
+import shutil
+import stat
+import time
+from pathlib import Path
+
+import pytest
+
+from common.disk.disk_room import Room
+from common.errors import Invalid, ShoalError
+from tests.support.seeds import for_seeds
+from worker.backups import staging_copy
+from worker.backups.staging_copy import Copy
+from worker.backups.staging_writers import InUse, files_in_use
+
+OLD = (10**18, 10**18)
+OPERATIONS = (
+    *("write", "mkdir") * 3,
+    *("cut", "remove", "rename", "link", "symlink", "fifo", "mode", "xattr", "age"),
+    *("map", "poke", "poke", "unmap"),
+)
+
+
+def described(top: Path, mapped: set[Path]) -> dict[Path, object]:
+    """Return all that a copy must keep. The files `mapped` get a new time."""
+    found, first_names = {}, {}
+    for path in sorted([top, *top.rglob("*")]):
+        info, name = path.lstat(), path.relative_to(top)
+        content = path.read_bytes() if stat.S_ISREG(info.st_mode) else None
+        found[name] = (
+            (info.st_mode, info.st_uid, info.st_gid, name in mapped or info.st_mtime_ns),
+            os.readlink(path) if path.is_symlink() else hash(content),
+            {key: os.getxattr(path, key) for key in os.listxattr(path, follow_symlinks=False)},
+            first_names.setdefault(info.st_ino, name),
+        )
+    return found
+
+
+class Writer:
+    """Does to a volume what a container could do."""
+
+    def __init__(self, top: Path, outside: Path, rng: random.Random) -> None:
+        self.top, self.outside, self.rng = top, outside, rng
+        self.maps: list[tuple[int, mmap.mmap]] = []  # with the number of the inode
+
+    def place(self) -> Path:
+        path = self.top / self.rng.choice("abcd")
+        while path.is_dir() and not path.is_symlink() and self.rng.random() < 0.8:
+            path /= self.rng.choice("abcd")
+        return path
+
+    def act(self, count: int) -> None:
+        for _ in range(count):
+            with contextlib.suppress(OSError, ValueError):
+                self._act(self.rng.choice(OPERATIONS), self.place())
+
+    def _act(self, verb: str, path: Path) -> None:
+        rng, mode = self.rng, path.lstat().st_mode if os.path.lexists(path) else 0
+        if verb == "write" and (not mode or stat.S_ISREG(mode)):
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o644), "wb") as file:
+                file.seek(rng.choice((0, 5, rng.randrange(400_000))))
+                file.write(rng.randbytes(rng.choice((1, 5000, 150_000))))
+        elif verb == "mkdir":
+            path.mkdir()
+        elif verb == "remove":
+            shutil.rmtree(path) if stat.S_ISDIR(mode) else path.unlink()
+        elif verb == "rename":
+            path.rename(self.place())
+        elif verb == "link":
+            os.link(path, self.place(), follow_symlinks=False)
+        elif verb == "symlink":
+            if stat.S_ISDIR(mode):
+                shutil.rmtree(path)
+            path.symlink_to(self.outside)
+        elif verb == "fifo":
+            os.mkfifo(path)
+        elif verb == "age":
+            os.utime(path, ns=OLD, follow_symlinks=False)
+        elif verb == "poke" and self.maps:
+            rng.choice(self.maps)[1][0] = rng.randrange(256)
+        elif verb == "unmap" and self.maps:
+            self.maps.pop()[1].close()
+        elif verb == "mode" and not stat.S_ISLNK(mode):
+            path.chmod(0o700 | rng.randrange(0o10000))
+            os.chown(path, rng.randrange(3), rng.randrange(3))
+        elif verb == "xattr" and not stat.S_ISLNK(mode):
+            os.setxattr(path, f"user.{rng.randrange(2)}", rng.randbytes(3))
+            os.removexattr(path, f"user.{rng.randrange(3)}")
+        elif verb == "cut" and stat.S_ISREG(mode):
+            os.truncate(path, 1)
+            os.truncate(path, rng.randrange(1, 300_000))
+        elif verb == "map" and stat.S_ISREG(mode):
+            with path.open("r+b") as file:
+                self.maps.append((path.stat().st_ino, mmap.mmap(file.fileno(), 1)))
+
+
+def in_use() -> InUse:
+    return files_in_use([os.getpid()])
+
+
+def new_copy(base: Path, name: str = "copy", also_copy: set[Path] = frozenset()) -> Copy:
+    for directory in ("volume", name):
+        (base / directory).mkdir(parents=True, exist_ok=True)
+    return Copy({"v": base / "volume"}, base / name, also_copy)
+
+
+def test_the_copy_equals_the_volume_in_the_last_pass(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(staging_copy, "SETTLED_NS", 20 * 10**6)  # two ticks of the slowest kernel
+    (tmp_path / "outside").mkdir()
+    (tmp_path / "outside/secret").touch()
+
+    def check(seed: int) -> None:
+        rng, base = random.Random(seed), tmp_path / str(seed)
+        monkeypatch.setattr(staging_copy, "COLD_BUDGET", rng.choice((0, 100_000)))
+        copy, writer = new_copy(base), Writer(base / "volume", tmp_path / "outside", rng)
+        writer.act(150)
+        with monkeypatch.context() as patch:
+            patch.setattr(copy, "_step", lambda _: writer.act(rng.random() < 0.3))
+            for _ in range(2):
+                time.sleep(rng.choice((0, 0.03)))  # lets the files become settled
+                copy.update(in_use())
+                assert not any("secret" in one.files for one in copy._listing())
+                writer.act(rng.randrange(20))
+        copy.update(in_use())
+        inodes, top = {inode for inode, _ in writer.maps}, writer.top
+        mapped = {p.relative_to(top) for p in top.rglob("*") if p.lstat().st_ino in inodes}
+        expected = described(top, mapped)
+        copy.finish()
+        assert described(copy.tree / "v", mapped) == expected
+        assert copy.changed() == set()
+        time.sleep(0.02)  # restic runs for longer than a tick
+        writer.act(30)
+        found = described(copy.tree / "v", mapped)
+        assert {Path("v", p) for p in expected if found[p][:2] != expected[p][:2]} <= copy.changed()
+        for _, mapping in writer.maps:
+            mapping.close()
+        shutil.rmtree(base)
+
+    for_seeds(check, 40)
+
+
+def test_a_changed_link_is_copied_the_next_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(staging_copy, "COLD_BUDGET", 0)
+    copy, volume = new_copy(tmp_path), tmp_path / "volume"
+    for name in ("written", "deleted", "kept"):
+        (volume / name).write_text("old")
+        os.utime(volume / name, ns=OLD)
+    copy.update(in_use())
+    copy.finish()
+    (volume / "deleted").unlink()
+    (volume / "written").write_text("newer")
+    os.utime(volume / "written", ns=OLD)
+    assert copy.changed() == {Path("v/written")}
+    again = new_copy(tmp_path, "again", copy.changed())
+    again.update(in_use())
+    again.finish()
+    linked = [path.name for path in volume.iterdir() if path.samefile(again.tree / "v" / path.name)]
+    assert linked == ["kept"]
+
+
+def test_room_is_needed_for_data_but_not_for_holes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(staging_copy, "read_room", lambda _: Room(10**9, 105 * 10**6))
+    monkeypatch.setattr(staging_copy.files, "has_reflinks", lambda _: False)
+    copy, file = new_copy(tmp_path), tmp_path / "volume/file"
+    file.write_text("data")
+    os.truncate(file, 1 << 30)
+    copy.check_room(in_use())
+    copy.update(in_use())
+    copy.finish()
+    assert (copy.tree / "v/file").stat().st_blocks < 1000
+    file.write_bytes(b"x" * 20 * 10**6)
+    with pytest.raises(ShoalError, match="needs 20 MB: 105 MB are free, of which 100 MB must"):
+        new_copy(tmp_path, "early").check_room(in_use())
+    with pytest.raises(ShoalError, match="has run out of room"):
+        new_copy(tmp_path, "late").update(in_use())
+
+
+def test_a_tree_may_be_as_deep_as_for_a_move(tmp_path: Path) -> None:
+    copy, deep = new_copy(tmp_path), Path(*"d" * 499)
+    (tmp_path / "volume" / deep).mkdir(parents=True)
+    copy.update(in_use())
+    copy.finish()
+    assert (copy.tree / "v" / deep).is_dir()
+    (tmp_path / "volume" / deep / "d").mkdir()
+    with pytest.raises(Invalid, match="deeper than 500"):
+        new_copy(tmp_path, "again").update(in_use())
