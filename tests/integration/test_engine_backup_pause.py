@@ -179,6 +179,22 @@ async def test_a_cancellation_leaves_nothing(
     assert os.listdir(scratch_root(node.engine)) == []
 
 
+async def test_what_is_left_of_a_removed_volume_is_no_copy(
+    node: EngineNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await node.engine.volumes.create("aa")
+    update, loop = staging_copy.Copy.update, asyncio.get_running_loop()
+
+    def removing(copy: staging_copy.Copy, in_use: object) -> None:
+        update(copy, in_use)
+        asyncio.run_coroutine_threadsafe(node.engine.volumes.remove("aa"), loop).result()
+
+    monkeypatch.setattr(staging_copy.Copy, "update", removing)
+    with pytest.raises(ShoalError, match="aa was removed or replaced"):
+        async with staged(node.engine, ["aa"], 0):
+            pytest.fail("the copy was used")
+
+
 async def doomed(base: str, root: str, group: str, limit_s: str, number: str) -> None:
     """Be a daemon that gets the signal `number` after it has copied everything in the pause."""
     engine = EngineNode(Path(base), 100, group, root).engine

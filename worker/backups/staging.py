@@ -65,7 +65,8 @@ async def staged(
     are copied once. `also_copy` are results of `Staged.changed`, which are not linked again.
     """
     sources = {name: engine.volumes.path(name) for name in volumes}
-    mounted = [one.name for one in map(engine.volumes.record, volumes) if one and not one.plain]
+    records = list(map(engine.volumes.record, volumes))
+    mounted = [one.name for one in records if one and not one.plain]
     made: list[Path] = []
 
     def begin() -> Copy:
@@ -78,6 +79,8 @@ async def staged(
             copy = await run_in_thread_shielded(begin)
             async with engine.volumes.held(mounted, made[0].name):
                 paused_s = await _fill(engine, volumes, pause_s, copy)
+            if records != list(map(engine.volumes.record, volumes)):
+                raise Conflict(f"{' or '.join(volumes)} was removed or replaced during its backup")
             await _in_thread(copy, copy.finish)
         yield Staged(copy, paused_s)
     finally:

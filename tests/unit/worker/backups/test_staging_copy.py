@@ -146,6 +146,26 @@ def test_the_copy_equals_the_volume_in_the_last_pass(
     for_seeds(check, 40)
 
 
+def test_a_second_write_in_the_same_tick_is_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Before Linux 6.13, such a write leaves the times as they are."""
+    copy, tick = new_copy(tmp_path), time.time_ns()
+    monkeypatch.setattr(time, "time_ns", lambda: tick + 10**6)
+
+    def coarse(info: os.stat_result) -> os.stat_result:
+        fields, named = info.__reduce__()[1]
+        return os.stat_result(fields, named | {"st_ctime_ns": tick, "st_mtime_ns": tick})
+
+    for name, real in (("stat", os.stat), ("fstat", os.fstat)):
+        monkeypatch.setattr(os, name, lambda *a, real=real, **k: coarse(real(*a, **k)))
+    for text in ("one", "two"):
+        (tmp_path / "volume/file").write_text(text)
+        copy.update(in_use())
+    copy.finish()
+    assert (copy.tree / "v/file").read_text() == "two"
+
+
 def test_a_changed_link_is_copied_the_next_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
