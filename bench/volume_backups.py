@@ -1,0 +1,179 @@
+"""Measures the backups of volumes on one lab machine: `python -m bench.volume_backups [PART…]`.
+
+files    `shoal backup run` beside plain restic, on new files of random bytes, and the growth of the
+         repository by a second backup, after 1% of the files were replaced
+pause    the longest gap between the ticks of a clock in PostgreSQL's container, under pgbench
+memory   the RSS of a manager's daemon without backups, beside that with the code of `--before`
+
+The repositories are directories on the same disk. It needs root, restic and PostgreSQL.
+"""
+
+import argparse
+import contextlib
+import itertools
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from lab import images, release
+from lab.api import wait_until
+from lab.cluster import Cluster
+from lab.machine import Machine
+from lab.namespaces import LabError
+
+RATIO, PAUSE_S, MEMORY_MB = 1.2, 3.0, 1.0  # the goals
+FILES = 100
+_MB_FOR_SCALE = 15  # the size of pgbench's tables for each unit of its scale
+_POSTGRES = """
+export PATH=$PATH:{programs} PGDATABASE=postgres
+chown 65534 /data
+as() {{ /usr/bin/setpriv --reuid 65534 --regid 65534 --clear-groups "$@"; }}
+as initdb -D /data/pg -U postgres --locale C
+as pg_ctl start -D /data/pg -o "-k /tmp -h ''"
+pgbench -h /tmp -U postgres -i -s {scale}
+pgbench -h /tmp -U postgres -c 4 -T 100000 &
+while kill -0 $!; do read now _ </proc/uptime; echo $now >>/out/ticks; sleep 0.02; done
+"""
+
+
+def shoal(machine: Machine, *arguments: str) -> float:
+    """Run a command, and return its seconds."""
+    return timed([sys.executable, "-m", "cli.main", *arguments], machine.shell_environment())
+
+
+def timed(command: list[str], environment: dict[str, str]) -> float:
+    began = time.monotonic()
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise LabError(f"{' '.join(command)}: {done.stdout}{done.stderr}")
+    return time.monotonic() - began
+
+
+@contextlib.contextmanager
+def lab(work: Path) -> Iterator[Machine]:
+    cluster = Cluster(f"bench-volumes-{os.getpid()}", root=work)
+    try:
+        cluster.up(1)
+        cluster.load(images.busybox(work / "busybox.tar"))
+        yield cluster.machines[0]
+    finally:
+        cluster.down()
+
+
+def serve(machine: Machine, name: str, script: str, *flags: str) -> Path:
+    """Create a service with a volume of the same name, and return the volume's directory."""
+    mount = f"--mount=type=volume,source={name},target=/data"
+    create = ("service", "create", "--no-resolve-image", f"--name={name}", mount, *flags)
+    shoal(machine, *create, "--stop-grace-period=0s", "busybox", "sh", "-ec", script)
+    return machine.state_dir / "volumes" / name / "_data"
+
+
+def enable(machine: Machine, work: Path) -> Path:
+    (repository := work / "repository").mkdir()
+    shoal(machine, "backup", "enable", str(repository), f"--kit={work}/kit")
+    return repository
+
+
+def megabytes(directory: Path) -> float:
+    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file()) / 1e6
+
+
+def files(work: Path, options: argparse.Namespace) -> None:
+    def fill(directory: Path, count: int) -> None:
+        for number in range(count):
+            (directory / str(number)).write_bytes(os.urandom(options.files_mb * 10**6 // FILES))
+        os.sync()
+
+    with lab(work) as machine:
+        repository = enable(machine, work)
+        restic = ["restic", "-r", f"{work}/plain", "--cache-dir", f"{work}/cache"]
+        variables = {**os.environ, "RESTIC_PASSWORD": "bench"}
+        timed([*restic, "init"], variables)
+        own, plain = [], []
+        for run in range(options.runs):
+            fill(volume := serve(machine, f"files{run}", "sleep 100000"), FILES)
+            own.append(shoal(machine, "backup", "run", f"files{run}"))
+            os.sync()
+            plain.append(timed([*restic, "backup", str(volume)], variables))
+        before = megabytes(repository)
+        fill(volume, 1)
+        again_s = shoal(machine, "backup", "run", f"files{options.runs - 1}")
+        sent = megabytes(repository) - before
+    own_s, plain_s = statistics.median(own), statistics.median(plain)
+    print(f"backup of {options.files_mb} MB: {own_s:.1f} s; plain restic: {plain_s:.1f} s")
+    print(f"  {own_s / plain_s:.2f}x restic (goal: {RATIO})")
+    print(f"second backup: {again_s:.1f} s; {sent:.2f} MB for {options.files_mb / FILES:g} new MB")
+
+
+def pause(work: Path, options: argparse.Namespace) -> None:
+    (out := work / "out").mkdir()
+    programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
+    script = _POSTGRES.format(programs=programs, scale=-(-options.database_mb // _MB_FOR_SCALE))
+    system = filter(os.path.exists, ("/usr", "/lib", "/lib64", "/etc/passwd"))
+    flags = [f"--mount=type=bind,source={path},target={path},readonly" for path in system]
+    flags += [f"--mount=type=bind,source={out},target=/out", "--mount=type=tmpfs,target=/tmp"]
+
+    def ticks() -> list[float]:
+        return list(map(float, (out / "ticks").read_text().split()))
+
+    with lab(work) as machine:
+        enable(machine, work)
+        serve(machine, "db", script, "--label=shoal.volumes=home", *flags)
+        wait_until((out / "ticks").exists, "pgbench runs", 600)
+        gaps = []
+        for _ in range(options.runs):
+            time.sleep(5)
+            first = len(ticks())
+            shoal(machine, "backup", "run", "db")
+            gaps.append(max(b - a for a, b in itertools.pairwise(ticks()[first - 1 :])))
+    shown = ", ".join(f"{gap:.2f}" for gap in gaps)
+    print(f"pauses of PostgreSQL with {options.database_mb} MB: {shown} s (goal: {PAUSE_S:g})")
+
+
+def memory(work: Path, options: argparse.Namespace) -> None:
+    (old := work / "before").mkdir()
+    archive = subprocess.check_output(["git", "archive", options.before], cwd=release.PRESENT)
+    subprocess.run(["tar", "-x", "-C", old], input=archive, check=True)
+    found: dict[Path, list[float]] = {release.PRESENT: [], old: []}
+    for code in found:  # a daemon that has to compile its modules needs more memory
+        packages = ("common", "manager", "node", "worker", "console")
+        subprocess.run([sys.executable, "-m", "compileall", "-q", *packages], cwd=code, check=True)
+    with lab(work) as machine:
+        serve(machine, "idle", "sleep 100000")
+        for code in [*found] * options.runs:
+            machine.stop_daemon()
+            machine.start_daemon(code=code)
+            time.sleep(10)
+            assert machine.daemon is not None
+            status = Path(f"/proc/{machine.daemon.pid}/status").read_text()
+            found[code].append(int(status.partition("VmRSS:")[2].split()[0]) * 1024 / 1e6)
+    now, then = map(statistics.median, found.values())
+    print(f"RSS without backups: {now:.2f} MB; at {options.before}: {then:.2f} MB")
+    print(f"  {now - then:+.2f} MB (goal: {MEMORY_MB:g})")
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (files, pause, memory)}
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    add = parser.add_argument
+    add("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)} (default: all)")
+    add("--files-mb", type=int, default=2000, help="size of the files (default: 2000)")
+    add("--database-mb", type=int, default=1000, help="size of the database (default: 1000)")
+    add("--runs", type=int, default=3, help="repetitions (default: 3)")
+    add("--before", default="2ecec50f", help="commit to compare with (default: 2ecec50f)")
+    options = parser.parse_args()
+    if unknown := set(options.parts) - set(parts):
+        parser.error(f"unknown part {min(unknown)!r}: use {', '.join(parts)}")
+    for name in options.parts or parts:
+        # not in /tmp, which is in memory on some machines
+        with tempfile.TemporaryDirectory(prefix="shoal-bench-", dir="/var/tmp") as work:
+            parts[name](Path(work), options)
+
+
+if __name__ == "__main__":
+    main()
