@@ -1,7 +1,9 @@
 """Creates the agent that runs the cluster's tasks on this node."""
 
 import random
-from functools import partial
+from collections.abc import Callable
+from functools import cache, partial
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -10,6 +12,7 @@ from common.config import DaemonConfig
 from common.csi.client import CSIPlugins
 from common.model.node import NodeDescription
 from common.model.task import Task
+from common.protocol.backups import BackupResult, BackupTask
 from common.protocol.layer_peers import ImagePeer
 from node.host.node_description import describe
 from node.membership.member import AgentMembership
@@ -25,6 +28,9 @@ from worker.proxy.node_proxy import NodeProxy
 from worker.task_needs import needs_of
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.volume_requests import VolumeRequestHandler
+
+if TYPE_CHECKING:
+    from worker.backups.tasks import BackupTasks
 
 
 def make_agent(
@@ -72,6 +78,17 @@ def make_agent(
         rng.shuffle(others)
         return [ImagePeer(node_id=one.node_id, address=one.address, has=True) for one in others]
 
+    @cache
+    def backup_tasks() -> "BackupTasks":
+        # Imported here, because only clusters with backups need it.
+        from worker.backups.restic_container import ResticHost
+        from worker.backups.tasks import BackupTasks
+
+        return BackupTasks(ResticHost(worker.engine, worker.images, config))
+
+    async def do_backup_task(task: BackupTask, progress: Callable[[int], None]) -> BackupResult:
+        return await backup_tasks().do(task, progress)
+
     worker.images.managers = managers, membership.ask_layer
     sockets: ApiSockets = ApiSockets(
         config.run_dir / "api", lambda task_id: membership.connect_task(task_id, agent.leader)
@@ -112,6 +129,7 @@ def make_agent(
             worker.volume_offers,
             membership.ask_volume,
             partial(release_volume, worker.engine, lambda: worker.task_needs()),
+            do_backup_task,
         ),
         boot_id=worker.boot_id,
         refresh_description=update_drivers,

@@ -16,7 +16,9 @@ from common.disk.disk_usage import Usage, measure
 from common.errors import Conflict, NotFound, NotSupported, ShoalError, describe
 from common.model.extension_labels import STACK
 from common.model.node import VolumeInventory
+from common.protocol.backups import BackupResult, BackupTask
 from common.protocol.local_volumes import (
+    BACKUPS,
     DISCARD,
     FETCH,
     LIST,
@@ -54,6 +56,7 @@ Send = Callable[[VolumeReply], Awaitable[None]]
 ContainersOf = Callable[[str], Iterable[str]]
 Release = Callable[[str], Awaitable[None]]
 Open = Callable[[str, str, str], AbstractAsyncContextManager[aiohttp.ClientResponse]]
+DoBackupTask = Callable[[BackupTask, Callable[[int], None]], Awaitable[BackupResult]]
 
 _log = logging.getLogger(__name__)
 
@@ -68,6 +71,7 @@ class VolumeRequestHandler:
         offers: VolumeOffers,
         open_volume: Open,
         release: Release | None = None,
+        backups: DoBackupTask | None = None,
     ) -> None:
         """Prepare the handler.
 
@@ -76,6 +80,7 @@ class VolumeRequestHandler:
         node. `release` removes the containers of ended tasks that have a volume.
         """
         self._release = release
+        self._backups = backups
         self._volumes = volumes
         self._containers_of = containers_of
         self._offers = offers
@@ -157,6 +162,8 @@ class VolumeRequestHandler:
                 await run_in_thread_shielded(incoming.remove, self._volumes.root, request.move_id)
             case action if action == REMOVE:
                 await _with_progress(self._remove(request.name), request, send)
+            case action if action == BACKUPS and request.backup and self._backups:
+                return await _backup_reply(self._backups, request.backup, request, send)
             case _:
                 raise NotSupported(f"this node cannot {request.action} volumes; update it")
         return VolumeReply(request_id=request.request_id, is_done=True)
@@ -275,6 +282,25 @@ async def _with_progress(
         await working
     finally:
         await cancel_and_wait(working)
+
+
+async def _backup_reply(
+    do: DoBackupTask, task: BackupTask, request: VolumeRequest, send: Send
+) -> VolumeReply:
+    copied, result = 0, None
+
+    def progress(count: int) -> None:
+        nonlocal copied
+        copied = max(copied, count)
+
+    async def work() -> None:
+        nonlocal result
+        result = await do(task, progress)
+
+    await _with_progress(work(), request, send, lambda: copied)
+    return VolumeReply(
+        request_id=request.request_id, is_done=True, copied_bytes=copied, backup=result
+    )
 
 
 def _check_more(steps: Iterator[None]) -> bool:

@@ -463,7 +463,7 @@ class Volumes:
         async with self._busy.setdefault(name, asyncio.Lock()):
             driver = driver.removesuffix(":latest") or await self._driver_of(name)
             found, given = self._volumes.get(name), dict(opts or {})
-            _check(name, driver, given)
+            check_new(name, driver, given)
             known = _still_known(found, renew, bool(given) or driver != LOCAL)
             if known is not None and known.driver != driver:
                 raise Conflict(f"volume {name} exists with driver {known.driver}, not {driver}")
@@ -734,7 +734,7 @@ def _still_known(volume: Volume | None, renew: bool, has_options: bool) -> Volum
     return None
 
 
-def _check(name: str, driver: str, given: dict[str, str]) -> None:
+def check_new(name: str, driver: str, given: dict[str, str]) -> None:
     """Check the name and options of a new volume. Raises Invalid, NotSupported."""
     if driver != LOCAL:
         if not _DRIVERS_NAME.match(name) or len(name.encode()) > _NAME_MAX:

@@ -1,0 +1,106 @@
+"""Finds the cause of a failure in what restic 0.14 to 0.18 and ssh print. Does no I/O."""
+
+import re
+from typing import NamedTuple
+
+from common.errors import ShoalError
+
+_DETAIL_MAX = 400
+
+
+class Cause(NamedTuple):
+    pattern: str
+    text: str  # {} stands for the repository's address
+    is_final: bool = False  # restic's retries, which take up to 15 minutes, cannot help
+
+
+LOCKED = Cause(
+    "repository is already locked",
+    "another program has locked the repository {}: let it end. The lock of a program that has "
+    "died is removed after 30 minutes",
+)
+MISSING = Cause(
+    "repository does not exist|Is there a repository at|specified bucket does not exist",
+    "there is no repository at {}: check the address, and that a directory is mounted on each node",
+)
+AWAY = Cause(
+    "connection refused|no route to host|network is unreachable|timed out|i/o timeout"
+    "|no such host|could not resolve|server misbehaving|connection reset|connection closed"
+    "|connection lost|broken pipe|not responding|ssh command exited|stale (NFS )?file handle"
+    "|service unavailable|bad gateway",
+    "the repository {} does not answer: check its server, and the network from this node to it",
+)
+DAMAGED = Cause(
+    "ciphertext verification failed|repository contains errors|invalid data returned"
+    "|does not match|not found in (index|repository)|is damaged|unexpected EOF|is too short"
+    r"|Load\(<(data|index)/.*(no such file|does not exist)",
+    "the repository {} is damaged: try another version, and see `restic check` and the chapter "
+    "Troubleshooting of restic's manual",
+)
+# The first that matches counts: restic asks "Is there a repository…" after most other errors.
+_CAUSES = (
+    Cause(
+        r"(/restore|/cache|/tmp)/.*(no space left|quota exceeded)",
+        "the disk of this node is full: make room there",
+        is_final=True,
+    ),
+    Cause(
+        "no space left|quota exceeded|exceeds? .*quota|minimum free (drive|disk)|storage ?full"
+        "|insufficient storage",
+        "the repository {} is full: give it more space, or keep fewer versions",
+        is_final=True,
+    ),
+    Cause(
+        "wrong password or no key found",
+        "the password does not open the repository {}: use the kit that was made for it",
+    ),
+    Cause(
+        "host key verification failed",
+        "the host key of the server of {} is not the known one: if the server was replaced, give "
+        "its new key to `shoal backup enable`",
+    ),
+    Cause(
+        r"access key id you provided|signature we calculated|access denied|403 Forbidden"
+        r"|permission denied \(|load key ",
+        "the server of {} refuses the credentials: check them and their rights, and give new "
+        "ones to `shoal backup enable`",
+        is_final=True,
+    ),
+    Cause(
+        "x509: ",
+        "this node does not trust the certificate of {}: renew it, or give the certificate of "
+        "its CA to `shoal backup enable`",
+        is_final=True,
+    ),
+    Cause(
+        r"(Save\(<|create repository|create lock).*(permission denied|read-only file system)",
+        "the repository {} cannot be written: check the rights of its directory",
+        is_final=True,
+    ),
+    Cause(
+        "SSH_FX_FAILURE",  # SFTP has no code for a full disk
+        "the server of {} cannot store a file, probably because it is full: check its disk",
+    ),
+    LOCKED,
+    AWAY,
+    DAMAGED,
+    MISSING,
+)
+UNKNOWN = Cause("", "restic has failed with the repository {}")
+
+
+class ResticFailed(ShoalError):
+    def __init__(self, cause: Cause, address: str, detail: str) -> None:
+        said = f" ({detail[:_DETAIL_MAX]})" if detail else ""
+        super().__init__(cause.text.format(address) + said)
+        self.cause = cause
+
+
+def cause_in(errors: str) -> tuple[Cause, str]:
+    """Return the cause that restic's stderr shows, and the line that shows it."""
+    lines = [line.strip() for line in errors.splitlines() if line.strip()]
+    for cause in _CAUSES:
+        for line in lines:
+            if re.search(cause.pattern, line, re.IGNORECASE):
+                return cause, "" if cause is MISSING else line
+    return UNKNOWN, " ".join(lines)[-_DETAIL_MAX:]

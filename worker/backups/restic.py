@@ -1,0 +1,207 @@
+"""The commands of restic that Shoal uses."""
+
+import asyncio
+import contextlib
+import os
+import tempfile
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
+from common.disk.consumers import size_text
+from common.disk.disk_room import read_room
+from common.disk.disk_usage import disk_usage
+from common.disk.remove_tree import remove_tree
+from common.errors import Conflict, NotFound, ShoalError
+from common.model.backups import Repository, Snapshot, version_of
+from worker.backups import failures
+from worker.backups.failures import ResticFailed
+from worker.backups.restic_container import SHORT_QUIET_S, Command, ResticHost, bind
+from worker.backups.snapshot_tags import UNFINISHED, Listed, options_for, path_of, snapshot_of
+
+
+class _Message(msgspec.Struct, frozen=True):
+    """A line of `restic backup --json`."""
+
+    bytes_done: int = 0
+    data_added: int = 0
+    data_added_packed: int = 0  # after compression; since restic 0.17
+    snapshot_id: str = ""
+
+
+class _Config(msgspec.Struct, frozen=True):
+    id: str
+
+
+class Restic:
+    """Works with one repository for one task. All methods raise ShoalError and OSError.
+
+    `progress` gets the number of bytes that were saved or restored so far.
+    """
+
+    def __init__(
+        self,
+        host: ResticHost,
+        repository: Repository,
+        progress: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self.host = host
+        self.repository = repository
+        self.sent_bytes = 0  # what `save` has added to the repository
+        self.notes: list[str] = []  # for the user
+        self._progress = progress
+        self._copied = 0  # by the commands that have ended
+        self._run = partial(host.run, repository)
+
+    async def open(self, *, create: bool = False) -> str:
+        """Return the repository's id. Its lock shows that this node can write there."""
+        command = Command(["cat", "config"], quiet_s=SHORT_QUIET_S)
+        try:
+            output = await self._run(command)
+        except ResticFailed as error:
+            if not create or error.cause is not failures.MISSING:
+                raise
+            await self._run(Command(["init"], quiet_s=SHORT_QUIET_S))
+            output = await self._run(command)
+        return msgspec.json.decode(output.data, type=_Config).id
+
+    async def snapshots(self) -> list[Snapshot]:
+        """Return the complete snapshots that Shoal has made, oldest first."""
+        return [ours for listed, ours in await self._list() if not listed.is_unfinished]
+
+    async def _list(self) -> list[tuple[Listed, Snapshot]]:
+        command = Command(["snapshots", "--json"], writes=False, quiet_s=SHORT_QUIET_S)
+        output = await self._run(command)
+        # restic leaves out what it cannot read, and still exits with 0.
+        for line in output.warnings.splitlines():
+            if line.startswith("could not load snapshots"):
+                raise ResticFailed(failures.cause_in(line)[0], self.repository.address, line)
+            if line.startswith(("could not load snapshot", "Ignoring")):
+                self.notes.append(f"a version is left out, because it cannot be read: {line}")
+        found = msgspec.json.decode(output.data, type=list[Listed] | None) or ()
+        pairs = [(listed, ours) for listed in found if (ours := snapshot_of(listed))]
+        return sorted(pairs, key=lambda pair: pair[1].made_at)
+
+    async def save(self, directory: Path, snapshot: Snapshot) -> Snapshot:
+        """Back up `directory`, which must not change, and return `snapshot` with id and size."""
+        return (await self.find([await self.upload(directory, snapshot)]))[0]
+
+    async def upload(self, directory: Path, snapshot: Snapshot, *, unfinished: bool = False) -> str:
+        """Back up `directory` with the fields of `snapshot`, and return the beginning of its id."""
+        size = await run_in_own_thread(partial(disk_usage, directory))
+        path, summary = path_of(snapshot.name), _Message()
+
+        def take(line: bytes) -> None:
+            nonlocal summary
+            with contextlib.suppress(msgspec.DecodeError):
+                message = msgspec.json.decode(line, type=_Message)
+                if message.snapshot_id:
+                    summary = message
+                elif message.bytes_done:
+                    self._progress(self._copied + message.bytes_done)
+
+        arguments = ["backup", "--json", "--ignore-ctime", "--cleanup-cache", path]
+        arguments += options_for(msgspec.structs.replace(snapshot, size=size))
+        arguments += ["--tag", UNFINISHED] if unfinished else []
+        try:
+            await self._run(Command(arguments, mount=bind(directory, path), on_line=take))
+        except ResticFailed:
+            if summary.snapshot_id:  # exit code 3: it lacks the files that could not be read
+                with contextlib.suppress(ShoalError):
+                    await self.discard([summary.snapshot_id])
+            raise
+        if not summary.snapshot_id:
+            raise ResticFailed(failures.UNKNOWN, self.repository.address, "it made no snapshot")
+        self.sent_bytes += summary.data_added_packed or summary.data_added
+        self._copied += size
+        self._progress(self._copied)
+        return summary.snapshot_id
+
+    async def finish(self, ids: Sequence[str]) -> None:
+        """Remove the tag of unfinished snapshots. They get new ids, which `find` follows."""
+        await self._run(Command(["tag", "--remove", UNFINISHED, *ids]))
+
+    async def find(self, ids: Sequence[str]) -> list[Snapshot]:
+        """Return the complete snapshots for the results of `upload`."""
+        known = {
+            listed.original or listed.id: ours
+            for listed, ours in await self._list()
+            if not listed.is_unfinished
+        }
+        found = [ours for id in ids for first, ours in known.items() if first.startswith(id)]
+        if len(found) != len(ids):
+            raise NotFound(f"the repository {self.repository.address} lacks the new snapshot")
+        return found
+
+    async def discard(self, ids: Sequence[str]) -> None:
+        await self._run(Command(["forget", *ids]))
+
+    async def forget(self, ids: Collection[str], plan_id: str) -> None:
+        """Remove the snapshots `ids` if they exist, and the unfinished ones of a plan."""
+        found = [
+            ours.id
+            for listed, ours in await self._list()
+            if ours.id in ids or (listed.is_unfinished and ours.plan_id == plan_id)
+        ]
+        if found:
+            await self.discard(found)
+
+    async def prune(self) -> None:
+        await self._run(Command(["prune"], on_line=lambda _: None))
+
+    async def check(self) -> None:
+        """Check the structure of the repository, and that no file of it is missing."""
+        # The command makes a cache of its own. In /tmp, that goes with the container.
+        await self._run(Command(["check", "--cache-dir", "/tmp"], on_line=lambda _: None))
+
+    async def restore(self, snapshot: Snapshot, target: Path) -> None:
+        """Create the directory `target` with the files, the owner and the mode in `snapshot`.
+
+        If the daemon dies, files stay beside `target`. Nothing is synced to the disk.
+        """
+        await check_room(target.parent, [snapshot])
+        made = await run_in_thread_shielded(tempfile.mkdtemp, "", ".restore-", target.parent)
+        work = Path(made)
+
+        def written(count: int) -> None:
+            self._progress(self._copied + min(count, snapshot.size))
+
+        try:
+            arguments = ["restore", "--target", "/restore", "--", snapshot.id]
+            mount = bind(work, "/restore", writable=True)
+            command = Command(arguments, False, mount, on_line=lambda _: None, on_written=written)
+            await self._run(command)
+            await run_in_thread_shielded(_take_out, work, snapshot, target)
+        finally:
+            await run_in_thread_shielded(remove_tree, work)
+        self._copied += snapshot.size
+        self._progress(self._copied)
+
+
+async def check_room(directory: Path, snapshots: Sequence[Snapshot]) -> None:
+    """Raise Conflict if the files of `snapshots` would fill the disk of `directory`."""
+    room = await asyncio.to_thread(read_room, directory)
+    needed, free = sum(one.size for one in snapshots), max(room.free - room.reserve, 0)
+    if needed > free:
+        names = ", ".join(one.name for one in snapshots)
+        raise Conflict(
+            f"the backup of {names} needs {size_text(needed)}, but the disk of this node has room "
+            f"for {size_text(free)}: make room there"
+        )
+
+
+def _take_out(work: Path, snapshot: Snapshot, target: Path) -> None:
+    """Move the restored files to `target` if they are complete."""
+    found = Path(f"{os.path.realpath(work)}{path_of(snapshot.name)}")
+    # Each node can write snapshots, so a link in one must not lead to this machine's files.
+    is_there = os.path.realpath(found) == str(found) and found.is_dir()
+    size = disk_usage(found) if is_there else 0
+    if not is_there or size != snapshot.size:
+        raise Conflict(
+            f"version {version_of(snapshot.made_at)} of {snapshot.name} is incomplete: it has "
+            f"{size} bytes instead of {snapshot.size}; use another version"
+        )
+    found.rename(target)

@@ -1,0 +1,298 @@
+"""Runs one command of the node's own restic in a container that sees only what it needs.
+
+The container belongs to BUILD, so the next daemon removes it if this one dies.
+"""
+
+import asyncio
+import contextlib
+import glob
+import logging
+import os
+import re
+import secrets
+import shlex
+import socket
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from common import restic
+from common.asyncio_tasks import race, run_in_own_thread
+from common.config import DaemonConfig
+from common.disk import files
+from common.errors import Conflict, NotFound, ShoalError
+from common.model.backups import Repository
+from common.model.container import ContainerCreate, HostConfig, LogConfig
+from common.model.mounts import Mount
+from common.wire import proxies
+from worker.agent.task_images import TaskImages
+from worker.backups import failures
+from worker.backups.access import DIRECTORY, FILES, Access, access_to, without_credentials
+from worker.backups.failures import ResticFailed
+from worker.engine.engine import Engine
+from worker.engine.model.container import BUILD, InMemoryFile
+from worker.images.image_service import Images
+from worker.runtime import capabilities
+from worker.volumes.uninterrupted import uninterrupted
+
+IMAGE = "node.invalid/restic:1"  # empty; the node's own programs are mounted
+WRITER = "shoal-restic-writer-"  # begins the names of containers that may hold a lock
+QUIET_S = 180.0  # restic is ended if it reads and writes next to nothing for so long
+SHORT_QUIET_S = 20.0  # the same for commands for which a user waits
+_PROGRESS_BYTES = 128 << 10  # more than retries, keep-alives and renewed locks cause
+_INTERRUPT_S = 5.0  # time for restic to remove its lock
+_REMOVE_S = 15.0
+_ERRORS_MAX = 64 << 10
+
+_SYSTEM = ("/usr", "/bin", "/lib", "/lib64")
+_AUTHORITIES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt")
+# `inspect` would show the container's own variables, so the shell reads them from a file.
+_SCRIPT = f". {FILES}/variables; trap 'kill -INT $!; wait' INT TERM; restic \"$@\" & wait $!"
+# `restic unlock` removes a lock with its own host name if the lock's process id is free. Each
+# container numbers its processes from 1, so the ids that an earlier restic had are used up first.
+_SKIP_IDS = "i=0; while [ $i -lt 50 ]; do (:); i=$((i+1)); done; "
+_TO_READ = ("CAP_DAC_OVERRIDE",)
+_TO_RESTORE = (*_TO_READ, "CAP_CHOWN", "CAP_FOWNER", "CAP_FSETID", "CAP_SETFCAP", "CAP_MKNOD")
+
+_log = logging.getLogger(__name__)
+
+
+class Command(NamedTuple):
+    arguments: Sequence[str]
+    writes: bool = True  # whether it changes or locks the repository
+    mount: Mount | None = None  # the files to save, or the writable place to restore into
+    quiet_s: float = QUIET_S
+    on_line: Callable[[bytes], None] | None = None  # gets the lines of stdout instead of `Output`
+    on_written: Callable[[int], None] | None = None  # gets the number of bytes written so far
+
+
+class Output(NamedTuple):
+    data: bytes
+    warnings: str
+
+
+class ResticHost:
+    """The restic of this machine. It works also if the machine is in no cluster."""
+
+    def __init__(self, engine: Engine, images: Images, config: DaemonConfig) -> None:
+        self.engine = engine
+        self.config = config
+        self._images = TaskImages(images)
+        self._directory = config.state_dir / "restic"
+        self._writing = asyncio.Lock()
+
+    async def run(self, repository: Repository, command: Command) -> Output:
+        """Run restic. Raises ShoalError, and its kind ResticFailed unless restic exits with 0."""
+        if not command.writes:
+            return await self._run(repository, command)
+        async with self._writing:
+            try:
+                return await self._run(repository, command)
+            except ResticFailed as error:
+                # A restic that could not be killed may still use its lock.
+                is_alone = not any(one.name.startswith(WRITER) for one in self.engine.list())
+                if error.cause is not failures.LOCKED or not is_alone:
+                    raise
+            await self._run(repository, Command(["unlock"], quiet_s=command.quiet_s))
+            return await self._run(repository, command)
+
+    async def check(self, repository: Repository) -> Access:
+        """Raise ShoalError if this machine lacks a program, or the repository's directory."""
+        access = access_to(repository)
+        for program in ("restic", "ssh") if access.needs_ssh else ("restic",):
+            if not await asyncio.to_thread(restic.find, program):
+                raise NotFound(f"this node has no program {program}; {restic.INSTALL}")
+        if not access.directory:
+            return access
+        try:
+            async with asyncio.timeout(SHORT_QUIET_S):  # a file server may hang
+                directory = await run_in_own_thread(lambda: self._resolve(access.directory))
+        except TimeoutError:
+            raise ResticFailed(failures.AWAY, repository.address, "") from None
+        return access._replace(directory=directory)
+
+    def _resolve(self, directory: str) -> str:
+        found = Path(os.path.realpath(directory))
+        if not found.is_dir():
+            raise NotFound(
+                f"this node has no directory {directory}: mount the file server there on each "
+                "node, and create the directory on it"
+            )
+        if found.is_relative_to(os.path.realpath(self.config.state_dir)):
+            raise Conflict(f"{directory} is in the daemon's state directory: choose another place")
+        return str(found)
+
+    async def _run(self, repository: Repository, command: Command) -> Output:
+        access = await self.check(repository)
+        await self._images.ensure_empty(IMAGE)
+        body = await asyncio.to_thread(self._body, access, command)
+        variables = access.variables | proxies.variables(self.config.proxies)
+        exports = "".join(f"export {k}={shlex.quote(v)}\n" for k, v in variables.items())
+        texts = {f"{FILES}/{name}": text for name, text in access.files.items()}
+        texts[f"{FILES}/variables"] = exports
+        texts["/etc/passwd"] = "root:x:0:0::/tmp:/bin/sh\n"  # ssh needs it
+        name = (WRITER if command.writes else "shoal-restic-") + secrets.token_hex(6)
+
+        async def create() -> None:
+            points = tuple(InMemoryFile(path, mode=0o400) for path in texts)
+            await self.engine.create(body, name, owner=BUILD, files=points)
+            await self.engine.fill(name, [text.encode() for text in texts.values()])
+
+        try:
+            await uninterrupted(create())
+            return await _Run(self.engine, name, repository, command).output()
+        finally:
+            await uninterrupted(remove_container(self.engine, name, "SIGINT"))
+
+    def _body(self, access: Access, command: Command) -> ContainerCreate:
+        """Return the container's settings. This function blocks."""
+        cache = self._directory / "cache"
+        cache.mkdir(mode=0o700, parents=True, exist_ok=True)
+        mounts = [bind(at, at) for at in _SYSTEM if os.path.isdir(at)]
+        mounts += [bind(at, _AUTHORITIES[0]) for at in _AUTHORITIES if os.path.isfile(at)][:1]
+        mounts.append(bind(cache, "/cache", writable=True))
+        if access.directory:
+            source, read_only = access.directory, not command.writes
+            mounts.append(Mount(type="bind", source=source, target=DIRECTORY, read_only=read_only))
+        if command.mount is not None:
+            mounts.append(command.mount)
+        kept = _TO_RESTORE if command.mount and not command.mount.read_only else _TO_READ
+        script = _SKIP_IDS + _SCRIPT if command.arguments[0] == "unlock" else _SCRIPT
+        options = access.options if command.writes else (*access.options, "--no-lock")
+        return ContainerCreate(
+            image=IMAGE,
+            hostname=self._lock_name(),
+            entrypoint=("/bin/sh", "-c", script, "restic"),
+            cmd=(*options, *command.arguments),
+            env=(
+                f"PATH={restic.PATH}",
+                "TZ=UTC",
+                "RESTIC_CACHE_DIR=/cache",
+                "RESTIC_PROGRESS_FPS=1",
+            ),
+            working_dir="/tmp",  # creates it in the container's own layer, for restic's packs
+            host_config=HostConfig(
+                network_mode="none" if access.directory else "host",
+                userns_mode="host",
+                mounts=tuple(mounts),
+                cap_drop=tuple(one for one in capabilities.DEFAULT if one not in kept),
+                security_opt=("no-new-privileges",),
+                log_config=LogConfig(type="none"),
+                cpu_shares=256,
+                blkio_weight=10,
+                oom_score_adj=500,
+            ),
+        )
+
+    def _lock_name(self) -> str:
+        """Return the host name in this node's locks.
+
+        Its random end sets it apart from the machine's own name, which a user's restic has, and
+        from a machine with the same name in another cluster.
+        """
+        path = self._directory / "id"
+        if not path.exists():
+            files.replace(path, secrets.token_bytes(6))
+        node = re.sub("[^A-Za-z0-9-]", "-", self.config.hostname or socket.gethostname())
+        return f"shoal-{node[:40]}-{path.read_bytes()[:6].hex()}"
+
+
+def bind(source: str | Path, target: str, *, writable: bool = False) -> Mount:
+    path = os.path.realpath(source)
+    return Mount(type="bind", source=path, target=target, read_only=not writable)
+
+
+async def remove_container(engine: Engine, name: str, signal: str = "") -> None:
+    """Remove a container if it exists. If it runs, it first gets `signal` and a moment to end."""
+    try:
+        async with asyncio.timeout(_REMOVE_S):
+            if signal and engine.find(name).live:
+                await engine.stop(name, _INTERRUPT_S, signal)
+            await engine.remove(name, force=True, volumes=True)
+    except NotFound:
+        pass
+    except (ShoalError, TimeoutError) as error:
+        _log.warning("cannot remove container %s; the next daemon tries again: %r", name, error)
+
+
+class _Run:
+    """Starts a container, and reads its output until it ends, fails for good, or hangs."""
+
+    def __init__(self, engine: Engine, name: str, repository: Repository, command: Command) -> None:
+        self._engine = engine
+        self._container = engine.find(name)
+        self._repository = repository
+        self._command = command
+        self._data = bytearray()
+        self._errors = b""
+        self._printed = 0
+
+    async def output(self) -> Output:
+        async with race(self._read(), self._until_quiet()) as (reading, _):
+            if not reading.done():
+                quiet = f"no progress for {self._command.quiet_s:g} s"
+                cause, line = failures.cause_in(self._warnings())
+                if cause in (failures.UNKNOWN, failures.MISSING):
+                    cause = failures.AWAY
+                detail = f"{quiet}; {line}" if line else quiet
+                raise ResticFailed(cause, self._repository.address, detail)
+            code = reading.result()
+        if code == 0:
+            return Output(bytes(self._data), self._warnings())
+        cause, line = failures.cause_in(self._warnings())
+        if self._container.oom_killed:
+            line = "this node has too little memory for it"
+        if cause is failures.UNKNOWN:
+            line = line or f"exit code {code}"
+        raise ResticFailed(cause, self._repository.address, line)
+
+    def _warnings(self) -> str:
+        return without_credentials(self._errors.decode(errors="replace"), self._repository)
+
+    async def _read(self) -> int | None:
+        """Return restic's exit code, or None as soon as it repeats what cannot succeed."""
+        attached = await self._engine.streams.attach(self._container.id)
+        try:
+            await uninterrupted(self._engine.start(self._container.id))
+            while packet := await attached.read():
+                stream, data = packet
+                self._printed += len(data)
+                if stream == 1:
+                    self._take(data)
+                    continue
+                self._errors = (self._errors + data)[-_ERRORS_MAX:]
+                if b"retrying" in data and failures.cause_in(self._warnings())[0].is_final:
+                    return None
+        finally:
+            await attached.close()
+        return await self._engine.wait(self._container.id)
+
+    def _take(self, data: bytes) -> None:
+        self._data += data
+        if self._command.on_line is not None:
+            *lines, self._data = self._data.split(b"\n")
+            for line in lines:
+                self._command.on_line(bytes(line))
+
+    async def _until_quiet(self) -> None:
+        """Return when restic has hung for `quiet_s`. Only some of its commands print progress."""
+        known, quiet_s = 0, 0.0
+        while quiet_s < self._command.quiet_s:
+            await asyncio.sleep(1)
+            quiet_s += 1
+            read, written = await asyncio.to_thread(_traffic, self._container.pid)
+            if self._command.on_written is not None:
+                self._command.on_written(written)
+            moved = read + written - self._printed
+            if not read or moved - known >= _PROGRESS_BYTES:  # not all kernels count
+                known, quiet_s = moved, 0.0
+
+
+def _traffic(pid: int) -> tuple[int, int]:
+    """Return the most bytes that a process of a container has read, and has written."""
+    read = written = 0
+    for path in glob.glob(f"/proc/{pid}/root/proc/[0-9]*/io"):
+        with contextlib.suppress(OSError, IndexError):
+            words = Path(path).read_text().split()
+            read, written = max(read, int(words[1])), max(written, int(words[3]))
+    return read, written

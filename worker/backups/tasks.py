@@ -1,0 +1,55 @@
+"""Carries out a `BackupTask` of the leader."""
+
+import os
+from collections.abc import Callable
+
+from common.asyncio_tasks import run_in_own_thread
+from common.errors import NotSupported
+from common.protocol import backups
+from common.protocol.backups import BackupResult, BackupTask
+from worker.backups.restic import Restic
+from worker.backups.restic_container import ResticHost
+from worker.backups.volume_checks import check_volumes
+from worker.backups.volume_restores import restore_volumes
+from worker.backups.volume_saves import save_volumes
+
+
+class BackupTasks:
+    def __init__(self, host: ResticHost) -> None:
+        self._host = host
+
+    async def do(self, task: BackupTask, progress: Callable[[int], None]) -> BackupResult:
+        """Do `task`. `progress` gets the number of bytes so far. Raises ShoalError, OSError."""
+        restic = Restic(self._host, task.repository, progress)
+        match task.action:
+            case backups.OPEN | backups.CREATE:
+                id = await restic.open(create=task.action == backups.CREATE)
+                notes = await run_in_own_thread(lambda: self._notes_on(task.repository.address))
+                return BackupResult(repository_id=id, notes=notes)
+            case backups.LIST:
+                found = tuple(await restic.snapshots())
+                return BackupResult(snapshots=found, notes=tuple(restic.notes))
+            case backups.SAVE:
+                return await save_volumes(restic, task)
+            case backups.RESTORE:
+                await restore_volumes(restic, task.volumes)
+            case backups.CHECK:
+                return BackupResult(notes=await check_volumes(restic, task))
+            case backups.CHECK_REPOSITORY:
+                await restic.check()
+            case backups.FORGET:
+                await restic.forget(set(task.snapshot_ids), task.plan_id)
+            case backups.PRUNE:
+                await restic.prune()
+            case _:
+                raise NotSupported(f"this node cannot {task.action} backups; update it")
+        return BackupResult()
+
+    def _notes_on(self, address: str) -> tuple[str, ...]:
+        state = self._host.config.state_dir
+        if address.startswith("/") and os.stat(address).st_dev == os.stat(state).st_dev:
+            return (
+                f"{address} is on the same disk as {state}, so the backups would be lost with this "
+                "machine: use a file server, SFTP or S3",
+            )
+        return ()

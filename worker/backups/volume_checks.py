@@ -1,0 +1,95 @@
+"""Shows that backups can be used: restores them into scratch space, and starts services on them."""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Collection
+from pathlib import Path
+
+from common.asyncio_tasks import run_in_thread_shielded
+from common.errors import Conflict, NotFound, ShoalError
+from common.protocol.backups import BackupTask
+from worker.backups.restic import Restic
+from worker.backups.restic_container import ResticHost, remove_container
+from worker.backups.trial_container import SERVICE_NAME, trial_of
+from worker.backups.volume_restores import restored
+from worker.engine.engine import Engine
+from worker.engine.filesystem.tmpfs_files import MemoryFiles
+from worker.engine.logs.logs import LogQuery
+from worker.engine.model.container import BUILD, ContainerRecord
+from worker.volumes.uninterrupted import uninterrupted
+
+RUNNING_S = 10.0  # how long a service without a health check must keep running
+HEALTHY_S = 900.0  # usually, the health check's own settings end the wait much earlier
+_LOG_LINES, _LOG_MAX = 10, 1000
+
+
+async def check_volumes(restic: Restic, task: BackupTask) -> tuple[str, ...]:
+    """Return what the check has shown. Raises ShoalError if a backup or a service fails."""
+    # Taken first, because an update may remove the containers while the files are restored.
+    originals = [await _original(restic.host, task_id) for task_id in task.task_ids]
+    names = {volume.name for volume in task.volumes}
+    async with restored(restic, task.volumes) as scratch:
+        notes = [await _try(restic.host, *original, scratch, names) for original in originals]
+    return tuple(notes) or ("all files were restored; no service was started on them",)
+
+
+async def _original(host: ResticHost, task_id: str) -> tuple[ContainerRecord, list[bytes]]:
+    """Return the record of a task's container, and its secrets and configs."""
+    found = [one.record for one in host.engine.list(all=True) if one.task == task_id]
+    if not found:
+        raise NotFound(f"task {task_id} has no container on this node any more; try again")
+    directory = MemoryFiles(host.config.run_dir / "files").directory(found[0].id)
+    paths = [directory / str(number) for number in range(len(found[0].files))]
+    return found[0], await asyncio.to_thread(lambda: [path.read_bytes() for path in paths])
+
+
+async def _try(
+    host: ResticHost,
+    record: ContainerRecord,
+    contents: list[bytes],
+    scratch: Path,
+    volumes: Collection[str],
+) -> str:
+    engine, name = host.engine, f"shoal-backup-check-{secrets.token_hex(6)}"
+    service = (record.config.labels or {}).get(SERVICE_NAME, record.name)
+
+    async def start() -> None:
+        body = await run_in_thread_shielded(trial_of, record, scratch, volumes, host.config.run_dir)
+        # The next daemon removes a container of BUILD if this one dies.
+        await engine.create(body, name, owner=BUILD, files=record.files)
+        if contents:
+            await engine.fill(name, contents)
+        await engine.start(name)
+
+    try:
+        try:
+            await uninterrupted(start())
+        except (ShoalError, OSError) as error:
+            raise Conflict(f"cannot start {service} on the backup: {error}") from error
+        return await _verdict(engine, name, service)
+    finally:
+        await uninterrupted(remove_container(engine, name))
+
+
+async def _verdict(engine: Engine, name: str, service: str) -> str:
+    copy = engine.find(name)
+    has_check = bool(copy.health)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(HEALTHY_S if has_check else RUNNING_S):
+            await copy.until(lambda one: not one.live or one.health in ("healthy", "unhealthy"))
+    if not copy.live:
+        failure = "ran out of memory" if copy.oom_killed else f"exited with code {copy.exit_code}"
+    elif not has_check:
+        return f"{service} ran on the backup for {RUNNING_S:g} s; it has no health check"
+    elif copy.health == "healthy":
+        return f"{service} became healthy on the backup"
+    else:
+        said = copy.probes[-1].output.strip()[-200:] if copy.probes else ""
+        failure = "did not become healthy" + (f" ({said})" if said else "")
+    lines = [line.data async for line in engine.streams.logs(name, LogQuery(tail=_LOG_LINES))]
+    log = " | ".join(line.decode(errors="replace").strip() for line in lines)[-_LOG_MAX:]
+    raise Conflict(
+        f"on the backup, and without a network, {service} {failure}; "
+        + (f"its log ends with: {log}" if log else "its log is empty")
+    )

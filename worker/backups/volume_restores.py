@@ -1,0 +1,86 @@
+"""Creates volumes from snapshots. A volume appears only when all its files are on the disk."""
+
+import contextlib
+import datetime as dt
+import os
+import secrets
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+from common.asyncio_tasks import run_in_thread_shielded
+from common.disk import files, stored
+from common.disk.remove_tree import remove_tree
+from common.errors import Conflict, Invalid, ShoalError
+from common.model.extension_labels import STACK
+from common.protocol.backups import TaskVolume
+from worker.backups.restic import Restic, check_room
+from worker.backups.staging import scratch_root
+from worker.volumes import incoming
+from worker.volumes.api_view import LOCAL, Volume
+from worker.volumes.directories import DATA, MOVED_BY, RECORD, incoming_directory
+from worker.volumes.uninterrupted import uninterrupted
+from worker.volumes.volume_service import Volumes, check_new
+
+
+@contextlib.asynccontextmanager
+async def restored(restic: Restic, wanted: Sequence[TaskVolume]) -> AsyncIterator[Path]:
+    """Yield a scratch directory that has the files of each volume in NAME/_data."""
+    snapshots = {one.name: one.snapshot for one in wanted if one.snapshot is not None}
+    if len(snapshots) != len(wanted):
+        raise Invalid("each volume to restore needs one snapshot")
+    for name in snapshots:
+        check_new(name, LOCAL, {})
+    scratch = await run_in_thread_shielded(_new_scratch, scratch_root(restic.host.engine))
+    try:
+        await check_room(scratch, list(snapshots.values()))
+        for name, snapshot in snapshots.items():
+            await run_in_thread_shielded((scratch / name).mkdir, 0o700)
+            await restic.restore(snapshot, scratch / name / DATA)
+        yield scratch
+    finally:
+        await run_in_thread_shielded(remove_tree, scratch)
+
+
+def _new_scratch(root: Path) -> Path:
+    root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return Path(os.path.realpath(tempfile.mkdtemp(prefix="restore-", dir=root)))
+
+
+async def restore_volumes(restic: Restic, wanted: Sequence[TaskVolume]) -> None:
+    """Create all volumes in `wanted`, or none."""
+    volumes = restic.host.engine.volumes
+    for volume in wanted:
+        if volumes.has(volume.name):
+            raise Conflict(f"a volume {volume.name} is on this node already; remove it first")
+    ids = {volume.name: f"restore-{secrets.token_hex(8)}" for volume in wanted}
+    try:
+        async with restored(restic, wanted) as scratch:
+            await run_in_thread_shielded(files.sync_file_system, scratch)
+            for volume in wanted:
+                id = ids[volume.name]
+                await run_in_thread_shielded(_offer, scratch, volume, volumes.root, id)
+                await volumes.place(volume.name, id)
+    except BaseException:
+        await uninterrupted(_undo(volumes, ids))
+        raise
+
+
+def _offer(scratch: Path, volume: TaskVolume, root: Path, id: str) -> None:
+    """Make the restored files look like the complete copy that a `volume move` has brought."""
+    directory = scratch / volume.name
+    labels = {STACK: volume.stack} if volume.stack else {}
+    record = Volume(name=volume.name, created_at=dt.datetime.now(dt.UTC), labels=labels)
+    files.replace(directory / MOVED_BY, id.encode())
+    stored.create(directory / RECORD, stored.encode(record))
+    files.sync_directory(directory)
+    directory.rename(incoming_directory(root, id))
+
+
+async def _undo(volumes: Volumes, ids: dict[str, str]) -> None:
+    for name, id in ids.items():
+        with contextlib.suppress(ShoalError, OSError):  # the first error says more
+            await run_in_thread_shielded(incoming.remove, volumes.root, id)
+            mark = volumes.root / name / MOVED_BY
+            if volumes.has(name) and await run_in_thread_shielded(mark.read_text) == id:
+                await volumes.remove(name)

@@ -1,0 +1,79 @@
+"""Backs up volumes as they are at one moment."""
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+
+from common.disk.disk_usage import disk_usage
+from common.errors import Conflict, Invalid
+from common.model.backups import Snapshot
+from common.protocol.backups import BackupResult, BackupTask, TaskVolume
+from worker.backups.restic import Restic
+from worker.backups.staging import staged
+from worker.volumes.volume_service import Volumes
+
+ATTEMPTS = 3
+
+
+async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
+    """Make a snapshot of each volume of `task` that is not refused."""
+    engine, made_at = restic.host.engine, task.made_at
+    if made_at is None:
+        raise Invalid("a backup needs a time")
+    await restic.host.check(task.repository)  # before anything is paused
+    refused = {v.name: why for v in task.volumes if (why := _obstacle(engine.volumes, v.name))}
+    present = [volume for volume in task.volumes if volume.name not in refused]
+    if not present:
+        return BackupResult(refused=refused)
+    to_copy: set[Path] = set()
+    paused_s = 0.0
+    for _ in range(ATTEMPTS):
+        async with staged(engine, [one.name for one in present], task.pause_s, to_copy) as copy:
+            paused_s = max(paused_s, copy.paused_s)
+            empty = await asyncio.to_thread(_without_data, copy.directory, present)
+            ids = []
+            for volume in (one for one in present if one.name not in empty):
+                snapshot = Snapshot(
+                    id="",
+                    name=volume.name,
+                    made_at=made_at,
+                    size=0,
+                    stack=volume.stack,
+                    cluster_id=task.cluster_id,
+                    plan_id=task.plan_id,
+                )
+                directory = copy.directory / volume.name
+                ids.append(await restic.upload(directory, snapshot, unfinished=copy.has_links))
+            changed = await copy.changed() if ids and copy.has_links else set()
+        if not changed:
+            if ids and copy.has_links:
+                await restic.finish(ids)
+            return BackupResult(
+                snapshots=tuple(await restic.find(ids)) if ids else (),
+                refused=refused | empty,
+                sent_bytes=restic.sent_bytes,
+                paused_s=paused_s,
+            )
+        await restic.discard(ids)
+        to_copy |= changed
+    raise Conflict(
+        f"old files such as {min(changed).name} were changed during each of {ATTEMPTS} attempts to "
+        "back them up; try again"
+    )
+
+
+def _obstacle(volumes: Volumes, name: str) -> str:
+    volume = volumes.record(name)
+    if volume is None:
+        return f"volume {name} is not on this node"
+    if not volume.plain:
+        return f"volume {name} has a driver or options, so its files are not in its own directory"
+    return ""
+
+
+def _without_data(directory: Path, volumes: Sequence[TaskVolume]) -> dict[str, str]:
+    return {
+        volume.name: f"volume {volume.name} has no data"
+        for volume in volumes
+        if not volume.may_be_empty and not disk_usage(directory / volume.name)
+    }
