@@ -207,7 +207,7 @@ class VolumeRecord(Object, frozen=True, kw_only=True):
     # backup can it be higher than `generation`.
     latest: int = 0
     is_shared: bool = False  # it is one directory for all replicas, also without a label
-    # Services with the same image and command that already wrote side by side before release 0.4.0
+    # Services with the same program that already wrote side by side before release 0.4.0
     together: tuple[str, ...] = ()
     moved_from: tuple[str, ...] = ()  # ids of the nodes from which it was moved or restored away
     # The stack whose file defines it, for `stack rm --volumes`, also after the stack's removal. "":

@@ -1,28 +1,67 @@
-"""Recognises the servers of common databases in a spec.
+"""Recognises the servers of common databases in a spec, and finds their data directories.
 
 Two of them must not have the same files. Their locks often fail between containers.
 """
 
+import itertools
 import posixpath
+from pathlib import PurePosixPath
+from typing import NamedTuple
 
+from common.model.mounts import Mount
 from common.model.task import ContainerSpec
 
-_SERVERS = {
-    "postgres", "postmaster", "pg_ctl", "mysqld", "mysqld_safe", "mariadbd", "mariadbd-safe",
-    "mongod", "redis-server", "valkey-server", "keydb-server", "etcd", "influxd", "cassandra",
-    "clickhouse-server", "elasticsearch", "opensearch", "rabbitmq-server",
-}  # fmt: skip
-_IMAGES = _SERVERS | {
-    "postgresql", "postgis", "pgvector", "timescaledb", "mysql", "mariadb", "mongo", "mongodb",
-    "redis", "valkey", "influxdb", "rabbitmq",
-}  # fmt: skip
-_DATA = ("/var/lib/postgresql/data", "/var/lib/postgresql", "/var/lib/mysql", "/data/db", "/data")
+
+class Database(NamedTuple):
+    """The names of a database's server programs and images, and its default data directories."""
+
+    programs: str
+    images: str
+    directories: str
+
+
+_DATABASES = (
+    Database(
+        "postgres postmaster pg_ctl",
+        "postgresql postgis pgvector timescaledb",
+        "/var/lib/postgresql/data /bitnami/postgresql",
+    ),
+    Database(
+        "mysqld mysqld_safe mariadbd mariadbd-safe",
+        "mysql mariadb",
+        "/var/lib/mysql /bitnami/mysql /bitnami/mariadb",
+    ),
+    Database("mongod", "mongo mongodb", "/data/db /bitnami/mongodb"),
+    Database("redis-server valkey-server keydb-server", "redis valkey", "/bitnami/redis/data"),
+    Database("etcd", "", "/var/lib/etcd /etcd-data"),
+    Database("influxd", "influxdb", "/var/lib/influxdb2 /var/lib/influxdb"),
+    Database("cassandra", "", "/var/lib/cassandra"),
+    Database("clickhouse-server", "", "/var/lib/clickhouse"),
+    Database("elasticsearch", "", "/usr/share/elasticsearch/data"),
+    Database("opensearch", "", "/usr/share/opensearch/data"),
+    Database("rabbitmq-server", "rabbitmq", "/var/lib/rabbitmq"),
+)
+_BY_PROGRAM = {name: one for one in _DATABASES for name in one.programs.split()}
+_BY_IMAGE = _BY_PROGRAM | {name: one for one in _DATABASES for name in one.images.split()}
+# The options and variables with which these servers are given another data directory
+_SETTINGS = ("-D", "--pgdata", "--datadir", "--data-dir", "--dbpath", "--dir", "PGDATA")
+
+
+class Data(NamedTuple):
+    """A data directory: its mount, and its path within the mount's source."""
+
+    mount: Mount
+    path: PurePosixPath
+
+
+def _named(container: ContainerSpec) -> Database | None:
+    programs = map(posixpath.basename, (*container.command[:1], *container.args[:1]))
+    return next(filter(None, map(_BY_PROGRAM.get, programs)), None)
 
 
 def is_named(container: ContainerSpec) -> bool:
     """Whether the command of `container` names a server."""
-    programs = (*container.command[:1], *container.args[:1])
-    return any(posixpath.basename(program) in _SERVERS for program in programs)
+    return _named(container) is not None
 
 
 def is_default(container: ContainerSpec) -> bool:
@@ -30,16 +69,29 @@ def is_default(container: ContainerSpec) -> bool:
     return not container.args or container.args[0].startswith("-")
 
 
-def are_both_servers(one: ContainerSpec, other: ContainerSpec) -> bool:
-    """Whether two containers with the same image run its server, perhaps with other options.
+def served_by(container: ContainerSpec, same_image: ContainerSpec | None = None) -> Database | None:
+    """Return the database whose server `container` runs.
 
-    Not if each has its own data, like a primary and a standby that share an archive.
+    The command of `same_image`, another container, can show what an unknown image is.
     """
-    both = (one, other)
-    ours, theirs = ({m.target.rstrip("/"): m.source for m in c.mounts} for c in both)
-    same = [ours[path] == theirs[path] for path in _DATA if path in ours and path in theirs]
-    if same and not any(same):
-        return False
-    image = posixpath.basename(one.image.partition("@")[0]).partition(":")[0]
-    is_database = image in _IMAGES or any(map(is_named, both))
-    return is_database and all(is_named(c) or (not c.command and is_default(c)) for c in both)
+    if is_named(container) or container.command or not is_default(container):
+        return _named(container)
+    image = posixpath.basename(container.image.partition("@")[0]).partition(":")[0]
+    return _BY_IMAGE.get(image) or (_named(same_image) if same_image is not None else None)
+
+
+def data_of(container: ContainerSpec, database: Database | None) -> Data | None:
+    """Return where the server of `database` in `container` has its data, if the spec shows it."""
+    if database is None:
+        return None
+    words = (*container.command, *container.args)
+    settings = (*itertools.pairwise(words), *(w.split("=", 1) for w in (*words, *container.env)))
+    chosen = [one[-1] for one in settings if one[0] in _SETTINGS and one[-1].startswith("/")]
+    # Many images have their data in /data, or are configured to.
+    for directory in map(PurePosixPath, chosen[:1] or (*database.directories.split(), "/data")):
+        above = (mount for mount in container.mounts if directory.is_relative_to(mount.target))
+        mount = max(above, key=lambda one: len(one.target), default=None)
+        if mount is not None and mount.source and not mount.read_only:
+            subpath = mount.volume_options.subpath if mount.volume_options else ""
+            return Data(mount, subpath / directory.relative_to(mount.target))
+    return None

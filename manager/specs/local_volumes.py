@@ -99,8 +99,13 @@ def has_paths(spec: TaskSpec) -> bool:
 
 
 def _path_name(service: Service, mount: Mount) -> str:
+    return path_of(service, mount.source)
+
+
+def path_of(service: Service, path: str) -> str:
+    """Return the name of the record that `service` has for a directory of its node."""
     owner = service.spec.labels.get(extension_labels.STACK) or service.spec.name
-    return path_name(owner.lower(), mount.source.rstrip("/"))
+    return path_name(owner.lower(), path.rstrip("/"))
 
 
 def paths_of(service: Service, spec: TaskSpec | None = None) -> list[str]:

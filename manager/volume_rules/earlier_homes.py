@@ -89,7 +89,7 @@ def read(view: View, name: str) -> VolumeRecord:
         home=next(iter(places), ""),
         key=key or name * bool(homes),
         generation=int(bool(homes or tasks)),
-        together=_together(view, name, services, list(copies.values())),
+        together=_together(view, name, list(copies.values())),
         moved_from=tuple(sorted(moved_from)),
     )
 
@@ -123,17 +123,17 @@ def _tasks(
                 yield service, task, node, is_last or nodes.is_placed(task)
 
 
-def _together(
-    view: View, name: str, services: list[Service], copies: list[VolumeCopy]
-) -> tuple[str, ...]:
+def _together(view: View, name: str, copies: list[VolumeCopy]) -> tuple[str, ...]:
     """Return the twins that have been on one node. Those without a home have only their tasks."""
+    services = users.of_any_owner(view, name)
     twins = [s for s in services if users.is_active(s) and users.twins_of(name, s, services)]
     by_node: dict[str, list[Service]] = {}
     is_earlier = any(is_older(cluster.release, VOLUME_RECORDS) for cluster in view.all(Cluster))
     for service in twins:
         ids = {copy.node_id for copy in copies if users.name_of(service) in copy.users}
+        own = users.named_by(service, name)
         # A global task has a node while it waits, and is shut down there without having run.
-        tasks = filter(nodes.was_on_node, users.tasks_with(view, service, name))
+        tasks = filter(nodes.was_on_node, users.tasks_with(view, service, own))
         ids |= {t.node_id for t in tasks if is_earlier or t.status.state is not TaskState.SHUTDOWN}
         for id in ids:
             by_node.setdefault(id, []).append(service)

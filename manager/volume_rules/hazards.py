@@ -20,6 +20,7 @@ from manager.store.view import View
 from manager.volume_rules import earlier_homes, homes, nodes, records, sharing, users
 from manager.volume_rules.nodes import names_of
 from manager.volume_rules.sharing import Sharing
+from manager.volume_rules.users import Rivalry
 
 SHOWN_MAX = 5  # copies, and volumes of slots, that one message names
 _PIN = re.compile(r"\s*node\.(id|hostname)\s*==", re.IGNORECASE)
@@ -41,6 +42,7 @@ def lasting(view: View, service: Service) -> Iterator[Finding]:
     for record in () if users.is_visitor(service.spec) else records.of_service(view, service):
         yield from _of_files(view, service, record)
         yield from _of_spec(view, service, record)
+        yield from _of_writers(view, service, record)
     # While an update waits, tasks go on with volumes that the spec no longer has.
     known = set(local_volumes.names_of(service))
     for task in view.find(Task, service_id=service.id) if service.previous_spec else ():
@@ -309,7 +311,7 @@ def _left(
 
 def _of_spec(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:
     """Yield a finding if the spec leaves open who may write to the files, or where they are."""
-    volume, others = record.id, users.services_of(view, record.id)
+    volume = record.id
     kind = Sharing.EACH if records.is_elsewhere(record) else sharing.of(view, service, record)
     if kind is Sharing.UNSAID and len(_split(view, record)) <= 1 and not _has_own_files(service):
         one, each = label(service, HOME), label(service, PER_NODE)
@@ -333,28 +335,53 @@ def _of_spec(view: View, service: Service, record: VolumeRecord) -> Iterator[Fin
             f"if they can share them: {label(service, HOME)}; or run a database with one replica",
             severity="warning",
         )
-    stack = users.stack_of(service.spec)
-    for other in filter(users.is_active, others):
-        is_twin = users.are_twins(volume, service, other)
+
+
+def _of_writers(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:
+    """Yield a finding if another service writes to the files, and neither of them waits."""
+    volume, stack = record.id, users.stack_of(service.spec)
+    if not users.is_active(service) or not users.written(service, volume):
+        return
+    for other in filter(users.is_active, users.of_any_owner(view, volume)):
         if other.id == service.id or users.is_allowed(service, other):
             continue
-        if is_twin and not users.may_write_together(record, service, other):
+        rivalry = users.rivalry(volume, service, other)
+        if rivalry is Rivalry.TWINS and not users.may_write_together(record, service, other):
             continue  # one of them waits, and says why
         is_foreign = not stack or stack != users.stack_of(other.spec)
-        names = {users.name_of(service), users.name_of(other)}
-        is_beside = not all(any(name in c.users for c in record.copies) for name in names) or any(
-            names <= set(copy.users) for copy in record.copies
-        )
-        is_beside &= kind is not Sharing.EACH
-        if is_beside and (is_twin or is_foreign) and users.written(other, volume):
+        if is_foreign and record.is_path:  # stacks often share a directory on purpose
+            is_foreign = any(users.has_database_in(one, volume) for one in (service, other))
+        is_risky = is_foreign or rivalry is not Rivalry.NONE
+        if is_risky and _writes_beside(view, service, record, other):
             yield Finding(
                 f"writes to volume {volume}, and so does service {other.spec.name}"
-                + ", with the same image and command" * is_twin,
-                f"if they can share the files: {label(service, SHARED)}; or remove one of them",
+                + ", with the same program" * (rivalry is not Rivalry.NONE),
+                f"if they can share the files: {label(service, SHARED)}; or, if one only reads "
+                "them, add :ro; or remove one of them",
                 ("two servers on the same files destroy a database",),
                 "warning",
             )
             return
+
+
+def _writes_beside(view: View, service: Service, record: VolumeRecord, other: Service) -> bool:
+    """Whether `other` writes to the same copy as `service`, or may once both have started."""
+    if not users.written(other, users.named_by(other, record.id)):
+        return False
+    if record.is_path:
+        return not _places(view, service).isdisjoint(_places(view, other))
+    if records.is_elsewhere(record) or sharing.of(view, service, record) is Sharing.EACH:
+        return False
+    names = {users.name_of(service), users.name_of(other)}
+    have_started = all(any(name in copy.users for copy in record.copies) for name in names)
+    return not have_started or any(names <= set(copy.users) for copy in record.copies)
+
+
+def _places(view: View, service: Service) -> set[str]:
+    """Return the nodes that have tasks of `service`, or else those that its constraints allow."""
+    placed = {t.node_id for t in view.find(Task, service_id=service.id) if nodes.is_placed(t)}
+    spec = service.spec.task_template
+    return placed or {node.id for node in view.all(Node) if nodes.fits(view, node.id, spec)}
 
 
 def allow_twin(service: Service, other: Service) -> str:
@@ -426,9 +453,15 @@ def _of_first_start(view: View, service: Service) -> Iterator[Finding]:
 
 
 def _of_other_owners(view: View, service: Service) -> Iterator[Finding]:
-    """Yield a finding if a directory that is new to `service` has files of another name."""
+    """Yield a finding if another stack or service has files in a directory of `service`."""
     for name in local_volumes.paths_of(service):
         record, spec = records.get(view, name), service.spec.task_template
+        twins = dict(homes.in_the_way(view, service, record))
+        twins = {id: twin for id, twin in twins.items() if users.named_by(twin, name) != name}
+        if twins and (places := _places(view, service)) and places <= twins.keys():
+            twin = twins[min(places)]
+            yield Finding(homes.second_writer_reason(twin, name), allow_twin(service, twin))
+            continue
         if records.existing(record) or homes.inherited(view, record, spec):
             continue
         for other in records.of_other_owners(view, record)[:1]:
@@ -439,7 +472,7 @@ def _of_other_owners(view: View, service: Service) -> Iterator[Finding]:
                 yield Finding(
                     f"mounts {path}, where {owner} has files on {names_of(records.existing(other))}"
                     ": on another node it starts without them"
-                    + ", and there it is a second writer"
+                    + (", and there it waits" if twins else ", and there it is a second writer")
                     * is_used,
                     f"if it needs them, {f'remove {owner} first, or ' * is_used}constrain it to "
                     "that node",

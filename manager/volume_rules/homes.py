@@ -62,9 +62,8 @@ def locate_all(
             for record, at in volumes
         ]
     name = users.name_of(service)
-    if (
-        volumes
-    ):  # a server with files of its own need not join others, with which it shares settings
+    # If the service has named volumes, ignore bind mounts that only other services use.
+    if volumes:
         found = [(r, at) for r, at in found if not (r.is_path and is_of_others(view, service, r))]
     found.sort(key=lambda pair: not any(name in copy.users for copy in pair[0].copies))
     first = next((location.node_id for _, location in found if location.node_id), "")
@@ -219,14 +218,39 @@ def second_writer(view: View, service: Service, task: Task) -> dict[str, tuple[S
     return {
         node_id: (other, name)
         for name in _names(service, task)
-        for node_id, other in users.in_the_way(view, service, records.get(view, name))
+        for node_id, other in in_the_way(view, service, records.get(view, name))
     }
+
+
+def in_the_way(view: View, service: Service, record: VolumeRecord) -> Iterator[tuple[str, Service]]:
+    """Yield the nodes on which a task of `service` would be a second writer, with the first one."""
+    # A service whose spec has lost the volume may still have a task with it.
+    copies = (c for one in (record, *records.of_other_owners(view, record)) for c in one.copies)
+    earlier = (s for copy in copies for user in copy.users for s in view.find(Service, name=user))
+    others = {one.id: one for one in (*users.of_any_owner(view, record.id, removed=True), *earlier)}
+    own = {copy.node_id for copy in record.copies if users.name_of(service) in copy.users}
+    for other in () if users.is_visitor(service.spec) else others.values():
+        if other.id == service.id or users.may_write_together(record, service, other):
+            continue
+        for task in view.find(Task, service_id=other.id):
+            # The node holds a task back until a stopping one has left its volume, but not its path.
+            stays = task.desired_state.to_run and not other.pending_delete
+            is_stopping = record.is_path and nodes.is_ready(view, task.node_id)
+            is_there = task.status.state.on_node and (stays or is_stopping)
+            if is_there and users.are_twins(record.id, service, other, task):
+                yield task.node_id, other
+        # The first one keeps its place between two of its tasks.
+        is_meant_to_run = users.is_active(other) and not other.pending_delete
+        if is_meant_to_run and users.are_twins(record.id, service, other):
+            for copy in records.get(view, users.named_by(other, record.id)).copies:
+                if users.name_of(other) in copy.users and copy.node_id not in own:
+                    yield copy.node_id, other
 
 
 def has_twin(view: View, service: Service, task: Task) -> bool:
     """Whether another service would run the program of `task` on its files, if they met."""
     names = _names(service, task)
-    return any(users.twins_of(name, service, users.services_of(view, name)) for name in names)
+    return any(users.twins_of(name, service, users.of_any_owner(view, name)) for name in names)
 
 
 def _names(service: Service, task: Task) -> list[str]:
@@ -236,7 +260,7 @@ def _names(service: Service, task: Task) -> list[str]:
 
 def second_writer_reason(other: Service, volume: str) -> str:
     return (
-        f"waits for service {other.spec.name} to stop, which runs the same image and command on "
+        f"waits for service {other.spec.name} to stop, which runs the same program on "
         f"its volume {volume}"
     )
 

@@ -1,6 +1,8 @@
 """Finds the services that mount a volume, and those that would be a second writer of its files."""
 
-from collections.abc import Iterable, Iterator
+import enum
+import re
+from collections.abc import Iterable
 
 from common.model import extension_labels
 from common.model.mounts import Mount
@@ -11,7 +13,8 @@ from common.model.volume import VolumeRecord, is_path
 from manager.specs import databases, defaults, extensions, local_volumes
 from manager.specs.local_volumes import SHARED
 from manager.store.view import View
-from manager.volume_rules import nodes
+
+_FOR_DATA = re.compile(r"data|db\b|^/var/lib/|^/bitnami/")  # usual targets for a server's data
 
 
 def name_of(service: Service) -> str:
@@ -90,33 +93,91 @@ def written(
     return [m for m in local_volumes.mounts_of(service, volume, slot, spec) if not m.read_only]
 
 
+def named_by(service: Service, volume: str) -> str:
+    """Return the name that `service` has for `volume`. Each stack has its own for a directory."""
+    return local_volumes.path_of(service, volume.partition(":")[2]) if is_path(volume) else volume
+
+
+def of_any_owner(view: View, volume: str, *, removed: bool = False) -> list[Service]:
+    """Return the result of `services_of`; for a directory, also the services of other stacks."""
+    if not is_path(volume):
+        return services_of(view, volume, removed=removed)
+    found = view.find(Service, bind=volume.partition(":")[2])
+    found = [s for s in found if named_by(s, volume) in local_volumes.paths_of(s)]
+    return [s for s in found if (removed or not s.pending_delete) and not is_visitor(s.spec)]
+
+
+class Rivalry(enum.Enum):
+    """Whether two services are two servers on the same files."""
+
+    NONE = enum.auto()
+    POSSIBLE = enum.auto()  # their specs do not show it, so they only get a warning
+    TWINS = enum.auto()  # the second one waits
+
+
 def are_twins(volume: str, one: Service, other: Service, task: Task | None = None) -> bool:
-    """Whether two services run the same program on the files of `volume`, as after a rename.
+    """Whether two services run the same program on the files of `volume`, as after a rename."""
+    return rivalry(volume, one, other, task) is Rivalry.TWINS
+
+
+def rivalry(volume: str, one: Service, other: Service, task: Task | None = None) -> Rivalry:
+    """Compare what two services would do with `volume` on one node.
 
     `task` belongs to `other`, and may have an earlier spec. Tags do not count, because another
     version of a database destroys the files just as well.
     """
-    theirs = task.spec if task is not None else other.spec.task_template
-    a, b = (s.container_spec or ContainerSpec() for s in (one.spec.task_template, theirs))
-    is_same = (a.command, a.args) == (b.command, b.args) or databases.are_both_servers(a, b)
-    if one.id == other.id or not is_same:
-        return False
-    if _identities(a.image).isdisjoint(_identities(b.image)):
-        return False
-    if is_path(volume) and _have_own_files(a, b):
-        return False
-    targets = {mount.target.rstrip("/") for mount in written(one, volume)}
-    mounts = written(other, volume, task.slot if task is not None else -1, theirs)
-    return any(mount.target.rstrip("/") in targets for mount in mounts)
+    spec, slot = (task.spec, task.slot) if task is not None else (other.spec.task_template, -1)
+    a, b = (s.container_spec or ContainerSpec() for s in (one.spec.task_template, spec))
+    is_same_image = not _identities(a.image).isdisjoint(_identities(b.image))
+    database = databases.served_by(a, b if is_same_image else None)
+    if database != databases.served_by(b, a if is_same_image else None):
+        database = None
+    is_same = is_same_image and (a.command, a.args) == (b.command, b.args)
+    if one.id == other.id or not (database or is_same):
+        return Rivalry.NONE
+    names = named_by(one, volume), named_by(other, volume)
+    ours, theirs = written(one, names[0]), written(other, names[1], slot, spec)
+    if not ours or not theirs:
+        return Rivalry.NONE
+    our_data, their_data = databases.data_of(a, database), databases.data_of(b, database)
+    if our_data and their_data:
+        if our_data.mount in ours and their_data.mount in theirs:
+            if our_data.path == their_data.path:
+                return Rivalry.TWINS
+        elif _source(our_data.mount) != _source(their_data.mount):
+            return Rivalry.NONE  # like a primary and a standby that share an archive
+    is_same_target = not set(map(_target, ours)).isdisjoint(map(_target, theirs))
+    is_alike = is_same_image and is_same_target
+    if is_alike and not is_path(volume):
+        return Rivalry.TWINS
+    if own := _own_targets(a, b):
+        # Servers with their own data often share a directory of settings that only lacks `:ro`.
+        shares_data = any(_FOR_DATA.search(mount.target) for mount in (*ours, *theirs))
+        has_own_data = any(map(_FOR_DATA.search, own))
+        return Rivalry.NONE if has_own_data and not shares_data else Rivalry.POSSIBLE
+    # Only within a stack is it likely that one of them is the other by a new name.
+    return Rivalry.TWINS if is_alike and names[0] == names[1] else Rivalry.POSSIBLE
 
 
-def _have_own_files(a: ContainerSpec, b: ContainerSpec) -> bool:
-    """Whether each has its own files at one path, like the servers of a replicated database.
+def has_database_in(service: Service, volume: str) -> bool:
+    """Whether `service` runs a known database server with its data in `volume`."""
+    container = service.spec.task_template.container_spec or ContainerSpec()
+    data = databases.data_of(container, databases.served_by(container))
+    return data is not None and data.mount in written(service, named_by(service, volume))
 
-    A directory that they both mount then has their settings, and merely lacks `:ro`.
-    """
-    ours = {mount.target: mount.source for mount in a.mounts if not mount.read_only}
-    return any(ours.get(m.target, m.source) != m.source for m in b.mounts if not m.read_only)
+
+def _source(mount: Mount) -> str:
+    return mount.source.rstrip("/")
+
+
+def _target(mount: Mount) -> str:
+    return mount.target.rstrip("/")
+
+
+def _own_targets(a: ContainerSpec, b: ContainerSpec) -> list[str]:
+    """Return the paths at which both containers write, but to different volumes or directories."""
+    ours, theirs = ({_target(m): _source(m) for m in c.mounts if not m.read_only} for c in (a, b))
+    return [target for target, source in ours.items() if theirs.get(target, source) != source]
 
 
 def _identities(image: str) -> set[str]:
@@ -139,25 +200,3 @@ def is_allowed(*services: Service) -> bool:
 def twins_of(volume: str, service: Service, others: Iterable[Service]) -> list[Service]:
     """Return those of `others` that run the program of `service` on `volume` without leave."""
     return [o for o in others if are_twins(volume, service, o) and not is_allowed(service, o)]
-
-
-def in_the_way(view: View, service: Service, record: VolumeRecord) -> Iterator[tuple[str, Service]]:
-    """Yield the nodes on which a task of `service` would be a second writer, with the first one."""
-    # A service whose spec has lost the volume may still have a task with it.
-    earlier = (s for c in record.copies for user in c.users for s in view.find(Service, name=user))
-    others = {one.id: one for one in (*services_of(view, record.id, removed=True), *earlier)}
-    for other in () if is_visitor(service.spec) else others.values():
-        if other.id == service.id or may_write_together(record, service, other):
-            continue
-        for task in view.find(Task, service_id=other.id):
-            # The node holds a task back until a stopping one has left its volume, but not its path.
-            stays = task.desired_state.to_run and not other.pending_delete
-            is_stopping = record.is_path and nodes.is_ready(view, task.node_id)
-            is_there = task.status.state.on_node and (stays or is_stopping)
-            if is_there and are_twins(record.id, service, other, task):
-                yield task.node_id, other
-        # The first one keeps its place between two of its tasks.
-        if is_active(other) and not other.pending_delete and are_twins(record.id, service, other):
-            for copy in record.copies:
-                if name_of(other) in copy.users and name_of(service) not in copy.users:
-                    yield copy.node_id, other
