@@ -59,14 +59,13 @@ def scratch_root(engine: Engine) -> Path:
 async def staged(
     engine: Engine, volumes: Sequence[str], pause_s: float, also_copy: Collection[Path] = ()
 ) -> AsyncIterator[Staged]:
-    """Within this context, provide a copy of `volumes`. Raises ShoalError and OSError.
+    """Within this context, provide a copy of plain `volumes`. Raises ShoalError and OSError.
 
     Their writers are paused for at most `pause_s` seconds. With 0, they keep running, and the files
     are copied once. `also_copy` are results of `Staged.changed`, which are not linked again.
     """
     sources = {name: engine.volumes.path(name) for name in volumes}
     records = list(map(engine.volumes.record, volumes))
-    mounted = [one.name for one in records if one and not one.plain]
     made: list[Path] = []
 
     def begin() -> Copy:
@@ -77,8 +76,7 @@ async def staged(
     try:
         with disk_errors(f"copy {', '.join(volumes)} for a backup"):
             copy = await run_in_thread_shielded(begin)
-            async with engine.volumes.held(mounted, made[0].name):
-                paused_s = await _fill(engine, volumes, pause_s, copy)
+            paused_s = await _fill(engine, volumes, pause_s, copy)
             if records != list(map(engine.volumes.record, volumes)):
                 raise Conflict(f"{' or '.join(volumes)} was removed or replaced during its backup")
             await _in_thread(copy, copy.finish)
