@@ -81,10 +81,12 @@ def make_agent(
     @cache
     def backup_tasks() -> "BackupTasks":
         # Imported here, because only clusters with backups need it.
+        from node.membership.cluster_files import ClusterFiles
         from worker.backups.restic_container import ResticHost
         from worker.backups.tasks import BackupTasks
 
-        return BackupTasks(ResticHost(worker.engine, worker.images, config))
+        cluster = ClusterFiles(lambda: membership.manager, worker.images.shared, clock)
+        return BackupTasks(ResticHost(worker.engine, worker.images, config), cluster)
 
     async def do_backup_task(task: BackupTask, progress: Callable[[int], None]) -> BackupResult:
         return await backup_tasks().do(task, progress)

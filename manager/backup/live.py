@@ -24,16 +24,17 @@ _PAUSE_S = 0.0002
 
 
 def live_backup(
-    store: Store, node_id: str, term: int, now: dt.datetime, *, is_current: bool
+    store: Store, node_id: str, term: int, now: dt.datetime, *, is_current: bool, key: str = ""
 ) -> Iterator[bytes]:
     """Return the pieces of a backup file with the current state.
 
     Call this on the event loop. Another thread can then read the pieces, even while the store
     changes. `node_id` is the node of this manager. `is_current` says whether the store contains all
-    confirmed changes. Raises the errors of `current_key`.
+    confirmed changes. Without `key`, the cluster's backup key encrypts the file. Raises the errors
+    of `current_key`.
     """
     view = store.view()
-    key = parse_backup_key(current_key(view))
+    parsed = parse_backup_key(key or current_key(view))
     node = view.get(Node, node_id)
     summary = Summary(
         cluster_id=view.find(Cluster)[0].id,
@@ -46,7 +47,7 @@ def live_backup(
         is_current=is_current,
         objects=count_objects(view),
     )
-    return write(key, summary, with_pauses(store.snapshot()))
+    return write(parsed, summary, with_pauses(store.snapshot()))
 
 
 def count_objects(view: View) -> dict[str, int]:

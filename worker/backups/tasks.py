@@ -7,6 +7,7 @@ from common.asyncio_tasks import run_in_own_thread
 from common.errors import NotSupported
 from common.protocol import backups
 from common.protocol.backups import BackupResult, BackupTask
+from worker.backups.cluster_state import Files, check_cluster, save_cluster
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticHost
 from worker.backups.volume_checks import check_volumes
@@ -15,8 +16,9 @@ from worker.backups.volume_saves import save_volumes
 
 
 class BackupTasks:
-    def __init__(self, host: ResticHost) -> None:
+    def __init__(self, host: ResticHost, cluster: Files | None = None) -> None:
         self._host = host
+        self._cluster = cluster
 
     async def do(self, task: BackupTask, progress: Callable[[int], None]) -> BackupResult:
         """Do `task`. `progress` gets the number of bytes so far. Raises ShoalError, OSError."""
@@ -31,6 +33,10 @@ class BackupTasks:
                 return BackupResult(snapshots=found, notes=tuple(restic.notes))
             case backups.SAVE:
                 return await save_volumes(restic, task)
+            case backups.SAVE_CLUSTER if self._cluster is not None:
+                return await save_cluster(restic, task, self._cluster)
+            case backups.CHECK_CLUSTER if self._cluster is not None:
+                return await check_cluster(restic, task, self._cluster)
             case backups.RESTORE:
                 await restore_volumes(restic, task.volumes)
             case backups.CHECK:

@@ -68,7 +68,7 @@ class SharedStore:
         """
         async with self._no_sweep():
             await asyncio.to_thread(self._create_directories)
-            parts = await _parts(name, source)
+            parts = await parts_of(name, source)
             for part in parts:
                 await self._flights.run(part.digest, partial(self._fetch, source, part), _silent)
             async with self._sweeping:  # two writers would use the same temporary file
@@ -170,7 +170,7 @@ class SharedStore:
         return gone
 
 
-async def _parts(name: Reference, source: ImageSource) -> list[Descriptor]:
+async def parts_of(name: Reference, source: ImageSource) -> list[Descriptor]:
     """Return all files of an image, each only once."""
     _, data = await source.manifest(name.digest)
     parts = [Descriptor(digest=name.digest, size=len(data))]

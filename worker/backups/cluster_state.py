@@ -1,0 +1,68 @@
+"""Saves the directory with the cluster's state and shared images, and gets it back."""
+
+import contextlib
+import tempfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Protocol
+
+from common.asyncio_tasks import run_in_thread_shielded
+from common.disk.remove_tree import remove_tree
+from common.errors import Invalid
+from common.model.backups import CLUSTER, Snapshot
+from common.protocol.backups import BackupResult, BackupTask
+from worker.backups.restic import Restic
+from worker.backups.staging import scratch_root
+
+
+class Files(Protocol):
+    """Knows what the directory contains; see `node/membership/cluster_files.py`."""
+
+    async def write(self, directory: Path) -> tuple[str, ...]: ...
+    async def check(self, directory: Path) -> tuple[str, ...]: ...
+
+
+async def save_cluster(restic: Restic, task: BackupTask, files: Files) -> BackupResult:
+    if task.made_at is None:
+        raise Invalid("a backup needs a time")
+    wanted = Snapshot(
+        id="",
+        name=CLUSTER,
+        made_at=task.made_at,
+        size=0,
+        cluster_id=task.cluster_id,
+        plan_id=task.plan_id,
+    )
+    async with _scratch(restic) as directory:
+        notes = await files.write(directory)
+        saved = await restic.save(directory, wanted)
+    return BackupResult(snapshots=(saved,), sent_bytes=restic.sent_bytes, notes=notes)
+
+
+async def check_cluster(restic: Restic, task: BackupTask, files: Files) -> BackupResult:
+    if len(task.volumes) != 1 or (snapshot := task.volumes[0].snapshot) is None:
+        raise Invalid("a check of the cluster needs one snapshot")
+    async with restored_cluster(restic, snapshot) as directory:
+        return BackupResult(notes=await files.check(directory))
+
+
+@contextlib.asynccontextmanager
+async def restored_cluster(restic: Restic, snapshot: Snapshot) -> AsyncIterator[Path]:
+    """Yield a scratch directory with the files of `snapshot`."""
+    async with _scratch(restic) as directory:
+        await restic.restore(snapshot, directory / "cluster")
+        yield directory / "cluster"
+
+
+@contextlib.asynccontextmanager
+async def _scratch(restic: Restic) -> AsyncIterator[Path]:
+    def create() -> Path:
+        root = scratch_root(restic.host.engine)
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return Path(tempfile.mkdtemp(prefix="cluster-", dir=root)).resolve()
+
+    directory = await run_in_thread_shielded(create)
+    try:
+        yield directory
+    finally:
+        await run_in_thread_shielded(remove_tree, directory)
