@@ -57,7 +57,7 @@ export interface NodeRow {
 
 export interface Problem {
   Severity: "error" | "warning";
-  Kind: "cluster" | "node" | "service" | "stack" | "alert";
+  Kind: "cluster" | "node" | "service" | "stack" | "alert" | "backup";
   ID: string;
   Name: string;
   Text: string;
@@ -337,4 +337,29 @@ export interface Certificate {
   Secret: string;
   NotAfter: string | null;
   NextOrder: string | null;
+}
+
+/** The daemon leaves out empty fields of these objects. */
+export interface BackupOverview {
+  Address?: string;
+  NextAt?: string;
+  IsRecovering?: boolean;
+  Covered?: Covered[];
+  Uncovered?: { Name: string; Services: string[]; Reason: string }[];
+  Note?: string;
+}
+
+export interface Covered {
+  Name: string;
+  Node?: string;
+  Stack?: string;
+  Status?: {
+    MadeAt?: string;
+    Size?: number;
+    Warning?: string;
+    Error?: string;
+    CheckedAt?: string;
+    CheckResult?: string;
+    CheckError?: string;
+  };
 }

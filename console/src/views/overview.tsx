@@ -4,6 +4,7 @@ import type { ComponentChildren, JSX } from "preact";
 import { byName, stacksOf, useCluster } from "../cluster";
 import { get } from "../daemon/api";
 import type { Happening } from "../daemon/types";
+import { BackupNote } from "../parts/backups";
 import { Empty, ErrorText, State } from "../parts/basics";
 import { Events } from "../parts/events";
 import { compare, counted, shortImage } from "../parts/format";
@@ -52,6 +53,7 @@ export function Overview(): JSX.Element {
         <Tile view="services" figure={services.length} name={services.length === 1 ? "service" : "services"} />
         <Tile view="services" figure={running} name={running === 1 ? "task running" : "tasks running"} />
       </div>
+      <BackupNote />
       {problems.length > 0 && (
         <Part title="Problems" view="problems" more="Causes and remedies">
           <ul class="rows">

@@ -6,6 +6,7 @@ import { useCluster } from "../cluster";
 import type { LogLine } from "../daemon/log_lines";
 import { joined, readLog } from "../daemon/logs";
 import type { Problem } from "../daemon/types";
+import { BackupNote } from "../parts/backups";
 import { Ago, Empty, FactList, State } from "../parts/basics";
 import { counted } from "../parts/format";
 import { Remedy } from "../parts/remedy";
@@ -22,6 +23,7 @@ export function Problems(): JSX.Element {
       </header>
       {problems.length === 0 && <Empty>All nodes are up, and all services have their tasks.</Empty>}
       <ProblemCards problems={problems} />
+      <BackupNote />
     </>
   );
 }
@@ -39,8 +41,11 @@ export function ProblemCards({ problems }: { problems: readonly Problem[] }): JS
   );
 }
 
+// Kinds of problems whose subjects have no page of their own.
+const PLACES: Partial<Record<Problem["Kind"], string>> = { cluster: "nodes", alert: "problems", backup: "volumes" };
+
 export const placeOf = ({ Kind, Name }: Problem): string =>
-  Kind === "cluster" ? hrefOf("nodes") : Kind === "alert" ? hrefOf("problems") : hrefOf(`${Kind}s`, Name);
+  PLACES[Kind] === undefined ? hrefOf(`${Kind}s`, Name) : hrefOf(PLACES[Kind]);
 
 function ProblemCard({ problem }: { problem: Problem }): JSX.Element {
   const card = useRef<HTMLElement>(null);

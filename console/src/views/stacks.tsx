@@ -5,6 +5,7 @@ import { useState } from "preact/hooks";
 import { byName, stacksOf, useCluster } from "../cluster";
 import { filters, get, remove } from "../daemon/api";
 import type { StackSummary } from "../daemon/types";
+import { Backups } from "../parts/backups";
 import { Empty, ErrorText } from "../parts/basics";
 import { ChangeDialog, ValueDialog } from "../parts/change";
 import { Deployments, useHistory } from "../parts/deployments";
@@ -128,6 +129,7 @@ export function Stack({ name }: { name: string }): JSX.Element {
       )}
       <ErrorText error={error || history.error} />
       {rows.length > 0 && <ServiceTable rows={rows} />}
+      <Backups stack={name} />
       {data !== undefined && history.data !== undefined && (
         <Deployments history={history.data} onRollback={mayDeploy ? (to) => setRollback({ to }) : undefined} />
       )}

@@ -4,6 +4,7 @@ import type { JSX } from "preact";
 import { useCluster } from "../cluster";
 import { filters, get } from "../daemon/api";
 import type { VolumeCopy } from "../daemon/types";
+import { Backups } from "../parts/backups";
 import { Ago, Empty, ErrorText, State } from "../parts/basics";
 import { bytes } from "../parts/format";
 import { Homes } from "../parts/homes";
@@ -32,6 +33,7 @@ export function Volumes(): JSX.Element {
         <h2>Copies on all nodes</h2>
         <VolumeTable />
       </section>
+      <Backups />
       <Homes only={() => true} when={services} />
     </>
   );

@@ -1,0 +1,125 @@
+// Shows the last good backup and check of the cluster and its volumes, and what has no backup.
+
+import type { JSX } from "preact";
+import { useCluster } from "../cluster";
+import { ApiError, get } from "../daemon/api";
+import type { BackupOverview, Covered } from "../daemon/types";
+import { hrefOf } from "../route";
+import { Ago, Empty, ErrorText, State, When } from "./basics";
+import { bytes } from "./format";
+import { useLoaded, useTicks, type Loaded } from "./load";
+import { Command } from "./remedy";
+import { Table } from "./table";
+
+const RELOAD_MS = 10_000;
+const REPOSITORY = "/repository"; // it has checks, but no backup of its own
+
+/** The data is null if the leader has a release before 0.4.0. */
+function useBackups(): Loaded<BackupOverview | null> {
+  const { problems } = useCluster();
+  const load = (): Promise<BackupOverview | null> =>
+    get<BackupOverview>("/shoal/backups").catch((error: unknown) => {
+      if (error instanceof ApiError && (error.status === 404 || error.status === 409)) return null;
+      throw error;
+    });
+  return useLoaded(load, [problems, useTicks(RELOAD_MS)]);
+}
+
+/** Says in one quiet line that some data has no backup. */
+export function BackupNote(): JSX.Element | null {
+  const note = useBackups().data?.Note;
+  return note === undefined ? null : (
+    <p class="quiet-line">
+      <bdi>{note}</bdi> <a href={hrefOf("volumes")}>Details</a>
+    </p>
+  );
+}
+
+/** Lists the backups of one stack, or all. */
+export function Backups({ stack }: { stack?: string }): JSX.Element | null {
+  const { services } = useCluster();
+  const { data, error } = useBackups();
+  if (data === null || (data === undefined && error === "")) return null;
+  const own = new Set([...services.values()].filter((row) => row.Stack === stack).map((row) => row.Name));
+  const covered = (data?.Covered ?? []).filter((one) => stack === undefined || one.Stack === stack);
+  const uncovered = (data?.Uncovered ?? []).filter((one) => stack === undefined || one.Services.some((name) => own.has(name)));
+  if (stack !== undefined && covered.length + uncovered.length === 0) return null;
+  return (
+    <section>
+      <h2>Backups</h2>
+      <ErrorText error={error} />
+      {data?.Address !== undefined ? (
+        <>
+          <p class="quiet-line">
+            To <bdi>{data.Address}</bdi>; next{" "}
+            {data.IsRecovering === true ? "when the restored cluster has its volumes again" : <When at={data.NextAt} />}
+          </p>
+          {covered.length > 0 && <CoveredTable rows={covered} />}
+        </>
+      ) : (
+        data !== undefined && (
+          <Empty>
+            Backups are not enabled. An admin enables them with: <Command text="shoal backup enable ADDRESS --kit FILE" />
+          </Empty>
+        )
+      )}
+      {uncovered.length > 0 && (
+        <Table
+          name="data without these backups"
+          rows={uncovered}
+          keyOf={(one) => `${one.Name} ${one.Services.join()}`}
+          empty=""
+          columns={[
+            { title: "Not covered", value: (one) => one.Name },
+            { title: "Used by", value: (one) => one.Services.join(", "), isWide: true },
+            { title: "Reason", value: (one) => one.Reason },
+          ]}
+        />
+      )}
+    </section>
+  );
+}
+
+function CoveredTable({ rows }: { rows: readonly Covered[] }): JSX.Element {
+  return (
+    <Table
+      name="backups"
+      rows={rows}
+      keyOf={(one) => one.Name}
+      empty=""
+      columns={[
+        { title: "Name", value: (one) => one.Name },
+        { title: "Node", value: (one) => one.Node ?? "–", isWide: true },
+        {
+          title: "Last good backup",
+          value: (one) => Date.parse(one.Status?.MadeAt ?? "") || 0,
+          cell: ({ Name, Status }) =>
+            Name === REPOSITORY && Status?.Error === undefined ? "–" : <Last at={Status?.MadeAt} error={Status?.Error} note={Status?.Warning} />,
+        },
+        {
+          title: "Size",
+          value: (one) => one.Status?.Size ?? 0,
+          cell: ({ Name, Status }) => (Name === REPOSITORY || Status?.MadeAt === undefined ? "–" : bytes(Status.Size ?? 0)),
+          isWide: true,
+        },
+        {
+          title: "Last good check",
+          value: (one) => Date.parse(one.Status?.CheckedAt ?? "") || 0,
+          cell: ({ Status }) => <Last at={Status?.CheckedAt} error={Status?.CheckError} note={Status?.CheckResult} />,
+        },
+      ]}
+    />
+  );
+}
+
+/** Shows the time of the last success, and below it the error of a later attempt. */
+function Last({ at, error, note }: Record<"at" | "error" | "note", string | undefined>): JSX.Element {
+  return (
+    <>
+      {at === undefined ? "never" : <Ago at={at} />} {error !== undefined && <State name="failed">last attempt failed</State>}
+      <small class="below">
+        <bdi>{error ?? note}</bdi>
+      </small>
+    </>
+  );
+}
