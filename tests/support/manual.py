@@ -24,6 +24,7 @@ LEFT_OUT = {
     r"-H (tcp|unix:///tmp)": "needs the TLS listener or the tunnel of the step before",
     r"certificate (enable|renew)": "would ask Let's Encrypt: test_certificates.py has pebble",
     r"< dump\.sql": "needs a database: test_real_deployments.py gives input to a command",
+    r"^shoal backup ": "needs a repository, and versions of earlier days",
     r"exec -it": "needs a terminal",
 }
 
@@ -80,7 +81,7 @@ BEFORE = {
         " shoal service create --name migrate --mode replicated-job backup:1",
         "shoal service exec agent": f"{_CREATE} agent --mode global agent:1",
     },
-    "volume-backups": {
+    "backups": {
         "shoal service ps": "until shoal service inspect db-backup; do sleep 0.1; done",
     },
     "volumes": {
