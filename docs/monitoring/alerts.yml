@@ -104,6 +104,23 @@ groups:
           summary: "The newest backup of the cluster is more than two days old"
           description: "See the daemon's log on the managers, and docs/operations/recovery.md"
 
+      - alert: ShoalBackupFails
+        expr: max by (name) (shoal_backup_failing) == 1 or max by (name) (shoal_backup_check_failing) == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The last backup or check of {{ $labels.name }} has failed"
+          description: "See the reason: shoal backup ls"
+
+      # Raise the limit if your schedule is less than daily.
+      - alert: ShoalBackupMissing
+        expr: time() - max by (name) (shoal_backup_last_success_timestamp_seconds) > 2 * 86400
+        for: 1h
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.name }} has no backup of the last two days"
+          description: "See the reason: shoal backup ls"
+
       - alert: ShoalDaemonGone
         expr: up{job="shoal"} == 0
         for: 2m

@@ -56,10 +56,13 @@ class Collector:
             yield metric
         if daemon.manager is not None:
             # Imported here, so that workers do not load the manager's code.
+            from node.metrics.backup_metrics import backup_metrics
             from node.metrics.certificate_metrics import certificate_metrics
             from node.metrics.cluster_metrics import cluster_metrics
 
             for metric in certificate_metrics(daemon.manager.store.view(), daemon.clock.now()):
+                yield metric
+            for metric in backup_metrics(daemon.manager.store.view()):
                 yield metric
             with contextlib.suppress(NotLeader):  # this manager does not lead yet, or not any more
                 async for metric in cluster_metrics(daemon.manager):
