@@ -190,9 +190,9 @@ async def test_bad_days_of_a_directory(node: BackupNode, monkeypatch: pytest.Mon
 
 async def test_only_locks_of_dead_runs_are_removed(node: BackupNode) -> None:
     await node.do(CREATE)
-    await node.volume("db", table=random.Random(2).randbytes(40 << 20))
-    async with running(node.save("db"), lambda: locks(node)):
-        pass
+    await node.volume("db", table=random.Random(2).randbytes(100 << 20))
+    async with running(node.save("db"), lambda: any(node.directory.glob("data/*/*"))):
+        assert locks(node)
     assert locks(node) == [], "a cancelled restic removes its lock"
 
     engine = node.node.engine

@@ -85,6 +85,7 @@ async def backup_node(base: Path) -> AsyncIterator[BackupNode]:
             directory.mkdir()
         node.images.add(IMAGE, layers, ImageConfig())
         cast(Any, node.images).on_use = lambda image_id: None
+        cast(Any, node.networks).inspect = lambda name: {"Name": name, "Id": name}
         made = BackupNode(node, base / "repository")
         yield made
         assert made.leftovers() == []

@@ -102,7 +102,8 @@ def _sftp(repository: Repository, match: re.Match[str], path: str, port: str) ->
         "ssh_key": repository.ssh_key.strip() + "\n",  # ssh refuses a key without the line's end
         "known_hosts": repository.known_hosts + "\n",
     }
-    command = f"sftp.command=ssh -F {FILES}/ssh_config server -s sftp"
+    # Descriptor 3 is the container's stderr. restic may exit before it has passed on ssh's errors.
+    command = f"sftp.command=/bin/sh -c 'exec ssh -F {FILES}/ssh_config server -s sftp 2>&3'"
     return Access(("--repo", f"sftp:server:{path}", "-o", command), {}, files, needs_ssh=True)
 
 

@@ -27,11 +27,12 @@ AWAY = Cause(
     "connection refused|no route to host|network is unreachable|timed out|i/o timeout"
     "|no such host|could not resolve|server misbehaving|connection reset|connection closed"
     "|connection lost|broken pipe|not responding|ssh command exited|stale (NFS )?file handle"
-    "|service unavailable|bad gateway",
+    "|service unavailable|bad gateway|unable to start the sftp session",
     "the repository {} does not answer: check its server, and the network from this node to it",
 )
 DAMAGED = Cause(
     "ciphertext verification failed|repository contains errors|invalid data returned"
+    "|nonce is invalid|(decrypting|decompressing) blob"
     "|does not match|not found in (index|repository)|is damaged|unexpected EOF|is too short"
     r"|Load\(<(data|index)/.*(no such file|does not exist)",
     "the repository {} is damaged: try another version, and see `restic check` and the chapter "
@@ -80,6 +81,7 @@ _CAUSES = (
     Cause(
         "SSH_FX_FAILURE",  # SFTP has no code for a full disk
         "the server of {} cannot store a file, probably because it is full: check its disk",
+        is_final=True,
     ),
     LOCKED,
     AWAY,

@@ -26,12 +26,16 @@ _LOG_LINES, _LOG_MAX = 10, 1000
 
 async def check_volumes(restic: Restic, task: BackupTask) -> tuple[str, ...]:
     """Return what the check has shown. Raises ShoalError if a backup or a service fails."""
+    # The copy would see the wrong owners, because only volumes are mounted with mapped ids.
+    is_remapped = bool(restic.host.config.userns_remap and task.task_ids)
+    task_ids = () if is_remapped else task.task_ids
+    why = ", because this node has userns_remap" if is_remapped else ""
     # Taken first, because an update may remove the containers while the files are restored.
-    originals = [await _original(restic.host, task_id) for task_id in task.task_ids]
+    originals = [await _original(restic.host, task_id) for task_id in task_ids]
     names = {volume.name for volume in task.volumes}
     async with restored(restic, task.volumes) as scratch:
         notes = [await _try(restic.host, *original, scratch, names) for original in originals]
-    return tuple(notes) or ("all files were restored; no service was started on them",)
+    return tuple(notes) or (f"all files were restored; no service was started on them{why}",)
 
 
 async def _original(host: ResticHost, task_id: str) -> tuple[ContainerRecord, list[bytes]]:
