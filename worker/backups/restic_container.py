@@ -47,7 +47,7 @@ _ERRORS_MAX = 64 << 10
 _SYSTEM = ("/usr", "/bin", "/lib", "/lib64")
 _AUTHORITIES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt")
 # `inspect` would show the container's own variables, so the shell reads them from a file.
-_SCRIPT = f". {FILES}/variables; trap 'kill -INT $!; wait' INT TERM; restic \"$@\" & wait $!"
+_SCRIPT = f". {FILES}/variables; trap 'kill -INT $!; wait' INT TERM; restic \"$@\" 3>&2 & wait $!"
 # `restic unlock` removes a lock with its own host name if the lock's process id is free. Each
 # container numbers its processes from 1, so the ids that an earlier restic had are used up first.
 _SKIP_IDS = "i=0; while [ $i -lt 50 ]; do (:); i=$((i+1)); done; "
