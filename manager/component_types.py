@@ -19,8 +19,8 @@ class Term(msgspec.Struct, frozen=True):
     """The components of a manager that run only while it leads.
 
     Each time that the manager becomes the leader, it creates them again. Each object in `others`
-    has a method `run`. `volume_moves` is one of these objects. The API also uses `volume_moves`,
-    `restores` and `returns`.
+    has a method `run`. `volume_moves` and `backups` are among them. The API uses the fields from
+    `volume_moves` on.
     """
 
     dispatcher: Any
@@ -30,6 +30,9 @@ class Term(msgspec.Struct, frozen=True):
     restores: Any = None
     returns: Any = None
     notifier: Any = None  # its `run` needs the manager's history
+    backups: Any = None
+    plans: Any = None
+    repository_restores: Any = None
 
 
 class Parts(Protocol):

@@ -14,6 +14,9 @@ from manager.alerts import webhook
 from manager.alerts.notifier import Notifier
 from manager.api.api import Api
 from manager.api.manager_status import managers_of
+from manager.backups.plans import Plans
+from manager.backups.restores import RepositoryRestores
+from manager.backups.runner import Backups
 from manager.ca import certificates
 from manager.ca.join_tokens import new_token
 from manager.ca.root_rotation import RootRotation
@@ -104,7 +107,8 @@ class ManagerParts:
         )
         scheduler = Scheduler()
         own = (one.node_id for one in managers_of(self._raft.status) if one.leader)
-        route_checks = RouteChecks(self._store, next(own, ""))
+        own_id = next(own, "")
+        route_checks = RouteChecks(self._store, own_id)
         loops: list[Loop] = [
             *leader_loops.service_loops(self._ids, scheduler),
             ClusterRelease(),
@@ -129,13 +133,18 @@ class ManagerParts:
             clock=self._clock,
             ids=self._ids,
         )
+        asks, before = dispatcher.local_volumes, BeforeCommands(self._store, dispatcher.execs)
+        backups = Backups(
+            store=self._store, asks=asks, clock=self._clock, own_id=own_id, before=before.run_in
+        )
         others = [
             Provisioner(self._store, CSIController(self._storage)),
             moves,
             route_checks,
             AbandonedCopies(self._store, dispatcher.local_volumes),
             StoredSizes(self._store, dispatcher.local_volumes),
-            BeforeCommands(self._store, dispatcher.execs),
+            before,
+            backups,
             Issuer(store=self._store, clock=self._clock, authority=self._authority, probe=probe),
         ]
         restores = Restores(
@@ -148,4 +157,15 @@ class ManagerParts:
             managers=lambda: managers_of(self._raft.status),
             call=partial(webhook.call, self._proxies),
         )
-        return Term(dispatcher, loops, others, moves, restores, returns, notifier)
+        return Term(
+            dispatcher,
+            loops,
+            others,
+            volume_moves=moves,
+            restores=restores,
+            returns=returns,
+            notifier=notifier,
+            backups=backups,
+            plans=Plans(store=self._store, asks=asks, ids=self._ids, own_id=own_id),
+            repository_restores=RepositoryRestores(self._store, restores, backups.repository),
+        )

@@ -34,10 +34,13 @@ ROUTE_TRUSTED = "shoal.route.trusted"  # on the proxy's service: who may send X-
 REBALANCE = "shoal.rebalance"
 VOLUMES = "shoal.volumes"  # home or anywhere; on a service also per-node or shared
 UPGRADE = "shoal.upgrade"  # on the cluster: auto, hold or finish
-# On a service: when to back up its volumes. On the cluster: how often to back up its state
+# On a service: when its own job backs up its volumes. On a volume: on or off. On the cluster: how
+# often managers write a backup of the state to their disks
 BACKUP = "shoal.backup"
 BACKUP_BY = "shoal.backup.by"
 BACKUP_BEFORE = "shoal.backup.before"
+BACKUP_PAUSE = "shoal.backup.pause"
+BACKUP_CHECK = "shoal.backup.check"
 BACKUP_RESTORE = "shoal.backup.restore"
 BACKUP_OF = "shoal.backup.of"  # the cluster sets this label on the jobs that it creates for backups
 RUN_OF = "shoal.run.of"  # the cluster sets this label on the jobs of `stack run`

@@ -32,6 +32,7 @@ _LABELS = {
     labels.SCHEDULE_HISTORY, labels.NEAR, labels.NEAR_PREFERRED, labels.APART,
     labels.APART_PREFERRED, labels.STRATEGY, labels.PUBLISH_AT, labels.ROUTE, labels.ROUTE_CERT,
     labels.REBALANCE, labels.VOLUMES, labels.BACKUP, labels.BACKUP_BY, labels.BACKUP_BEFORE,
+    labels.BACKUP_PAUSE, labels.BACKUP_CHECK,
     labels.BACKUP_RESTORE, labels.SOURCES, labels.API, labels.API_STACKS, labels.OPEN_TO,
     labels.TIME_LIMIT, labels.RUN_OF,
 }  # fmt: skip

@@ -9,6 +9,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.model.access import AccessRole, Caller
+from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, Kit, Repository
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
@@ -45,6 +46,12 @@ class ScopedView(View):
         caller = self._caller
         if isinstance(object, _SHARED):
             return object
+        if isinstance(object, BackupPlan):
+            repository = Repository(address=object.kit.repository.address, password="")
+            return replace(object, kit=Kit(repository=repository, state_key=""))
+        if isinstance(object, BackupStatus):
+            is_shown = object.id in (CLUSTER, REPOSITORY) or self.get(VolumeRecord, object.id)
+            return object if is_shown else None
         if not isinstance(object, _OF_STACKS):
             return None
         if not caller.has_stack(stack_of(self._whole, object)) and not (

@@ -50,6 +50,7 @@ from manager.specs.lookup import check_version, find_network, resolve
 from manager.specs.node_release import (
     ACCESS,
     BACKUPS,
+    REPOSITORY_BACKUPS,
     SHARED_PORTS,
     TIME_LIMITS,
     TIMES,
@@ -436,6 +437,11 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         # Refuse these labels until all managers know them. A manager of an older release ignores
         # all `shoal.*` labels of a service if it does not know one of them.
         check_managers(view, BACKUPS, "backups of volumes")
+        newer = {extension_labels.BACKUP_PAUSE, extension_labels.BACKUP_CHECK}
+        if {extension_labels.BACKUP, extension_labels.BACKUP_OF}.isdisjoint(spec.labels):
+            newer.add(extension_labels.BACKUP_BEFORE)
+        if not newer.isdisjoint(spec.labels):
+            check_managers(view, REPOSITORY_BACKUPS, "backups in a repository")
     if extension_labels.OPEN_TO in spec.labels:
         check_managers(view, ACCESS, "access rights")
     if extension_labels.TIME_LIMIT in spec.labels:

@@ -10,6 +10,7 @@ from common.model.service import Service
 from common.model.task import Task
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.advice import command
+from manager.diagnosis.backup_problems import backup_problems
 from manager.diagnosis.certificate_problems import certificate_problems
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.diagnosis.problems import Problem, all_problems
@@ -46,6 +47,7 @@ def other_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
     yield from certificate_problems(view, now)
     yield from deployment_problems(view, now)
     yield from volume_change_problems(view)
+    yield from backup_problems(view, now)
     for alert in view.find(Alert):
         if alert.error:
             yield Problem(

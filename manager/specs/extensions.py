@@ -14,7 +14,7 @@ from common.docker import docker_values
 from common.errors import Invalid
 from common.model import extension_labels
 from common.model.service import ServiceSpec
-from manager.specs import api_socket, cron, route_label
+from manager.specs import api_socket, backup_labels, cron, route_label
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
 from manager.specs.cron import Cron
 
@@ -119,6 +119,8 @@ class ServiceExtensions:
     - `publish_at`: the node addresses at which published ports answer; if empty, all addresses
     - `publish_over`: whether published ports also answer if another program has them
     - `before_backup`: a command to run in the service's containers before a backup
+    - `backup_pause`: how long a backup may pause the service; None means the default
+    - `backup_check`: whether a check of a backup starts the service: "start", "files" or ""
     - `restore`: a command for the job that restores a backup
     - `backup_of`: the service that a job backs up or restores, if the cluster created the job
     - `run_of`: the service from which `stack run` has made this job
@@ -146,6 +148,8 @@ class ServiceExtensions:
     publish_over: bool = False
     backup: Backup | None = None
     before_backup: str = ""
+    backup_pause: dt.timedelta | None = None
+    backup_check: str = ""
     restore: str = ""
     backup_of: str = ""
     run_of: str = ""
@@ -221,6 +225,7 @@ def check(spec: ServiceSpec) -> None:
 
 
 def _check_backup(spec: ServiceSpec, found: ServiceExtensions) -> None:
+    backup_labels.check(spec)
     if found.backup is not None and spec.mode.is_job:
         raise Invalid(
             f"label {extension_labels.BACKUP} is for services that run all the time, and this one "
@@ -315,7 +320,7 @@ def _backup(values: dict[str, Any]) -> Backup | None:
     Raises Invalid.
     """
     cron, by = values.pop("backup_cron", None), values.pop("backup_by", "")
-    if cron is None and (by or (values.get("before_backup") and not values.get("backup_of"))):
+    if cron is None and by:
         raise Invalid(
             f"label {extension_labels.BACKUP} is missing; set it to the time of the backups, such "
             "as '30 3 * * *'"
@@ -403,6 +408,20 @@ def volume_use(name: str, text: str) -> str:
         raise Invalid(
             f"label {name} = {text[:80]!r} is not known; use home, anywhere, per-node or shared"
         )
+    return text
+
+
+def pause_limit(name: str, text: str) -> dt.timedelta:
+    """Parse how long a backup may pause a service. Raises Invalid."""
+    if (limit := duration(name, text)) > dt.timedelta(minutes=10):
+        raise Invalid(f"label {name} = {text[:80]!r} is too long; use 10m at most")
+    return limit
+
+
+def check_kind(name: str, text: str) -> str:
+    """Check what a check of a backup does with a service. Raises Invalid."""
+    if text not in ("start", "files"):
+        raise Invalid(f"label {name} = {text[:80]!r} is not known; use start or files")
     return text
 
 
@@ -532,6 +551,8 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.BACKUP: ("backup_cron", schedule),
     extension_labels.BACKUP_BY: ("backup_by", text),
     extension_labels.BACKUP_BEFORE: ("before_backup", text),
+    extension_labels.BACKUP_PAUSE: ("backup_pause", pause_limit),
+    extension_labels.BACKUP_CHECK: ("backup_check", check_kind),
     extension_labels.BACKUP_RESTORE: ("restore", text),
     extension_labels.BACKUP_OF: ("backup_of", text),
     extension_labels.RUN_OF: ("run_of", text),

@@ -19,6 +19,7 @@ SHARED_IMAGES = "0.3.0"  # first release that gets images named shoal.invalid/â€
 VOLUME_RECORDS = (
     "0.4.0"  # first release with records of volumes, and shoal.volumes=per-node, shared
 )
+REPOSITORY_BACKUPS = "0.4.0"  # first release that runs restic, and knows shoal.backup.pause
 TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit
 
 

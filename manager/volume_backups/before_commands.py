@@ -92,13 +92,16 @@ class BeforeCommands:
         # No container runs meanwhile, so the backup would start without the command.
         if any(one.volume_move is not None and one.volume_move.holds_tasks for one in services):
             raise Conflict("its volumes are being moved or restored")
-        tasks = [
-            task
-            for service in services
-            for task in view.find(Task, service_id=service.id)
+        for service in services:
+            await self.run_in(service, found.before_backup)
+
+    async def run_in(self, service: Service, command: str) -> None:
+        """Run `command` in all running containers of `service`. Raises the errors of `_run`."""
+        await gather_or_cancel(
+            self._run(task, command)
+            for task in self._store.view().find(Task, service_id=service.id)
             if task.status.state is TaskState.RUNNING and task.desired_state.to_run
-        ]
-        await gather_or_cancel(self._run(task, found.before_backup) for task in tasks)
+        )
 
     async def _run(self, task: Task, command: str) -> None:
         """Run `command` in the container of `task`.

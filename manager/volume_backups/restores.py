@@ -8,7 +8,7 @@ old volumes.
 import asyncio
 import contextlib
 import shlex
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -86,9 +86,13 @@ class Restores:
     ) -> AsyncGenerator[Progress, None]:
         """Return the progress of a new restore, or of the same one if it runs. See `prepare`."""
         command = Wish(ref, version, to, tuple(may_be_empty)).command
-        return self._moves.runner.repeated(command) or self.carry_out(
+        return self.repeated(command) or self.carry_out(
             await self.prepare(ref, version, to, may_be_empty), background=background
         )
+
+    def repeated(self, command: str) -> AsyncGenerator[Progress, None] | None:
+        """See `ChangeRunner.repeated`."""
+        return self._moves.runner.repeated(command)
 
     def carry_out(
         self, prepared: Prepared, *, background: bool = False
@@ -109,7 +113,8 @@ class Restores:
         name, template = service.spec.name, template_of(view, service)
         if template is None:
             raise Conflict(
-                f"service {name} has no job for backups; name one in its label {labels.BACKUP_BY}"
+                f"service {name} has no job for backups; name one in its label {labels.BACKUP_BY}, "
+                "or see: shoal backup enable --help"
             )
         if not template.spec.labels.get(labels.BACKUP_RESTORE):
             raise Conflict(
@@ -118,7 +123,7 @@ class Restores:
             )
         if why := local_volumes.backup_obstacle(service):
             raise Conflict(f"service {name} cannot be restored: {why}")
-        old, node = _nodes(view, service, to)
+        old, node = nodes_for(view, service, to, f"shoal volume restore {name} --to NODE")
         volumes = volumes_of(service, node)
         if not volumes:
             raise Conflict(
@@ -129,6 +134,20 @@ class Restores:
                 f"--allow-empty {unknown}: service {name} has no such volume, only "
                 f"{', '.join(volumes)}"
             )
+        fill = partial(self._fill, wish, service, template)
+        return await self.plan(service, volumes, old, node, fill, wish.command)
+
+    async def plan(
+        self,
+        service: Service,
+        volumes: Sequence[str],
+        old: Node,
+        node: Node,
+        fill: Callable[[Restore], AsyncGenerator[Progress, None]],
+        command: str,
+    ) -> Prepared:
+        """Check that `volumes` on `old` can be replaced by those that `fill` creates on `node`."""
+        view = self._store.view()
         services = {service.id: service}  # even if none of its tasks runs now
         for volume in volumes:
             users = {user.id: user for user in move_plan.services_of(view, volume, old)}
@@ -148,6 +167,8 @@ class Restores:
             for volume in volumes
         ]
         restore = Restore(id=id, source=old.id, destination=node.id, swaps=tuple(swaps))
+        if len(volumes) == 1 and move_plan.load_of(view, volumes[0], old).is_of_one_slot:
+            restore = replace(restore, is_of_one_slot=True)
         held, notes = tuple(services.values()), []
         if old.id != node.id:
             await self._moves.check_place(held, restore, old, node)
@@ -157,13 +178,13 @@ class Restores:
             services=held,
             source=old,
             destination=node,
-            work=partial(self._fill, wish, restore, service, template),
-            command=wish.command,
+            work=partial(fill, restore),
+            command=command,
             notes=tuple(notes),
         )
 
     async def _fill(
-        self, wish: Wish, restore: Restore, service: Service, template: Service
+        self, wish: Wish, service: Service, template: Service, restore: Restore
     ) -> AsyncGenerator[Progress, None]:
         """Run the job that fills the new volumes.
 
@@ -210,15 +231,12 @@ class Restores:
 
     async def _check_files(self, wish: Wish, restore: Restore) -> list[str]:
         """Return a line about each restored volume. Raises Conflict if one must not be empty."""
-        look, found = self._moves.disks.look, []
+        found = []
         for swap in restore.swaps:
-            new, before = await look(restore.destination, swap.new_name), None
+            new = await self._moves.disks.look(restore.destination, swap.new_name)
             if new is None:
                 raise Conflict(f"the restored volume {swap.new_name} was removed")
-            if new.size == 0:
-                with contextlib.suppress(ShoalError):  # the old node may be down
-                    before = await look(restore.source, swap.name)
-            found.append(empty_restores.Sizes(swap.name, new.size, before.size if before else -1))
+            found.append(await self.sizes(restore.source, swap.name, new.size))
         if empty := empty_restores.refused(found, wish.may_be_empty):
             again = replace(wish, may_be_empty=(*wish.may_be_empty, *empty)).command
             raise Conflict(
@@ -227,6 +245,14 @@ class Restores:
                 f"the backup is meant to be empty, run: {again}"
             )
         return [empty_restores.described(sizes) for sizes in found]
+
+    async def sizes(self, node_id: str, volume: str, restored: int) -> empty_restores.Sizes:
+        """Return what decides whether `restored` bytes may replace the `volume` of a node."""
+        before = None
+        if restored == 0:
+            with contextlib.suppress(ShoalError):  # the old node may be down
+                before = await self._moves.disks.look(node_id, volume)
+        return empty_restores.Sizes(volume, restored, before.size if before else -1)
 
     async def _remove_job(self, service: Service) -> None:
         """Remove the job of this or an earlier restore, and wait until its name is free."""
@@ -244,23 +270,26 @@ class Restores:
         )
 
 
-def _nodes(view: View, service: Service, to: str) -> tuple[Node, Node]:
+def nodes_for(
+    view: View, service: Service, to: str, elsewhere: str, home: str = ""
+) -> tuple[Node, Node]:
     """Return the node that has the volumes of `service`, and the one that gets the restored ones.
 
-    The first may be down or removed. Raises Conflict and NotFound.
+    The first is `home`, if given, and may be down or removed. `elsewhere` is the command that
+    restores on another node. Raises Conflict and NotFound.
     """
     found = homes.locate_all(view, service, local_volumes.slots_of(service)[0])
     tasks = [task for task in view.find(Task, service_id=service.id) if task.node_id]
     places = [each.node_id for each in found] if found else [t.node_id for t in reversed(tasks)]
     places += [records.get(view, each.volume).home for each in found if each.doubt]
-    old_id, name = next(filter(None, places), ""), service.spec.name
+    old_id, name = next(filter(None, (home, *places)), ""), service.spec.name
     if not to and not old_id:
         raise Conflict(f"the volumes of service {name} are on no node; choose one with --to NODE")
     if not to and (why := obstacle(view, old_id, TaskSpec())):
         old = name_of(move_plan.source_of(view, old_id))
         raise Conflict(
             f"the volumes of service {name} are on {old}, which {why}; correct that, or restore "
-            f"them elsewhere: shoal volume restore {name} --to NODE"
+            f"them elsewhere: {elsewhere}"
         )
     new = find_node(view, to or old_id)
     check_release(new, LOCAL_VOLUMES)

@@ -18,6 +18,7 @@ from node.api.audit.routes import AuditRoutes
 from node.api.cluster.accesses import AccessRoutes
 from node.api.cluster.alerts import AlertRoutes
 from node.api.cluster.backup import BackupRoutes
+from node.api.cluster.backups import RepositoryRoutes
 from node.api.cluster.certificates import CertificateRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
 from node.api.cluster.nodes import NodeRoutes
@@ -90,6 +91,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         BackupRoutes(daemon),
         AccessRoutes(daemon),
         AlertRoutes(daemon),
+        RepositoryRoutes(daemon),
         NodeRoutes(daemon),
         ServiceRoutes(daemon),
         ServiceExecRoutes(daemon),

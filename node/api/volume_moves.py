@@ -1,17 +1,17 @@
 """Routes that give services other files: a move, a restore, or the choice of a copy."""
 
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
 
 from aiohttp import web
 
 from common.errors import Conflict, Invalid
-from common.model.base import Model, to_builtins
+from common.model.backups import BackupPlan
+from common.model.extension_labels import BACKUP_BY
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
+from node.api.server.progress import send_progress
 from node.api.server.route import Route, json_response
-from node.api.server.streaming import json_objects
 
 
 class VolumeMoveRoutes:
@@ -45,12 +45,12 @@ class VolumeMoveRoutes:
             raise Invalid("parameter node is missing: give the name or id of the volume's node")
         name, source = request.match_info["name"], request.query.get("from", "")
         manager, background = leading_manager(self._daemon), params.flag(request, "background")
-        copies = request.query.getall("copy", [])
-        steps = await manager.returns.go_back(name, node, source, copies, background=background)
+        copies, returns = request.query.getall("copy", []), manager.term.returns
+        steps = await returns.go_back(name, node, source, copies, background=background)
         if steps is None:
             await manager.api.homes.set(name, node, source)
         elif background:
-            return await json_objects(request, _steps(steps))
+            return await send_progress(request, steps)
         else:
             async with contextlib.aclosing(steps):
                 async for step in steps:
@@ -69,42 +69,42 @@ class VolumeMoveRoutes:
         """
         if not (destination := request.query.get("to", "")):
             raise Invalid("parameter to is missing: give the name or id of the new node")
-        moves = leading_manager(self._daemon).volume_moves
+        moves = leading_manager(self._daemon).term.volume_moves
         name, source = request.match_info["name"], request.query.get("from", "")
         background = params.flag(request, "background")
         steps = await moves.move(name, destination, source, background=background)
-        return await json_objects(request, _steps(steps))
+        return await send_progress(request, steps)
 
     async def restore(self, request: web.Request) -> web.StreamResponse:
         """Restore the volumes of a service from its backup, at their home or on the node `to`.
 
-        Each `allowEmpty` names a volume that the backup may leave empty. The rest is as for a move.
+        The backup is that of the service's own job, or else the one in the repository. Each
+        `allowEmpty` names a volume that the backup may leave empty. The rest is as for a move.
         """
-        steps = await leading_manager(self._daemon).restores.restore(
-            request.match_info["id"],
-            request.query.get("version", "") or "latest",
-            request.query.get("to", ""),
-            request.query.getall("allowEmpty", []),
-            background=params.flag(request, "background"),
-        )
-        return await json_objects(request, _steps(steps))
+        manager, background = leading_manager(self._daemon), params.flag(request, "background")
+        ref, version = request.match_info["id"], request.query.get("version", "") or "latest"
+        to, empty = request.query.get("to", ""), request.query.getall("allowEmpty", [])
+        spec = manager.api.services.get(ref).spec
+        if BACKUP_BY not in spec.labels and manager.store.view().count(BackupPlan):
+            from manager.backups.restores import Wish  # only managers need it
+
+            wish = Wish(name=spec.name, version=version, to=to, may_be_empty=tuple(empty))
+            steps = await manager.term.repository_restores.restore(wish, background=background)
+        else:
+            restores = manager.term.restores
+            steps = await restores.restore(ref, version, to, empty, background=background)
+        return await send_progress(request, steps)
 
     async def follow(self, request: web.Request) -> web.StreamResponse:
         """Send the progress of the running or last move or restore of a volume or service."""
-        runner = leading_manager(self._daemon).volume_moves.runner
-        return await json_objects(request, _steps(runner.follow(request.match_info["name"])))
+        runner = leading_manager(self._daemon).term.volume_moves.runner
+        return await send_progress(request, runner.follow(request.match_info["name"]))
 
     async def cancel(self, request: web.Request) -> web.StreamResponse:
         """Give up the move or restore of a volume or service, or acknowledge its failure.
 
         With `id`, only that move or restore is meant.
         """
-        runner = leading_manager(self._daemon).volume_moves.runner
+        runner = leading_manager(self._daemon).term.volume_moves.runner
         said = await runner.cancel(request.match_info["name"], request.query.get("id", ""))
         return json_response({"Message": said})
-
-
-async def _steps(found: AsyncGenerator[Model, None]) -> AsyncIterator[dict[str, object]]:
-    async with contextlib.aclosing(found) as steps:
-        async for step in steps:
-            yield to_builtins(step)

@@ -79,7 +79,10 @@ async def test_a_check_tries_a_copy_of_the_task(
         )
         for bad, error in (
             (await task("dies", "echo torn page; exit 3"), "exited with code 3.*torn page"),
-            (await task("sick", "sleep 100", "echo no table; false"), "not become healthy.*no table"),
+            (
+                await task("sick", "sleep 100", "echo no table; false"),
+                "not become healthy.*no table",
+            ),
         ):
             with pytest.raises(Conflict, match=error):
                 await node.do(CHECK, volumes=wanted, task_ids=(bad,))

@@ -225,7 +225,10 @@ async def round_trip(node: BackupNode) -> None:
     data, engine = await node.volume("db", table=NOISE), node.node.engine
     async with running(node.save("db"), engine.list) as saving:
         seen = repr([engine.inspect(one.id) for one in engine.list()]).encode()
-        for path in (*map(Path, glob.glob("/proc/*/cmdline")), *node.node.config.state_dir.rglob("*")):
+        for path in (
+            *map(Path, glob.glob("/proc/*/cmdline")),
+            *node.node.config.state_dir.rglob("*"),
+        ):
             with contextlib.suppress(OSError):
                 seen += path.read_bytes() if path.is_file() else b""
         await saving

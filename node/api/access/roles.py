@@ -21,7 +21,8 @@ _VIEW = """
     GET /shoal/problems, GET /shoal/history, GET /shoal/watch, GET /shoal/usage,
     GET /shoal/usage-history, GET /shoal/route-traffic, GET /shoal/certificates,
     GET /shoal/stacks/{name}/deployments, GET /shoal/stacks/{name}/deployments/{number},
-    GET /shoal/acme, GET /shoal/volume-homes, GET /shoal/volumes, GET /shoal/audit
+    GET /shoal/acme, GET /shoal/volume-homes, GET /shoal/volumes, GET /shoal/audit,
+    GET /shoal/backups, GET /shoal/backups/versions
 """
 _DEPLOY = """
     POST /services/create, POST /services/{id}/update, DELETE /services/{id},
@@ -35,7 +36,8 @@ _DEPLOY = """
     POST /shoal/exec/{id}/resize, GET /shoal/exec/{id}/json,
     POST /containers/{id}/exec, POST /exec/{id}/start, POST /exec/{id}/resize, GET /exec/{id}/json,
     POST /auth, GET /distribution/{name:.+}/json,
-    POST /build, POST /session, POST /shoal/images/share, DELETE /shoal/volumes/{name}
+    POST /build, POST /session, POST /shoal/images/share, DELETE /shoal/volumes/{name},
+    POST /shoal/backups/run, POST /shoal/backups/check
 """
 _ADMIN = """
     POST /containers/create, DELETE /containers/{id}, POST /containers/{id}/start,
@@ -58,7 +60,8 @@ _ADMIN = """
     GET /shoal/swarm/backup, POST /shoal/swarm/backup-key, POST /shoal/swarm/restore,
     GET /shoal/access, POST /shoal/access, DELETE /shoal/access/{name}, DELETE /nodes/{id},
     GET /shoal/alerts, POST /shoal/alerts, POST /shoal/alerts/{name}/test,
-    DELETE /shoal/alerts/{name},
+    DELETE /shoal/alerts/{name}, POST /shoal/backups, DELETE /shoal/backups,
+    GET /shoal/backups/kit, POST /shoal/backups/restore,
     POST /nodes/{id}/update, POST /nodes/{id}/rebalance, GET /shoal/nodes/{id}/volumes,
     POST /shoal/network/probe, POST /shoal/certificates/{host}/renew,
     POST /shoal/acme/enable, POST /shoal/acme/disable, GET /images/search,

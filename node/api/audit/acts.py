@@ -35,6 +35,10 @@ ALWAYS = {
     ("DELETE", "/shoal/volumes/{name}/change"),
     ("POST", "/shoal/stacks/{name}/run"),
     ("POST", "/shoal/alerts/{name}/test"),
+    ("GET", "/shoal/backups/kit"),
+    ("POST", "/shoal/backups/run"),
+    ("POST", "/shoal/backups/check"),
+    ("POST", "/shoal/backups/restore"),
 }
 # Other routes ignore the parameter dryRun, so it must not keep them out of the log.
 WITH_DRY_RUN = {
@@ -56,6 +60,8 @@ _WORDS: dict[Key, tuple[str, str]] = {
     ("PUT", "/containers/{id}/archive"): ("container", "copy-to"),
     ("GET", "/containers/{id}/attach/ws"): ("container", "attach"),
     ("DELETE", "/shoal/volumes/{name}/change"): ("volume", "cancel"),
+    ("POST", "/shoal/backups"): ("backup", "enable"),
+    ("DELETE", "/shoal/backups"): ("backup", "disable"),
     ("POST", "/commit"): ("container", "commit"),
     ("POST", "/images/create"): ("image", "pull"),
     ("POST", "/build"): ("image", "build"),

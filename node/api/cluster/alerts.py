@@ -29,7 +29,7 @@ class AlertRoutes:
         return json_response(await leading_manager(self._daemon).api.alerts.add(asked), status=201)
 
     async def test(self, request: web.Request) -> web.StreamResponse:
-        await leading_manager(self._daemon).notifier.test(request.match_info["name"])
+        await leading_manager(self._daemon).term.notifier.test(request.match_info["name"])
         return web.Response(status=204)
 
     async def remove(self, request: web.Request) -> web.StreamResponse:

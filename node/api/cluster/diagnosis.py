@@ -47,6 +47,7 @@ class DiagnosisRoutes:
         from manager.api.manager_status import managers_of
         from manager.diagnosis.every_problem import every_problem
         from manager.diagnosis.path_problems import concerns
+        from manager.specs.local_volumes import names_of
 
         manager = leading_manager(self._daemon)
         service = request.query.get("service", "")
@@ -65,6 +66,7 @@ class DiagnosisRoutes:
                 for problem in found
                 if problem.id == wanted.id
                 or (problem.kind, problem.name) == stack
+                or (problem.kind == "backup" and problem.name in names_of(wanted))
                 or concerns(problem.kind, problem.name, wanted)
             ]
         return json_response(found)

@@ -1,0 +1,215 @@
+"""Finds the volumes that backups cover, and the data that they do not cover. Does no I/O."""
+
+import datetime as dt
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+import msgspec
+
+from common.errors import Conflict, NotFound
+from common.model.backups import (
+    CLUSTER,
+    PAUSE_S,
+    REPOSITORY,
+    BackupOverview,
+    BackupStatus,
+    Covered,
+    Uncovered,
+)
+from common.model.service import Service
+from common.model.volume import CopyState, VolumeRecord
+from manager.backups import schedule
+from manager.backups.repository import plan_of
+from manager.diagnosis.advice import listed
+from manager.specs import backup_labels, extensions, local_volumes
+from manager.specs.local_volumes import Scope
+from manager.store.view import View
+from manager.volume_rules import records, sharing, users
+from manager.volume_rules.nodes import names_of
+
+
+class Target(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume that is backed up at its home."""
+
+    record: VolumeRecord
+    stack: str
+    services: tuple[Service, ...]
+
+    @property
+    def name(self) -> str:
+        return self.record.id
+
+    @property
+    def writers(self) -> list[Service]:
+        return [service for service in self.services if users.written(service, self.name)]
+
+    @property
+    def obstacle(self) -> str:
+        """Return why the files at the home must not become the newest backup, or ""."""
+        copy = self.record.on(self.record.home)
+        if self.record.is_outdated:
+            return "another node has newer files; see: shoal why"
+        if copy is None or copy.is_lost:
+            return "its files are lost; see: shoal why"
+        return ""
+
+
+def is_left_out(view: View, volume: str) -> bool:
+    """Whether the label of a volume says that it needs no backup."""
+    return any(
+        backup_labels.is_left_out(mount)
+        for service in users.services_of(view, volume)
+        for slot in [local_volumes.slot_with(service, volume) or 0]
+        for mount in local_volumes.mounts_of(service, volume, slot)
+    )
+
+
+def targets(view: View) -> list[Target]:
+    """Return the volumes to back up, sorted by name."""
+    return [found for record in records.every(view) if (found := _target(view, record))]
+
+
+def target_of(view: View, volume: str) -> Target | None:
+    return _target(view, records.get(view, volume))
+
+
+def _target(view: View, record: VolumeRecord) -> Target | None:
+    home, services = record.on(record.home), users.services_of(view, record.id)
+    if record.is_path or home is None or home.state is not CopyState.USED:
+        return None
+    if (home.is_missing and not home.is_lost) or is_left_out(view, record.id):
+        return None
+    # The label that has left a volume out goes with its last service.
+    if not services and (home.is_lost or view.get(BackupStatus, record.id) is None):
+        return None
+    return Target(record=record, stack=users.stack_with(view, record), services=tuple(services))
+
+
+def may_return(view: View, volume: str) -> bool:
+    """Whether `volume` is backed up, or will be as soon as it has files again."""
+    is_known = records.get(view, volume).copies or users.services_of(view, volume)
+    return bool(is_known) and not is_left_out(view, volume)
+
+
+def groups(found: Iterable[Target]) -> list[list[Target]]:
+    """Return `found` in groups that need one pause, because a service writes to several of them."""
+    of_writer: dict[tuple[str, str], list[Target]] = {}
+    joined: dict[int, list[Target]] = {}
+    for target in found:
+        keys = [(target.record.home, writer.id) for writer in target.writers]
+        earlier = {id(group): group for key in keys if (group := of_writer.get(key))}
+        group = [*(one for key in earlier for one in joined.pop(key)), target]
+        joined[id(group)] = group
+        of_writer |= {(one.record.home, w.id): group for one in group for w in one.writers}
+    return [sorted(group, key=lambda one: one.name) for group in joined.values()]
+
+
+def writers_of(group: Iterable[Target]) -> list[Service]:
+    return list({writer.id: writer for target in group for writer in target.writers}.values())
+
+
+def pause_s(group: Iterable[Target]) -> float:
+    """Return the shortest limit that a writer's label sets, or else the default."""
+    given = (extensions.parse_stored(one.spec).backup_pause for one in writers_of(group))
+    return min((limit.total_seconds() for limit in given if limit is not None), default=PAUSE_S)
+
+
+def newest_since(found: Iterable[Target], default: dt.datetime) -> dt.datetime:
+    """Return when the newest volume was created. Only a later cluster's backup knows all."""
+    return max((target.record.created_at for target in found), default=default)
+
+
+def named(view: View, name: str, volumes: Collection[str]) -> list[str]:
+    """Return those of `volumes` that `name` means: a volume, a service or a stack.
+
+    Raises NotFound, and Conflict if it has no volume with a backup.
+    """
+    if name in volumes:
+        return [name]
+    services = view.find(Service, name=name.lower())
+    services = services or [s for s in view.all(Service) if users.stack_of(s.spec) == name]
+    own = {volume for service in services for volume in local_volumes.names_of(service)}
+    if found := sorted(own.intersection(volumes)):
+        return found
+    names = {service.spec.name for service in services}
+    for one in uncovered(view):
+        if one.name == name or not names.isdisjoint(one.services):
+            raise Conflict(f"{one.name} has no backups: {one.reason}")
+    if services:
+        raise Conflict(f"{name} has no volume with a backup; see: shoal backup ls")
+    raise NotFound(f"no volume, service or stack {name[:80]!r} has backups; see: shoal backup ls")
+
+
+def uncovered(view: View) -> list[Uncovered]:
+    """Return the places to which services write, and which enabled backups would not cover."""
+    found: dict[str, Uncovered] = {}
+    for service in view.all(Service):
+        if service.pending_delete or users.is_visitor(service.spec):
+            continue
+        has_job = extensions.parse_stored(service.spec).backup is not None
+        for name, reason, is_wanted in _gaps(view, service):
+            earlier = found.get(name, Uncovered(name=name, services=(), reason=reason))
+            found[name] = Uncovered(
+                name=name,
+                services=tuple(sorted({*earlier.services, service.spec.name})),
+                reason=earlier.reason,
+                is_wanted=earlier.is_wanted or is_wanted or (has_job and name[0] != "/"),
+            )
+    return [found[name] for name in sorted(found)]
+
+
+def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
+    """Yield each place of `service` without a backup, the reason, and whether the user wants it."""
+    for path in local_volumes.paths_of(service):
+        yield path.partition(":")[2], "it is a bind mount; use a named volume", False
+    for volume in local_volumes.volumes_of(service, local_volumes.slots_of(service)[0]):
+        name, record = volume.name, records.get(view, volume.name)
+        mounts = local_volumes.mounts_of(service, name, local_volumes.slots_of(service)[0])
+        if all(mount.read_only for mount in mounts) or volume.scope is Scope.TASK:
+            continue
+        away = [copy for copy in records.in_use(view, record) if copy.node_id != record.home]
+        if any(map(backup_labels.is_left_out, mounts)) or is_left_out(view, name):
+            yield name, "it has the label shoal.backup=off", True
+        elif not volume.is_plain or records.is_elsewhere(record):
+            yield name, "it has options or a driver", False
+        elif record.home and away:
+            yield name, f"only its home is backed up, not the files on {names_of(away)}", False
+        elif not record.home and sharing.of(view, service, record) is sharing.Sharing.EACH:
+            yield name, "it has no home: each node has files of its own", False
+
+
+def overview(view: View, now: dt.datetime) -> BackupOverview:
+    plan, found, gaps = plan_of(view), targets(view), uncovered(view)
+    lacking = [one.name for one in gaps if not one.is_wanted]
+    if plan is None:
+        lacking += (
+            target.name for target in found if target.writers and not _has_job(target.services)
+        )
+        note = f"no backup of {listed(sorted(set(lacking)), 3)}; see: shoal backup enable --help"
+        return BackupOverview(uncovered=tuple(gaps), note=note if lacking else "")
+    covered = [
+        Covered(
+            name=target.name,
+            node=home.hostname if (home := target.record.on(target.record.home)) else "",
+            stack=target.stack,
+            services=tuple(sorted(service.spec.name for service in target.services)),
+            status=view.get(BackupStatus, target.name),
+        )
+        for target in found
+    ]
+    covered.append(Covered(name=CLUSTER, status=view.get(BackupStatus, CLUSTER)))
+    if (status := view.get(BackupStatus, REPOSITORY)) and (status.error or status.check_error):
+        covered.append(Covered(name=REPOSITORY, status=status))
+    return BackupOverview(
+        address=plan.kit.repository.address,
+        schedule=plan.schedule,
+        keep=plan.keep,
+        next_at=schedule.next_after(plan, now),
+        is_recovering=plan.is_recovering,
+        covered=tuple(covered),
+        uncovered=tuple(gaps),
+        note=f"no backup of {listed(lacking, 3)}; see: shoal backup ls" if lacking else "",
+    )
+
+
+def _has_job(services: Sequence[Service]) -> bool:
+    return any(extensions.parse_stored(service.spec).backup is not None for service in services)

@@ -1,0 +1,144 @@
+"""Enables and disables backups. A plan is stored only after its repository has been tried."""
+
+import re
+from collections.abc import AsyncGenerator
+
+from msgspec.structs import replace
+
+from common.backup.backup_key import parse_backup_key
+from common.errors import Conflict, Invalid, NotFound, ShoalError, describe
+from common.ids import Ids
+from common.model.backups import KEEP, SCHEDULE, BackupPlan, BackupStatus, Kit, NewBackupPlan
+from common.model.base import to_json
+from common.model.node import Node
+from common.protocol.backups import CREATE, LIST, OPEN
+from manager.backups import retention
+from manager.backups.repository import RemoteRepository, cluster_id_of, plan_of
+from manager.dispatcher.volume_requests import VolumeRequests
+from manager.local_volumes.prepared import Progress
+from manager.specs import cron
+from manager.specs.node_release import REPOSITORY_BACKUPS, check_managers, check_release
+from manager.store.store import Store, Tx, View
+from manager.volume_rules import nodes
+
+KIT_MAX = 100_000  # bytes
+
+
+class Plans:
+    def __init__(self, *, store: Store, asks: VolumeRequests, ids: Ids, own_id: str) -> None:
+        self._store = store
+        self._asks = asks
+        self._ids = ids
+        self._own_id = own_id
+
+    def kit(self) -> Kit:
+        """Raises NotFound."""
+        if (plan := plan_of(self._store.view())) is None:
+            raise NotFound("backups are not enabled")
+        return plan.kit
+
+    async def disable(self) -> None:
+        """Raises NotFound and Conflict."""
+
+        def write(tx: Tx) -> None:
+            if (plan := plan_of(tx)) is None:
+                raise NotFound("backups are not enabled")
+            _check_not_recovering(plan)
+            tx.delete(BackupPlan, plan.id)
+            for status in tx.find(BackupStatus):
+                tx.delete(BackupStatus, status.id)
+
+        await self._store.update(write)
+
+    def enable(self, asked: NewBackupPlan) -> AsyncGenerator[Progress, None]:
+        """Return the progress. Raises Invalid and Conflict."""
+        view = self._store.view()
+        check_managers(view, REPOSITORY_BACKUPS, "backups in a repository")
+        _check_kit(asked.kit)
+        old = plan_of(view)
+        if old is not None:
+            _check_not_recovering(old)
+            _check_same(old.kit, asked.kit)
+        plan = old or BackupPlan(id=self._ids.new(), kit=asked.kit, schedule=SCHEDULE, keep=KEEP)
+        plan = replace(
+            plan,
+            kit=asked.kit,
+            schedule=asked.schedule.strip() or plan.schedule,
+            keep=asked.keep.strip() or plan.keep,
+        )
+        cron.parse(plan.schedule)
+        retention.parse(plan.keep)
+        return self._enable(view, old, plan)
+
+    async def _enable(
+        self, view: View, old: BackupPlan | None, plan: BackupPlan
+    ) -> AsyncGenerator[Progress, None]:
+        def write(tx: Tx) -> None:
+            if plan_of(tx) != old:
+                raise Conflict("the settings of the backups have changed meanwhile; try again")
+            tx.put(plan)
+
+        try:
+            async for step in self._try(view, plan):
+                yield Progress(step=step)
+            await self._store.update(write)
+        except ShoalError as error:
+            yield Progress(error=describe(error))
+        else:
+            yield Progress(is_done=True)
+
+    async def _try(self, view: View, plan: BackupPlan) -> AsyncGenerator[str, None]:
+        """Create the repository, and make sure that all nodes reach the same one."""
+        cluster_id, address = cluster_id_of(view), plan.kit.repository.address
+        repository, first = RemoteRepository(self._asks, plan, cluster_id), ""
+        for node in sorted(view.all(Node), key=lambda node: node.id != self._own_id):
+            name = nodes.name_of(node)
+            if not nodes.is_ready(view, node.id):
+                yield f"warning: {name} is not ready, so the repository was not tried from there"
+                continue
+            yield f"opening the repository on {name}"
+            try:
+                check_release(node, REPOSITORY_BACKUPS)
+                result = await repository.do(node.id, OPEN if first else CREATE)
+                found = () if first else (await repository.do(node.id, LIST)).snapshots
+            except ShoalError as error:
+                raise Conflict(f"{name}: {describe(error)}") from error
+            if any(one.cluster_id != cluster_id for one in found):
+                raise Conflict(
+                    f"{address} has the backups of another cluster; choose another path, or get "
+                    "that cluster back with: shoal node add --new-cluster --restore KIT"
+                )
+            if first and result.repository_id != first:
+                raise Conflict(f"{name} has another repository at {address} than the leader")
+            first = result.repository_id
+            for note in result.notes:
+                yield f"warning: {name}: {note}"
+        if not first:
+            raise Conflict("no node is ready; see: shoal why")
+
+
+def _check_not_recovering(plan: BackupPlan) -> None:
+    if plan.is_recovering:
+        raise Conflict("the cluster is still being restored; see: shoal why")
+
+
+def _check_kit(kit: Kit) -> None:
+    """Raise Invalid, without a value in the message. Nodes check the address in detail."""
+    if len(to_json(kit)) > KIT_MAX:
+        raise Invalid(f"the credentials and keys have more than {KIT_MAX} bytes")
+    if not kit.repository.password.strip():
+        raise Invalid("the password of the repository is empty")
+    if re.search(r"//[^/]*:[^/]*@|[^ -~]", kit.repository.address):
+        raise Invalid("the address must have no password, and only printable ASCII characters")
+    parse_backup_key(kit.state_key)
+
+
+def _check_same(old: Kit, new: Kit) -> None:
+    """Raise Conflict if the user's present kit would become useless."""
+    if old.repository.address != new.repository.address:
+        raise Conflict(
+            f"backups already go to {old.repository.address}; to use another repository, first "
+            "run: shoal backup disable"
+        )
+    if (old.repository.password, old.state_key) != (new.repository.password, new.state_key):
+        raise Conflict("this kit has other keys than the cluster's backups; name a new file for it")

@@ -1,0 +1,50 @@
+"""Decides which versions of a backup are kept. Does no I/O.
+
+Only periods that have a version count, so backups that keep failing use up none of the good ones.
+"""
+
+import datetime as dt
+import re
+from collections.abc import Iterable
+
+from common.errors import Invalid
+from common.model.backups import KEEP, BackupPlan, Snapshot
+from manager.backups.versions import is_stray
+
+RECENT = dt.timedelta(hours=24)  # all versions of this time before the newest one are kept
+COUNT_MAX = 1000
+_PERIODS = {"h": "%Y%j%H", "d": "%Y%j", "w": "%G%V", "m": "%Y%m", "y": "%Y"}
+
+
+def parse(text: str) -> dict[str, int]:
+    """Return unit -> count for a text such as "7d,4w,6m". Raises Invalid."""
+    counts: dict[str, int] = {}
+    for part in text.lower().split(",", len(_PERIODS)):
+        found = re.fullmatch(r"\s*([1-9][0-9]{0,3})([hdwmy])\s*", part)
+        if found is None or found[2] in counts or int(found[1]) > COUNT_MAX:
+            raise Invalid(
+                f"keep {text[:80]!r} is not valid; write how many hours (h), days (d), weeks (w), "
+                f"months (m) and years (y) keep a version, each once and up to {COUNT_MAX}: {KEEP}"
+            )
+        counts[found[2]] = int(found[1])
+    return counts
+
+
+def expired(plan: BackupPlan, snapshots: Iterable[Snapshot]) -> list[Snapshot]:
+    """Return the snapshots that `plan` does not keep. Those of another cluster displace none."""
+    series: dict[tuple[str, bool], list[Snapshot]] = {}
+    for one in sorted(snapshots, key=lambda one: one.made_at, reverse=True):
+        series.setdefault((one.name, is_stray(plan, one)), []).append(one)
+    counts = parse(plan.keep)
+    found: list[Snapshot] = []
+    for versions in series.values():
+        kept = {one.id for one in versions if versions[0].made_at - one.made_at < RECENT}
+        # Empty versions must not push out the last one with data.
+        kept |= {next((one.id for one in versions if one.size), "")}
+        for unit, count in counts.items():
+            newest: dict[str, str] = {}
+            for one in versions:
+                newest.setdefault(one.made_at.astimezone(dt.UTC).strftime(_PERIODS[unit]), one.id)
+            kept |= set([*newest.values()][:count])
+        found += (one for one in versions if one.id not in kept)
+    return found

@@ -1,0 +1,217 @@
+"""Runs backups and checks while this manager leads: when they are due, and when a user asks."""
+
+import asyncio
+import contextlib
+import datetime as dt
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from common.asyncio_tasks import cancel_and_wait
+from common.clock import Clock
+from common.errors import Conflict, Invalid, Unavailable, describe
+from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, Snapshot
+from common.model.caller import acting_as, restricted_caller
+from manager.backups import coverage, schedule, steps
+from manager.backups.coverage import Target
+from manager.backups.repository import RemoteRepository, cluster_id_of, needed_plan, plan_of
+from manager.backups.steps import Before, Say, Steps
+from manager.dispatcher.volume_requests import VolumeRequests
+from manager.local_volumes.change_log import ChangeLog
+from manager.local_volumes.prepared import Progress
+from manager.store.store import Store, View
+
+LOOK_S = 20.0  # between two looks for what is due; nodes reach a new leader in less time
+REQUESTS_MAX = 8  # users' requests that read or write the repository at a time
+
+Step = Callable[[], Coroutine[Any, Any, list[str]]]
+
+
+class Backups:
+    """One step at a time writes to the repository, because restic's locks do not wait."""
+
+    def __init__(
+        self, *, store: Store, asks: VolumeRequests, clock: Clock, own_id: str, before: Before
+    ) -> None:
+        self._store = store
+        self._asks = asks
+        self._clock = clock
+        self._own_id = own_id
+        self._before = before
+        self._turn = asyncio.Lock()
+        self._requests = 0
+        self._last_version: dt.datetime | None = None
+
+    async def run(self) -> None:
+        """Start what is due, until cancelled. Errors of the store end this method."""
+        running: dict[tuple[str, str], asyncio.Task[list[str]]] = {}
+        async with asyncio.TaskGroup() as group:
+            with self._store.watch(kinds=frozenset({BackupPlan})) as watcher:
+                while True:
+                    while (plan := plan_of(self._store.view())) is None or plan.is_recovering:
+                        await watcher.wait()
+                    await asyncio.sleep(LOOK_S)
+                    running = {key: task for key, task in running.items() if not task.done()}
+                    # Each in a task of its own, so that a command that hangs delays no other.
+                    for key, step in self._due(self._store.view()):
+                        if key not in running:
+                            running[key] = group.create_task(step(), name="scheduled backup")
+
+    def _due(self, view: View) -> Iterator[tuple[tuple[str, str], Step]]:
+        plan, now = plan_of(view), self._clock.now()
+        if plan is None or plan.is_recovering:
+            return
+        do, at, found = self._steps(view, plan), self._new_version(), coverage.targets(view)
+        groups = [group for group in coverage.groups(found) if not steps.moving(group, view)]
+
+        def is_due(name: str, since: dt.datetime) -> bool:
+            return schedule.attempt_at(plan, view.get(BackupStatus, name), since) <= now
+
+        def needs_check(name: str) -> bool:
+            return schedule.check_at(plan, view.get(BackupStatus, name)) <= now
+
+        for group in groups:
+            if any(is_due(target.name, target.record.created_at) for target in group):
+                yield ("save", group[0].name), partial(do.save, group, at)
+        if is_due(CLUSTER, coverage.newest_since(found, plan.created_at)):
+            yield ("save", CLUSTER), partial(do.save_cluster, at)
+        if is_due(REPOSITORY, plan.created_at) and not steps.restoring(view):
+            yield ("save", REPOSITORY), partial(do.remove_expired, at)
+        for group in groups:
+            if any(needs_check(target.name) for target in group):
+                yield ("check", group[0].name), partial(do.check, _saved(view, group))
+        if needs_check(CLUSTER):
+            yield ("check", CLUSTER), do.check_cluster
+        if needs_check(REPOSITORY):
+            yield ("check", REPOSITORY), do.check_repository
+
+    def _steps(self, view: View, plan: BackupPlan, say: Say = lambda _: None) -> Steps:
+        return Steps(
+            store=self._store,
+            clock=self._clock,
+            repository=RemoteRepository(self._asks, plan, cluster_id_of(view)),
+            turn=self._turn,
+            own_id=self._own_id,
+            before=self._before,
+            say=say,
+        )
+
+    # For users. `names` are volumes, services, stacks or CLUSTER; none means all that they may see.
+
+    def save(
+        self, names: Sequence[str], may_be_empty: Sequence[str] = ()
+    ) -> AsyncGenerator[Progress, None]:
+        """Return the progress of a backup. Raises Conflict, Invalid and NotFound."""
+        groups, with_cluster = self._meant(names)
+        for unknown in sorted({*may_be_empty} - {one.name for group in groups for one in group}):
+            raise Invalid(f"--allow-empty {unknown[:80]}: this backup has no such volume")
+
+        async def work(do: Steps) -> list[str]:
+            at = self._new_version()
+            errors = [line for group in groups for line in await do.save(group, at, may_be_empty)]
+            errors += await do.save_cluster(at) if with_cluster else ()
+            is_whole = with_cluster and not names and not steps.restoring(self._store.view())
+            return errors + (await do.remove_expired(at) if is_whole and not errors else [])
+
+        return self._follow(work)
+
+    def check(self, names: Sequence[str]) -> AsyncGenerator[Progress, None]:
+        """Return the progress of a check. Raises Conflict and NotFound."""
+        groups, with_cluster = self._meant(names)
+
+        async def work(do: Steps) -> list[str]:
+            errors: list[str] = []
+            for group in groups:
+                saved = _saved(self._store.view(), group)
+                errors += (
+                    f"{one.name}: it has no backup yet; run: shoal backup run {one.name}"
+                    for one in group
+                    if one not in saved
+                )
+                errors += await do.check(saved) if saved else ()
+            errors += await do.check_cluster() if with_cluster else ()
+            return errors + (await do.check_repository() if with_cluster and not names else [])
+
+        return self._follow(work)
+
+    async def versions(self, names: Sequence[str]) -> list[Snapshot]:
+        """Return the snapshots in the repository, the newest first."""
+        view, caller = self._store.view(), restricted_caller()
+        with self._counted():
+            found = await self.repository().snapshots(self._own_id)
+        found = [one for one in found if caller is None or caller.has_stack(one.stack)]
+        known = {one.name for one in found} | {one.name for one in coverage.targets(view)}
+        wanted: set[str] = set()
+        for name in names:  # the repository also knows the stacks that were removed
+            of_stack = {one.name for one in found if one.stack == name and name not in known}
+            wanted |= of_stack or {*coverage.named(view, name, known | {CLUSTER})}
+        return [one for one in found if one.name in wanted or not names]
+
+    def repository(self) -> RemoteRepository:
+        """Raises Conflict if backups are not enabled."""
+        with acting_as(None):  # others see a plan without its credentials
+            view = self._store.view()
+        return RemoteRepository(self._asks, needed_plan(view), cluster_id_of(view))
+
+    def _meant(self, names: Sequence[str]) -> tuple[list[list[Target]], bool]:
+        """Return the groups of volumes that `names` mean, and whether they mean the cluster."""
+        view, caller = self._store.view(), restricted_caller()
+        if needed_plan(view).is_recovering:
+            raise Conflict("the cluster is still being restored; see: shoal why")
+        found = coverage.targets(view)
+        known = {one.name for one in found} | ({CLUSTER} if caller is None else set())
+        wanted = {one for name in names for one in coverage.named(view, name, known)} or known
+        if not wanted:
+            raise Conflict("your stacks have no volume to back up; see: shoal backup ls")
+        groups = [g for g in coverage.groups(found) if any(one.name in wanted for one in g)]
+        return groups, CLUSTER in wanted
+
+    def _new_version(self) -> dt.datetime:
+        """Return the present second, or a later one if another backup has just got that."""
+        at, last = self._clock.now().replace(microsecond=0), self._last_version
+        if last is not None and at <= last < at + dt.timedelta(seconds=REQUESTS_MAX):
+            at = last + dt.timedelta(seconds=1)
+        self._last_version = at
+        return at
+
+    @contextlib.contextmanager
+    def _counted(self) -> Iterator[None]:
+        if self._requests >= REQUESTS_MAX:
+            raise Unavailable(f"{REQUESTS_MAX} commands work on the backups; try again later")
+        self._requests += 1
+        try:
+            yield
+        finally:
+            self._requests -= 1
+
+    async def _follow(
+        self, work: Callable[[Steps], Coroutine[Any, Any, list[str]]]
+    ) -> AsyncGenerator[Progress, None]:
+        """Do `work` for as long as the client reads its progress."""
+        reports = ChangeLog()
+
+        async def run() -> None:
+            with acting_as(None), self._counted():
+                view = self._store.view()
+                do = self._steps(view, needed_plan(view), reports.add)
+                if self._turn.locked():
+                    reports.add(Progress(step="waiting for the backup or check that runs"))
+                errors = await work(do)
+            reports.add(Progress(error="\n".join(errors), is_done=not errors))
+
+        def ended(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                reports.add(Progress(error=describe(error)))
+
+        task = asyncio.get_running_loop().create_task(run(), name="backup")
+        task.add_done_callback(ended)
+        try:
+            async with contextlib.aclosing(reports.follow()) as progress:
+                async for one in progress:
+                    yield one
+        finally:
+            await cancel_and_wait(task)
+
+
+def _saved(view: View, group: Sequence[Target]) -> list[Target]:
+    return [one for one in group if (s := view.get(BackupStatus, one.name)) and s.made_at]

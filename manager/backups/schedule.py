@@ -1,0 +1,52 @@
+"""Says when a backup or a check is due. Does no I/O.
+
+All times follow from the stored results, so a new leader makes up for what an earlier one missed.
+"""
+
+import datetime as dt
+
+from common.model.backups import BackupPlan, BackupStatus
+from manager.specs import cron
+
+FIRST = dt.timedelta(minutes=10)  # a new volume waits this long: its database is being set up
+RETRY_MIN, RETRY_MAX = dt.timedelta(minutes=2), dt.timedelta(hours=2)
+HOUR, DAY = dt.timedelta(hours=1), dt.timedelta(days=1)
+_NEVER = dt.datetime(9000, 1, 1, tzinfo=dt.UTC)
+
+
+def next_after(plan: BackupPlan, moment: dt.datetime) -> dt.datetime:
+    return cron.parse(plan.schedule).after(moment) or _NEVER
+
+
+def due_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) -> dt.datetime:
+    """Return when the next good backup is expected of data that has existed from `since` on."""
+    since = max(since, plan.created_at)
+    if status is not None and status.made_at is not None and status.made_at >= _whole(since):
+        return next_after(plan, status.made_at)
+    return min(since + FIRST, next_after(plan, since))
+
+
+def attempt_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) -> dt.datetime:
+    """Like `due_at`, but the intervals between failed attempts double: each pauses a database."""
+    due = due_at(plan, status, since)
+    if status is None or status.failed_at is None:
+        return due
+    delay = min(max(abs(status.failed_at - due), RETRY_MIN), RETRY_MAX)
+    return min(status.failed_at + delay, next_after(plan, status.failed_at))
+
+
+def check_at(plan: BackupPlan, status: BackupStatus | None) -> dt.datetime:
+    """Return when the next check is due: weekly, and with a backup, as that is a quiet time."""
+    if status is None or status.made_at is None:
+        return _NEVER
+    if status.check_failed_at is not None:
+        earliest = status.check_failed_at + 12 * HOUR
+    elif status.checked_at is not None:
+        earliest = status.checked_at + 6 * DAY + 12 * HOUR
+    else:
+        earliest = status.created_at + HOUR
+    return min(next_after(plan, earliest), earliest + DAY)
+
+
+def _whole(moment: dt.datetime) -> dt.datetime:
+    return moment.replace(microsecond=0)

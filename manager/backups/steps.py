@@ -1,0 +1,329 @@
+"""The steps of backups and checks. Each has nodes do the work, and stores its result."""
+
+import asyncio
+import datetime as dt
+import logging
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from functools import partial
+from typing import Any
+
+from common.asyncio_tasks import race
+from common.clock import Clock
+from common.disk.consumers import size_text
+from common.errors import Conflict, ShoalError, describe
+from common.model.backups import (
+    CLUSTER,
+    REPOSITORY,
+    BackupPlan,
+    BackupStatus,
+    Snapshot,
+    version_of,
+)
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task
+from common.protocol import backups as actions
+from common.protocol.backups import BackupResult, TaskVolume
+from common.protocol.local_volumes import VolumeReply
+from manager.backups import coverage, results, retention, versions
+from manager.backups.coverage import Target
+from manager.backups.repository import RemoteRepository
+from manager.local_volumes.prepared import Progress
+from manager.specs import extensions
+from manager.specs.node_release import REPOSITORY_BACKUPS, check_release
+from manager.store.store import Store, Tx, View
+from manager.volume_rules import nodes, users
+
+log = logging.getLogger(__name__)
+
+Say = Callable[[Progress], object]
+Before = Callable[[Service, str], Coroutine[Any, Any, None]]  # runs a command in a service's tasks
+
+FORGET_MAX = 500  # snapshots in one task
+
+
+class Stopped(Conflict):
+    """A step has given way to something more urgent. That is no failure of the backups."""
+
+
+class Steps:
+    """The public methods return their errors, each as a line for the user."""
+
+    def __init__(
+        self,
+        *,
+        store: Store,
+        clock: Clock,
+        repository: RemoteRepository,
+        turn: asyncio.Lock,
+        own_id: str,
+        before: Before,
+        say: Say = lambda _: None,
+    ) -> None:
+        """Who holds `turn` may write to the repository. `own_id` is the id of this node."""
+        self._store = store
+        self._clock = clock
+        self._repository = repository
+        self._plan = repository.plan
+        self._turn = turn
+        self._own_id = own_id
+        self._before = before
+        self._say = say
+
+    # Backups
+
+    async def save(
+        self, group: Sequence[Target], at: dt.datetime, may_be_empty: Collection[str] = ()
+    ) -> list[str]:
+        """Back up the volumes of one pause as the version `at`."""
+        names = [target.name for target in group]
+        work = self._save(group, at, may_be_empty)
+        return await self._attempt(work, names, partial(moving, group), self._failed)
+
+    async def _save(
+        self, group: Sequence[Target], at: dt.datetime, may_be_empty: Collection[str]
+    ) -> list[str]:
+        node = self._home(group)
+        for service in coverage.writers_of(group):
+            if command := extensions.parse_stored(service.spec).before_backup:
+                what = f"shoal.backup.before of {service.spec.name}"
+                self._tell(f"running {what}")
+                try:
+                    await self._before(service, command)
+                except ShoalError as error:
+                    raise Conflict(f"{what}: {describe(error)}") from error
+        async with self._turn:
+            view, volumes = self._store.view(), []
+            self._home(group)
+            for target in group:
+                status = view.get(BackupStatus, target.name) or BackupStatus(id="")
+                is_free = target.name in may_be_empty or not status.size
+                volumes += [TaskVolume(name=target.name, stack=target.stack, may_be_empty=is_free)]
+            self._tell(f"backing up {_names(group)} on {nodes.name_of(node)}")
+            result = await self._do(
+                node.id,
+                actions.SAVE,
+                made_at=at,
+                volumes=tuple(volumes),
+                pause_s=coverage.pause_s(group),
+            )
+            await self._note(result)
+        for name, reason in result.refused.items():
+            await self._failed([name], reason)
+        return [f"{name}: {reason}" for name, reason in result.refused.items()]
+
+    async def save_cluster(self, at: dt.datetime) -> list[str]:
+        async def work() -> list[str]:
+            async with self._turn:
+                self._tell("backing up the cluster's state and images")
+                await self._note(await self._do(self._own_id, actions.SAVE_CLUSTER, made_at=at))
+            return []
+
+        return await self._attempt(work(), [CLUSTER], lambda _: "", self._failed)
+
+    async def _note(self, result: BackupResult) -> None:
+        for one in result.snapshots:
+            made = partial(results.made, name=one.name, at=one.made_at, size=one.size)
+            warning = "; ".join(result.notes)
+            if warning := await self._store.update(partial(made, plan=self._plan, warning=warning)):
+                self._tell(f"warning: {one.name}: {warning}")
+        if result.snapshots:
+            pause = f", paused for {result.paused_s:.1f} s" if result.paused_s else ""
+            self._tell(
+                f"saved version {version_of(result.snapshots[0].made_at)}: "
+                f"{size_text(sum(one.size for one in result.snapshots))}, "
+                f"{size_text(result.sent_bytes)} sent{pause}"
+            )
+
+    async def remove_expired(self, at: dt.datetime) -> list[str]:
+        return await self._attempt(self._remove(at), [REPOSITORY], restoring, self._failed)
+
+    async def _remove(self, at: dt.datetime) -> list[str]:
+        async with self._turn:
+            status = self._store.view().get(BackupStatus, REPOSITORY) or BackupStatus(id="")
+            found = await self._repository.snapshots(self._own_id)
+            ids = [one.id for one in retention.expired(self._plan, found)]
+            for start in range(0, len(ids) or 1, FORGET_MAX):
+                some = tuple(ids[start : start + FORGET_MAX])
+                await self._do(self._own_id, actions.FORGET, snapshot_ids=some)
+            if ids or status.error:
+                self._tell(f"freeing the space of {len(ids)} expired versions")
+                await self._do(self._own_id, actions.PRUNE)
+
+        def write(tx: Tx) -> str:
+            results.drop_unused(tx)
+            return results.made(tx, self._plan, REPOSITORY, at, 0, _strays(self._plan, found, at))
+
+        if warning := await self._store.update(write):
+            self._tell(f"warning: {warning}")
+        return []
+
+    # Checks
+
+    async def check(self, group: Sequence[Target]) -> list[str]:
+        names = [target.name for target in group]
+        work = self._check(group)
+        return await self._attempt(work, names, partial(moving, group), self._check_failed)
+
+    async def _check(self, group: Sequence[Target]) -> list[str]:
+        node, names = self._home(group), [target.name for target in group]
+        async with self._turn:
+            self._tell(f"checking {_names(group)} on {nodes.name_of(node)}")
+            volumes = await self._newest(node.id, names)
+            tasks, notes = trials(self._store.view(), group)
+            result = await self._do(node.id, actions.CHECK, volumes=volumes, task_ids=tasks)
+        await self._passed(names, volumes, (*result.notes, *notes))
+        return []
+
+    async def check_cluster(self) -> list[str]:
+        async def work() -> list[str]:
+            async with self._turn:
+                self._tell("checking the cluster's state and images")
+                volumes = await self._newest(self._own_id, [CLUSTER])
+                result = await self._do(self._own_id, actions.CHECK_CLUSTER, volumes=volumes)
+            await self._passed([CLUSTER], volumes, result.notes)
+            return []
+
+        return await self._attempt(work(), [CLUSTER], lambda _: "", self._check_failed)
+
+    async def check_repository(self) -> list[str]:
+        async def work() -> list[str]:
+            async with self._turn:
+                self._tell("checking the repository")
+                result = await self._do(self._own_id, actions.CHECK_REPOSITORY)
+            await self._passed([REPOSITORY], (), result.notes or ("no errors",))
+            return []
+
+        return await self._attempt(work(), [REPOSITORY], lambda _: "", self._check_failed)
+
+    async def _newest(self, node_id: str, names: Sequence[str]) -> tuple[TaskVolume, ...]:
+        found = versions.choose(self._plan, await self._repository.snapshots(node_id), names)
+        return tuple(TaskVolume(name=name, snapshot=found[name]) for name in names)
+
+    async def _passed(
+        self, names: Sequence[str], volumes: Sequence[TaskVolume], notes: Sequence[str]
+    ) -> None:
+        read = {f"restored version {version_of(v.snapshot.made_at)}" for v in volumes if v.snapshot}
+        result, now = "; ".join((*read, *notes)), self._clock.now()
+        await self._store.update(lambda tx: results.checked(tx, self._plan, names, now, result, ""))
+        self._tell(result)
+
+    async def _check_failed(self, names: Sequence[str], error: str) -> None:
+        now = self._clock.now()
+        await self._store.update(lambda tx: results.checked(tx, self._plan, names, now, "", error))
+
+    # For all steps
+
+    async def _attempt(
+        self,
+        work: Coroutine[Any, Any, list[str]],
+        names: Sequence[str],
+        hindrance: Callable[[View], str],
+        note_failure: Callable[[Sequence[str], str], Coroutine[Any, Any, None]],
+    ) -> list[str]:
+        """Do `work`, unless `hindrance` returns a reason before it has ended."""
+        try:
+            async with race(work, self._hindered(hindrance), name="backup") as (working, rival):
+                return working.result() if working.done() else rival.result()
+        except Stopped as error:
+            return [f"{', '.join(names)}: {error}"]
+        except Exception as error:  # a fault here must not stop the leader
+            text = self._with_names(describe(error))
+            trace = not isinstance(error, ShoalError)
+            log.warning("backups of %s: %s", ", ".join(names), text, exc_info=trace)
+            await note_failure(names, text)
+            return [f"{', '.join(names)}: {text}"]
+
+    async def _hindered(self, hindrance: Callable[[View], str]) -> list[str]:
+        with self._store.watch(kinds=frozenset({Service, BackupPlan})) as watcher:
+            while not (reason := hindrance(view := self._store.view())):
+                plan = view.get(BackupPlan, self._plan.id)
+                if plan is None or plan.kit != self._plan.kit:
+                    raise Stopped("stopped, because the settings of the backups have changed")
+                await watcher.wait()
+        raise Stopped(f"stopped for {reason}")
+
+    async def _failed(self, names: Sequence[str], error: str) -> None:
+        now = self._clock.now()
+        await self._store.update(lambda tx: results.failed(tx, self._plan, names, now, error))
+
+    def _home(self, group: Sequence[Target]) -> Node:
+        """Return the node that has the right files of `group` now. Raises Conflict."""
+        view, node_id = self._store.view(), group[0].record.home
+        for target in group:
+            now = coverage.target_of(view, target.name)
+            if now is None or now.record.home != node_id:
+                raise Stopped("it has been moved or removed meanwhile")
+            if now.obstacle:
+                raise Conflict(f"volume {now.name} is not backed up: {now.obstacle}")
+        node = view.get(Node, node_id)
+        if node is None or not nodes.is_ready(view, node_id):
+            home = nodes.names_of(filter(None, [group[0].record.on(node_id)]))
+            raise Conflict(f"its node {home} is not ready; see: shoal why")
+        check_release(node, REPOSITORY_BACKUPS)
+        return node
+
+    async def _do(self, node_id: str, action: str, **fields: Any) -> BackupResult:
+        def progress(reply: VolumeReply) -> None:
+            if reply.copied_bytes:
+                self._say(Progress(copied=reply.copied_bytes))
+
+        return await self._repository.do(node_id, action, progress, **fields)
+
+    def _tell(self, text: str) -> None:
+        self._say(Progress(step=text))
+
+    def _with_names(self, text: str) -> str:
+        for node in self._store.view().all(Node):
+            text = text.replace(f"node {node.id}", f"node {nodes.name_of(node)}")
+        return text
+
+
+def moving(group: Sequence[Target], view: View) -> str:
+    """Return the move or restore to which a backup of `group` has to give way, or ""."""
+    held = (one.name for one in group if view.has(Service, moved_volume=one.name))
+    return next((f"the move or restore of volume {name}" for name in held), "")
+
+
+def restoring(view: View) -> str:
+    """Return the restore that may be reading an expired version, or ""."""
+    changes = (service.volume_move for service in view.all(Service))
+    return next((f"the restore of volume {c.volume}" for c in changes if c and c.swaps), "")
+
+
+def trials(view: View, group: Sequence[Target]) -> tuple[tuple[str, ...], list[str]]:
+    """Return the tasks of which a check starts copies, and a note for each other writer."""
+    tasks, notes = [], []
+    for service in coverage.writers_of(group):
+        wishes, home = extensions.parse_stored(service.spec), group[0].record.home
+        running = [
+            task.id
+            for task in view.find(Task, service_id=service.id)
+            if task.node_id == home and nodes.is_placed(task) and task.status.container_status
+            if any(users.uses(service, task, target.name) for target in group)
+        ]
+        if service.spec.mode.is_job:
+            continue
+        if wishes.backup_check == "files":
+            notes.append(f"{service.spec.name} was not started, as its label says")
+        elif wishes.depends_on and wishes.backup_check != "start":
+            notes.append(f"{service.spec.name} was not started, as it needs other services")
+        elif not running:
+            notes.append(f"{service.spec.name} was not started, as it has no running task to copy")
+        else:
+            tasks.append(running[0])
+    return tuple(tasks), notes
+
+
+def _names(group: Sequence[Target]) -> str:
+    return ", ".join(target.name for target in group)
+
+
+def _strays(plan: BackupPlan, snapshots: Sequence[Snapshot], now: dt.datetime) -> str:
+    for one in snapshots:
+        if versions.is_stray(plan, one) and now - one.made_at < retention.RECENT:
+            return (
+                f"a restored copy of this cluster has made version {version_of(one.made_at)}, and "
+                "`node add --restore` would take its data; run there: shoal backup disable"
+            )
+    return ""

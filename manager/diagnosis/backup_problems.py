@@ -1,0 +1,93 @@
+"""Finds backups and checks that have failed, or that should have succeeded by now."""
+
+import datetime as dt
+from collections.abc import Iterator
+from functools import partial
+
+from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, version_of
+from manager.backups import coverage, schedule
+from manager.backups.repository import plan_of
+from manager.diagnosis.advice import command
+from manager.diagnosis.problems import Problem
+from manager.store.view import View
+
+LATE = dt.timedelta(hours=2)  # a backup may take this long before it counts as missing
+CHECK_LATE = dt.timedelta(days=1)
+
+
+def backup_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
+    plan = plan_of(view)
+    if plan is None:
+        return
+    if plan.is_recovering:
+        yield Problem(
+            severity="error",
+            kind="backup",
+            name=CLUSTER,
+            text="the restore of the cluster has not ended, so no task starts",
+            since=plan.created_at,
+            remedy="wait for it, or run it again: shoal node add --new-cluster --restore KIT …",
+        )
+        return
+    found = coverage.targets(view)
+    since = {target.name: target.record.created_at for target in found}
+    since |= {CLUSTER: coverage.newest_since(found, plan.created_at), REPOSITORY: plan.created_at}
+    for name, created_at in since.items():
+        status = view.get(BackupStatus, name) or BackupStatus(id=name)
+        yield from _problems(plan, status, schedule.due_at(plan, status, created_at), now)
+
+
+def _problems(
+    plan: BackupPlan, status: BackupStatus, due: dt.datetime, now: dt.datetime
+) -> Iterator[Problem]:
+    problem = partial(Problem, kind="backup", id=status.id, name=status.id)
+    names = () if status.id == REPOSITORY else (status.id,)
+    run, check = command("backup", "run", *names), command("backup", "check", *names)
+    made_at = status.made_at
+    last = f"the last good one is {version_of(made_at)}" if made_at else "there is no good one"
+    if status.id == REPOSITORY and status.error:
+        yield problem(
+            severity="warning",
+            text="expired versions cannot be removed",
+            reasons=(status.error,),
+            remedy=f"correct that, and run: {run}",
+        )
+    elif status.error:
+        yield problem(
+            severity="error",
+            text="the backup has failed",
+            since=min(due, status.failed_at or due),
+            reasons=(status.error, last),
+            remedy=f"correct that, and run: {run}",
+        )
+    elif now > due + LATE and status.id != REPOSITORY:
+        yield problem(
+            severity="error",
+            text="the backup is overdue",
+            since=due,
+            reasons=("it is still running, or waits for another backup, a move or a restore", last),
+            remedy=f"see what it waits for: {run}",
+        )
+    if status.warning:
+        yield problem(
+            severity="warning",
+            text="the last backup needs a look",
+            since=made_at,
+            reasons=(status.warning,),
+            remedy=f"if that is intended or corrected, run: {run}",
+        )
+    if status.check_error:
+        yield problem(
+            severity="error",
+            text="the check of the backup has failed",
+            since=status.check_failed_at,
+            reasons=(status.check_error,),
+            remedy=f"correct that, and run: {run}; then: {check}",
+        )
+    elif now - CHECK_LATE > (check_at := schedule.check_at(plan, status)):
+        yield problem(
+            severity="warning",
+            text="the check of the backup is overdue",
+            since=check_at,
+            remedy=f"run: {check}",
+        )

@@ -1,0 +1,29 @@
+"""Reads the label shoal.backup of a volume, which a service has in its mount."""
+
+from common.errors import Invalid
+from common.model.extension_labels import BACKUP
+from common.model.mounts import Mount
+from common.model.service import ServiceSpec
+
+# YAML turns an unquoted `off` into "false".
+_VALUES = {"on": False, "true": False, "off": True, "false": True}
+
+
+def _value(mount: Mount) -> str:
+    labels = mount.volume_options.labels if mount.volume_options is not None else {}
+    return labels.get(BACKUP, "on").strip().lower()
+
+
+def is_left_out(mount: Mount) -> bool:
+    return _VALUES.get(_value(mount), False)
+
+
+def check(spec: ServiceSpec) -> None:
+    """Raise Invalid if a volume of `spec` has the label with an unknown value."""
+    container = spec.task_template.container_spec
+    for mount in container.mounts if container is not None else ():
+        if _value(mount) not in _VALUES:
+            raise Invalid(
+                f"label {BACKUP} = {_value(mount)[:80]!r} of volume {mount.source} is not known; "
+                "use on or off"
+            )
