@@ -15,6 +15,7 @@ from manager.alerts.notifier import Notifier
 from manager.api.api import Api
 from manager.api.manager_status import managers_of
 from manager.backups.plans import Plans
+from manager.backups.recovery_hold import HeldDuringRecovery
 from manager.backups.restores import RepositoryRestores
 from manager.backups.runner import Backups
 from manager.ca import certificates
@@ -112,8 +113,8 @@ class ManagerParts:
         loops: list[Loop] = [
             *leader_loops.service_loops(self._ids, scheduler),
             ClusterRelease(),
-            Deployer(self.api.deployments, route_checks),
-            CronJobs(),
+            HeldDuringRecovery(Deployer(self.api.deployments, route_checks)),
+            HeldDuringRecovery(CronJobs()),
             BackupJobs(self._ids),
             ConstraintEnforcer(),
             VolumeEnforcer(),

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from common.clock import Clock
 from common.ids import Ids
 from manager.allocator.allocator import Allocator
+from manager.backups.recovery_hold import HeldDuringRecovery
 from manager.control.loop import Loop, LoopTurns, run
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.scheduler.scheduler import Scheduler
@@ -21,7 +22,7 @@ def service_loops(ids: Ids, scheduler: Scheduler) -> list[Loop]:
     return [
         scheduler,
         Allocator(scheduler.place_new),
-        Orchestrator(ids, scheduler.place_new),
+        HeldDuringRecovery(Orchestrator(ids, scheduler.place_new)),
     ]
 
 

@@ -20,6 +20,25 @@ _MACHINES_MAX = 50
     is_flag=True,
     help="Create a cluster. Its managers are the first three machines, or the first one of two.",
 )
+@click.option(
+    "--restore",
+    "kit_file",
+    metavar="KIT",
+    help=(
+        "With --new-cluster: bring back a lost cluster with its volumes and built images, from the "
+        "backups that this recovery kit opens."
+    ),
+)
+@click.option(
+    "--restore-version",
+    "versions",
+    multiple=True,
+    metavar="[NAME=]VERSION",
+    help=(
+        "Restore this version, or the newest one of this date; with NAME, only for that volume, or "
+        "for /cluster (default: latest)."
+    ),
+)
 @click.option("--manager", is_flag=True, help="Make all these machines managers.")
 @click.option(
     "--dry-run", is_flag=True, help="Change nothing; examine the machines, and show the plan."
@@ -48,6 +67,8 @@ def add(
     client: Client,
     /,
     new_cluster: bool,
+    kit_file: str | None,
+    versions: tuple[str, ...],
     manager: bool,
     dry_run: bool,
     packages: tuple[Path, ...],
@@ -61,10 +82,19 @@ def add(
     After an error or Ctrl-C, run it again to continue.
     """
     # Imported here, because the other commands of `shoal node` should start quickly.
+    from cli.backups.kit_file import read_kit
     from cli.daemon.ssh import parse
     from cli.machines.adding import Adding, Wishes
     from cli.machines.login import Login
+    from cli.machines.restoring import Restoring
 
+    if kit_file is not None and not new_cluster:
+        raise click.UsageError(
+            "--restore needs --new-cluster; in a cluster that runs, use `shoal backup restore`"
+        )
+    if versions and kit_file is None:
+        raise click.UsageError("--restore-version needs --restore")
+    restoring = None if kit_file is None else Restoring(read_kit(kit_file), versions)
     names = [name.removeprefix("ssh://") for name in machines]
     _check(names, advertise)
     advertise *= len(names) if len(advertise) == 1 else 1
@@ -76,7 +106,7 @@ def add(
             Login(name=name, destination=destination, control=Path(sockets, str(number)))
             for number, (name, destination) in enumerate(zip(names, destinations, strict=True))
         ]
-        wishes = Wishes(new_cluster, manager, packages, advertise)
+        wishes = Wishes(new_cluster, manager, packages, advertise, restoring)
         adding = Adding(
             logins=logins, wishes=wishes, client=client, say=click.echo, confirm=_confirm
         )
@@ -85,6 +115,8 @@ def add(
                 stack.callback(login.close)
                 login.open(_password)
             adding.plan()
+            if dry_run:
+                adding.try_backup()
         except CliError as error:
             raise CliError(f"{error}\nNothing was changed.") from error
         if dry_run:

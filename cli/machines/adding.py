@@ -13,7 +13,8 @@ from cli.daemon.errors import CliError
 from cli.machines import addresses, cluster, package_file, prepare
 from cli.machines.login import Login
 from cli.machines.network import SshNetwork
-from cli.machines.refusals import cluster_refusals, refusals
+from cli.machines.refusals import cluster_refusals, refusals, restore_refusals
+from cli.machines.restoring import Restoring
 from cli.machines.survey import Survey, examine
 from common.releases import release_of
 from common.version import VERSION
@@ -33,6 +34,7 @@ class Wishes(NamedTuple):
     manager: bool
     packages: Sequence[Path]
     advertise: Sequence[str]  # empty, or one value for each machine
+    restoring: Restoring | None = None
 
 
 class Machine(NamedTuple):
@@ -79,17 +81,19 @@ class Adding:
         self._packages = package_file.read(wishes.packages)
         self._nodes: dict[str, Any] = {}  # the cluster's nodes when the plan was made
         self._machines: list[Machine] = []
+        self._is_recovering = False  # True: the cluster still has the nodes of its backup
 
     def plan(self) -> None:
         """Examine all machines, and say what will be done. Changes nothing."""
         surveys = _each(examine, self._logins)
         if not self._wishes.new_cluster or surveys[0].is_manager:
             self._nodes = cluster.nodes(self._manager)
+        own = self._without_earlier(surveys)
         leaders = [n for n in self._nodes.values() if (n.get("ManagerStatus") or {}).get("Leader")]
         releases = [release_of(node["Description"]["Engine"]["EngineVersion"]) for node in leaders]
         releases += (one.release for one in self._packages.values())
         release = releases[0] if releases else VERSION
-        reasons = cluster_refusals(surveys, self._nodes, is_new=self._wishes.new_cluster)
+        reasons = cluster_refusals(surveys, own, is_new=self._wishes.new_cluster)
         if reasons := reasons or refusals(surveys, self._nodes, release):
             raise CliError("\n".join(reasons))
         package_file.check(self._packages, {s.arch for s in surveys if not s.release}, release)
@@ -99,13 +103,48 @@ class Adding:
                 f"each machine needs an address of its own, but they would get {', '.join(chosen)}"
                 "; give --advertise-addr"
             )
-        voters = first_managers(surveys, self._nodes) if self._wishes.new_cluster else 0
+        voters = first_managers(surveys, own) if self._wishes.new_cluster else 0
         for number, (login, survey) in enumerate(zip(self._logins, surveys, strict=True)):
             is_manager = self._wishes.manager or number < voters or survey.is_manager
             advertise = (self._wishes.advertise or chosen)[number]
             self._machines.append(Machine(login, survey, chosen[number], advertise, is_manager))
             self._say(str(self._machines[-1]))
         _each(self._check_way, [one for one in self._machines if not one.survey.node_id])
+
+    def _without_earlier(self, surveys: Sequence[Survey]) -> dict[str, Any]:
+        """Return the cluster's nodes, but not those that it has from a backup. Raises CliError."""
+        if (restoring := self._wishes.restoring) is None:
+            return self._nodes
+        try:
+            self._is_recovering = not self._nodes or restoring.is_under_way(self._manager)
+        except CliError as error:
+            raise CliError(f"{surveys[0].name}: {error}") from error
+        if reasons := restore_refusals(surveys, self._nodes):
+            raise CliError("\n".join(reasons))
+        given = {one.node_id for one in surveys}
+        return {id: n for id, n in self._nodes.items() if id in given or not self._is_recovering}
+
+    def try_backup(self) -> None:
+        """For --dry-run: have the first machine read the backup, if it can. Changes nothing."""
+        first, restoring = self._machines[0], self._wishes.restoring
+        if restoring is None or first.survey.node_id:
+            return
+        if first.survey.release:
+            self._restore(restoring, first, dry=True)
+            self._say("The volumes' backups were not read.")
+        else:
+            self._say(
+                f"The kit and the repository were not tried: {first.login.name} has no Shoal yet."
+            )
+
+    def _restore(self, restoring: Restoring, first: Machine, *, dry: bool) -> None:
+        name = first.login.name
+        try:
+            restoring.state(
+                first.login.daemon, first.request(), lambda t: self._say(f"{name}: {t}"), dry=dry
+            )
+        except CliError as error:
+            raise CliError(f"{name}: {error}") from error
 
     def _addresses(self, surveys: Sequence[Survey]) -> list[str]:
         managers = [listener.rpartition(":")[0] for listener in cluster.listeners(self._nodes)]
@@ -153,7 +192,8 @@ class Adding:
             raise CliError(f"{strangers[0].login.name}: it has joined another cluster meanwhile")
         self._say("sending full-size packets between the nodes")
         tried = cluster.probe(self._manager, names, ids)
-        if absent := [name for id, name in names.items() if id not in tried]:
+        absent = [name for id, name in names.items() if id not in tried]
+        if absent and not self._is_recovering:
             self._say(f"not tried, because they are not ready: {', '.join(absent)}")
         others = len(tried) - 1
         reach = {0: "", 1: "; reaches the other node"}.get(
@@ -167,6 +207,8 @@ class Adding:
                 self._admit_user(machine.login)
             role = "manager" if machine.is_manager else "worker"
             self._say(f"{machine.login.name}: is the {role} {names[id]}{reach}")
+        if self._wishes.restoring is not None:
+            self._wishes.restoring.nodes(self._manager, ids, self._say)
 
     def _install(self, machine: Machine) -> None:
         package = self._packages[machine.survey.arch]
@@ -210,7 +252,10 @@ class Adding:
     def _join(self) -> list[str]:
         """Make the first machine of a new cluster a manager, and the others workers. Return ids."""
         machines, ids = list(self._machines), []
-        if self._wishes.new_cluster:
+        if self._wishes.restoring is not None and not machines[0].survey.node_id:
+            self._restore(self._wishes.restoring, machines[0], dry=False)
+            ids.append(machines.pop(0).login.daemon.get("/info")["Swarm"]["NodeID"])
+        elif self._wishes.new_cluster:
             ids.append(self._enter(machines.pop(0), "/swarm/init", {}))
         token = cluster.patiently(lambda: self._manager.get("/swarm"))["JoinTokens"]["Worker"]
         body = {"JoinToken": token, "RemoteAddrs": cluster.listeners(cluster.nodes(self._manager))}

@@ -45,6 +45,24 @@ def cluster_refusals(
     ]
 
 
+def restore_refusals(surveys: Sequence[Survey], node_ids: Collection[str]) -> list[str]:
+    """Return the reasons against a restore for which `swarm leave` may be the wrong advice."""
+    locked = (
+        f"{one.name}: it is a locked manager. If an earlier attempt has restored the cluster, run "
+        "there: shoal swarm unlock; without the unlock key: shoal swarm leave --force"
+        for one in surveys
+        if one.state == "locked"
+    )
+    workers = (
+        f"{one.name}: it is a worker of a cluster. If that is the lost one, leave the machine out: "
+        f"it comes back by itself, with its volumes. Otherwise, {_leave('it')}"
+        for one in surveys
+        if one.node_id and one.node_id not in node_ids
+        if not one.is_manager and one.state != "locked"
+    )
+    return [*locked, *workers]
+
+
 def _reasons(one: Survey, node_ids: Collection[str], release: str) -> Iterator[str]:
     if one.release:
         if one.state != "inactive" and one.node_id not in node_ids:

@@ -43,6 +43,27 @@ class Kit(Model, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return f"Kit({self.repository.address!r})"
 
 
+class Snapshot(Model, frozen=True, kw_only=True):
+    """A complete backup of one volume, or of CLUSTER. Volumes of one pause have one `made_at`."""
+
+    id: str  # restic's
+    name: str  # of the volume, or CLUSTER
+    made_at: dt.datetime  # in whole seconds
+    size: int  # of the files, in bytes
+    stack: str = ""
+    cluster_id: str
+    plan_id: str
+
+
+class Recovery(Model, frozen=True, kw_only=True):
+    """What `node add --restore` has decided. With it, the same command continues and reports."""
+
+    snapshot: Snapshot  # of CLUSTER
+    successors: dict[str, str] = {}  # id of a lost node -> id of the new one in its place
+    volumes: dict[str, dt.datetime] = {}  # the version of each volume whose restore has begun
+    notes: tuple[str, ...] = ()  # for the user
+
+
 class BackupPlan(Object, frozen=True, kw_only=True):
     """Exists once while backups are enabled.
 
@@ -53,8 +74,10 @@ class BackupPlan(Object, frozen=True, kw_only=True):
     kit: Kit
     schedule: str  # as in crontab
     keep: str  # see `manager/backups/retention.py`
-    # New machines do not have the restored cluster's volumes yet, so no backup is made
+    # New machines do not have the restored cluster's volumes yet, so no task starts, and no
+    # backup is made
     is_recovering: bool = False
+    recovery: Recovery | None = None  # only in a cluster that was restored from its kit
 
 
 class BackupStatus(Object, frozen=True, kw_only=True):
@@ -69,18 +92,6 @@ class BackupStatus(Object, frozen=True, kw_only=True):
     check_result: str = ""  # what it has shown
     check_failed_at: dt.datetime | None = None  # of the last check, unless that has succeeded
     check_error: str = ""
-
-
-class Snapshot(Model, frozen=True, kw_only=True):
-    """A complete backup of one volume, or of CLUSTER. Volumes of one pause have one `made_at`."""
-
-    id: str  # restic's
-    name: str  # of the volume, or CLUSTER
-    made_at: dt.datetime  # in whole seconds
-    size: int  # of the files, in bytes
-    stack: str = ""
-    cluster_id: str
-    plan_id: str
 
 
 def version_of(made_at: dt.datetime) -> str:

@@ -10,6 +10,7 @@ import msgspec
 from common.backup.backup_file import BackupReader, Summary
 from common.backup.backup_key import parse_backup_key
 from common.errors import Invalid
+from common.model.backups import BackupPlan
 from common.model.cluster import Cluster
 from common.model.node import Node
 from common.releases import is_older
@@ -34,6 +35,7 @@ class Backup(msgspec.Struct, frozen=True):
 
     summary: Summary
     tables: Tables
+    recovering: BackupPlan | None = None  # see `restored`
 
     @property
     def view(self) -> View:
@@ -96,7 +98,8 @@ async def make_log(
     `member` is the only Raft member, and `manager` is its node. `index` is the log index of the
     restored state. Raises StorageFailed.
     """
-    tables = await asyncio.to_thread(lambda: _finished(restored(backup.tables, manager, index)))
+    steps = restored(backup.tables, manager, index, backup.recovering)
+    tables = await asyncio.to_thread(_finished, steps)
     lost = (node.manager_status for node in backup.view.find(Node))
     removed = tuple(status.raft_id for status in lost if status is not None and status.raft_id)
     term = backup.summary.term + 1

@@ -5,6 +5,7 @@ from collections.abc import Generator
 
 from msgspec.structs import replace
 
+from common.model.backups import BackupPlan
 from common.model.base import Object, Version
 from common.model.cluster import Cluster
 from common.model.node import Node, Role
@@ -30,23 +31,42 @@ def next_index(index: int, age: dt.timedelta) -> int:
     return index + SKIPPED_MIN + ENTRIES_PER_S * max(int(age.total_seconds()), 0)
 
 
-def restored(tables: Tables, manager: Node, index: int) -> Generator[None, None, Tables]:
+def restored(
+    tables: Tables, manager: Node, index: int, recovering: BackupPlan | None = None
+) -> Generator[None, None, Tables]:
     """Return `tables` with `manager` as the only manager.
 
     All objects get the version `index`. The nodes of the lost managers become workers, but are
-    recorded as lost. This is a generator that yields between small steps.
+    recorded as lost. `recovering` replaces the plan for backups if the volumes are restored, too.
+    This is a generator that yields between small steps.
     """
     version, changed = Version(index=index), {}
     for kind in KINDS:
         objects: dict[str, Object] = {}
         for count, object in enumerate(tables.table(kind.type).all()):
-            objects[object.id] = _renewed(tables, object, version, manager)
+            if isinstance(object, BackupPlan):
+                plan = recovering or replace(object, is_recovering=False, recovery=None)
+                # With another id, the old and the new cluster can tell their snapshots apart.
+                objects[manager.id] = replace(
+                    plan, id=manager.id, created_at=manager.created_at, version=version
+                )
+            elif not (recovering and _waits_for_node(object)):
+                objects[object.id] = _renewed(tables, object, version, manager)
             if not count % STEP:
                 yield
         if kind.type is Node:
             objects[manager.id] = replace(manager, version=version, spec_version=version)
         changed[kind.type] = yield from Table.growing(kind, objects)
     return Tables(changed)
+
+
+def _waits_for_node(object: Object) -> bool:
+    """Whether this is a task that could start before its volumes are back. It is created again."""
+    return (
+        isinstance(object, Task)
+        and object.desired_state.to_run
+        and not object.status.state.has_node
+    )
 
 
 def _renewed(tables: Tables, object: Object, version: Version, manager: Node) -> Object:

@@ -23,6 +23,7 @@ from node.api.cluster.certificates import CertificateRoutes
 from node.api.cluster.diagnosis import DiagnosisRoutes
 from node.api.cluster.nodes import NodeRoutes
 from node.api.cluster.on_leader import on_leader
+from node.api.cluster.recovery import RecoveryRoutes
 from node.api.cluster.routes import ProxyRoutes
 from node.api.cluster.secrets import config_routes, secret_routes
 from node.api.cluster.service_exec import ServiceExecRoutes
@@ -89,6 +90,7 @@ def make_app(daemon: Backend, *, forwarded: bool = False) -> web.Application:
         VolumeMoveRoutes(daemon),
         SwarmRoutes(daemon),
         BackupRoutes(daemon),
+        RecoveryRoutes(daemon),
         AccessRoutes(daemon),
         AlertRoutes(daemon),
         RepositoryRoutes(daemon),

@@ -6,6 +6,7 @@ If all are lost, `restore_cluster` starts from a backup. If this manager is left
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 
 import msgspec
 
@@ -44,8 +45,15 @@ async def restore_plan(swarm: Swarm, backup: Backup, asked: InitRequest) -> Rest
     return msgspec.structs.replace(found.plan, against=(IN_A_CLUSTER,))
 
 
-async def restore_cluster(swarm: Swarm, backup: Backup, asked: InitRequest) -> RestorePlan:
+async def restore_cluster(
+    swarm: Swarm,
+    backup: Backup,
+    asked: InitRequest,
+    first: Callable[[], Awaitable[None]] | None = None,
+) -> RestorePlan:
     """Continue the cluster in `backup` with this node as its only manager.
+
+    `first` is called when nothing speaks against it, but before the cluster exists.
 
     Raises Unavailable if this node is in a cluster. Raises Conflict if `restore_plan` would
     return other reasons against it, for example because a manager of the cluster still answers.
@@ -57,6 +65,8 @@ async def restore_cluster(swarm: Swarm, backup: Backup, asked: InitRequest) -> R
         if found.plan.against or found.state is None or found.credentials is None:
             raise Conflict(". ".join(found.plan.against))
         state, credentials = found.state, found.credentials
+        if first is not None:
+            await first()
         try:
             await write_files(deps.files, backup, state, credentials, deps.clock.now())
         except BaseException:

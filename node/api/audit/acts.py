@@ -52,6 +52,8 @@ WITH_DRY_RUN = {
     ("POST", "/shoal/stacks/{name}/rollback"),
     ("POST", "/swarm/init"),
     ("POST", "/shoal/swarm/restore"),
+    ("POST", "/shoal/swarm/recover"),
+    ("POST", "/shoal/nodes/recover"),
 }
 # Kind and action of the routes whose paths do not tell them
 _WORDS: dict[Key, tuple[str, str]] = {

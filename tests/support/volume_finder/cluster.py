@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, Unavailable
 from common.ids import Ids
+from common.model.backups import BackupPlan
 from common.model.node import EngineDescription, Node, NodeState
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol import local_volumes as actions
@@ -289,12 +290,12 @@ class Cluster:
 
     # Backups of the cluster
 
-    async def restore(self, backup: View) -> None:
+    async def restore(self, backup: View, recovering: BackupPlan | None = None) -> None:
         """Lose all managers, and go on with the state of `backup`."""
         await self.end_term()
         await self.store.close()
         index = next_index(self.store.version, dt.timedelta())
-        tables = _result(restored(backup.fork(), backup.find(Node)[0], index))
+        tables = _result(restored(backup.fork(), backup.find(Node)[0], index, recovering))
         store = Store(self.clock)
         loading = store.restoring(index)
         for piece in snapshot_codec.pieces(tables):

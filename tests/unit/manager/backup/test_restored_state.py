@@ -8,11 +8,12 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
+from common.model.backups import BackupPlan, Kit, Repository
 from common.model.base import Object, Version
 from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, NodeSpec, Role
 from common.model.service import Service
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from manager.api.nodes import Nodes
 from manager.backup.restored_state import next_index, restored
 from manager.ca.revocation import has_left_raft, revoked
@@ -119,3 +120,15 @@ def test_a_restore_skips_all_indexes_that_the_lost_log_can_have_used(
     age_s: int, least: int
 ) -> None:
     assert next_index(7, dt.timedelta(seconds=age_s)) > 7 + least
+
+
+async def test_a_restored_cluster_backs_up_under_another_id_and_waits_only_with_a_kit() -> None:
+    kit = Kit(repository=Repository(address="/backups", password="old"), state_key="key")
+    plan = BackupPlan(id="old", kit=kit, schedule="0 3 * * *", keep="7d")
+    store, pending = memory_store(), build.task(build.service("web"), state=TaskState.PENDING)
+    await store.update(lambda tx: [tx.put(item) for item in (build.cluster(), plan, pending)])
+    for recovering in (None, replace(plan, is_recovering=True)):
+        after = finished(restored(store.view().fork(), NEW, INDEX, recovering))
+        [new] = after.find(BackupPlan)
+        assert (new.id != plan.id, new.kit, new.is_recovering) == (True, kit, bool(recovering))
+        assert after.count(Task) == (0 if recovering else 1)

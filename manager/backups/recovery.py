@@ -1,0 +1,321 @@
+"""Gives new machines the place and the volumes of the nodes that a restored cluster has lost.
+
+1. Each lost node gets a successor, which takes over its labels.
+2. Constraints follow, and copies of volumes that do not come back are dropped.
+3. The lost nodes are removed.
+4. Each volume is restored on the successor of its home.
+5. The plan stops being `is_recovering`, which lets tasks start (`recovery_hold.py`).
+
+The store has all that was decided, so a second call continues after any step.
+"""
+
+import asyncio
+import contextlib
+import shlex
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from common.clock import Clock
+from common.errors import Conflict, NotFound, ShoalError, Unavailable
+from common.model.backups import CLUSTER, BackupPlan, BackupStatus, Kit, Recovery, Snapshot
+from common.model.backups import version_of as version
+from common.model.deployment import Deployment
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task
+from common.protocol.backups import RESTORE, TaskVolume
+from common.protocol.local_volumes import SET_ASIDE
+from manager.api.nodes import Nodes
+from manager.backups import recovery_nodes, recovery_report, recovery_volumes
+from manager.backups.recovery_volumes import Versions, listed, lost_home
+from manager.backups.repository import RemoteRepository, cluster_id_of, plan_of
+from manager.dispatcher.volume_requests import VolumeRequests
+from manager.local_volumes.move_plan import source_of
+from manager.local_volumes.node_disks import NodeDisks
+from manager.specs.local_volumes import HOME
+from manager.store.store import Store, Tx, View
+from manager.volume_rules import changes, nodes, records, sharing
+from manager.volume_rules.nodes import name_of
+
+CONNECT_S = 60.0  # a node that runs has this long to connect to the leader
+_LOOK_S = 0.25
+
+Say = Callable[[str], Awaitable[None]]
+
+
+def recovery_of(view: View) -> tuple[BackupPlan, Recovery]:
+    """Raises Conflict if the cluster was not restored from a kit."""
+    if (plan := plan_of(view)) is None or plan.recovery is None:
+        raise Conflict(
+            "this cluster runs, and was not restored from a kit: give empty machines; or, to get "
+            "volumes back, see: shoal backup restore --help"
+        )
+    return plan, plan.recovery
+
+
+def check_kit(view: View, kit: Kit) -> BackupPlan:
+    """Raise Conflict unless the cluster was restored from `kit`."""
+    plan, _ = recovery_of(view)
+    if plan.kit.state_key != kit.state_key:
+        raise Conflict("this cluster was restored from another kit: give empty machines")
+    return plan
+
+
+def _change(tx: Tx, **fields: object) -> None:
+    plan, recovery = recovery_of(tx)
+    tx.put(replace(plan, recovery=replace(recovery, **fields)))
+
+
+class ClusterRecovery:
+    """Only one may run at a time. `answers` says whether the machine of a node runs."""
+
+    def __init__(
+        self,
+        *,
+        store: Store,
+        asks: VolumeRequests,
+        nodes: Nodes,
+        answers: Callable[[Node], Awaitable[bool]],
+        clock: Clock,
+        say: Say,
+    ) -> None:
+        self._store = store
+        self._asks = asks
+        self._disks = NodeDisks(asks)
+        self._nodes = nodes
+        self._answers = answers
+        self._clock = clock
+        self._say = say
+
+    async def run(self, kit: Kit, new_ids: Sequence[str], wanted: Versions) -> None:
+        """Raises ShoalError unless all is back. `new_ids` are the nodes of the new machines."""
+        if check_kit(self._store.view(), kit).is_recovering:
+            # The user may have corrected the credentials since the first attempt.
+            await self._store.update(lambda tx: tx.put(replace(recovery_of(tx)[0], kit=kit)))
+            await self._replace_nodes(await self._lost(new_ids), new_ids)
+            await self._restore_volumes(new_ids[0], wanted)
+            await self._resume()
+        await recovery_report.conclude(self._store, self._clock, self._say)
+
+    async def _lost(self, new_ids: Sequence[str]) -> list[str]:
+        """Return the nodes that do not run, as soon as all others are ready."""
+        view = self._store.view()
+        decided = recovery_of(view)[1].successors
+        for id in new_ids:
+            if id in decided or view.get(Node, id) is None:
+                raise NotFound(f"node {id[:80]} is not one of the new machines of this cluster")
+        earlier = [n for n in view.find(Node) if n.id not in decided and n.id not in new_ids]
+        answers = await asyncio.gather(*map(self._answers, earlier))
+        running = [*new_ids, *(n.id for n, runs in zip(earlier, answers, strict=True) if runs)]
+        deadline = asyncio.get_running_loop().time() + CONNECT_S
+        while absent := [id for id in running if not nodes.is_ready(self._store.view(), id)]:
+            if asyncio.get_running_loop().time() > deadline:
+                raise Unavailable(
+                    f"{listed([name_of(source_of(view, id)) for id in absent])} runs, but does not "
+                    "connect to the leader: open 2377/tcp for it; or switch it off, so that its "
+                    "volumes come from the backups"
+                )
+            await asyncio.sleep(_LOOK_S)
+        view = self._store.view()
+        if alive := [name_of(node) for node in earlier if nodes.is_ready(view, node.id)]:
+            await self._say(f"these nodes still run, and keep their volumes: {listed(alive)}")
+        return [node.id for node in earlier if not nodes.is_ready(view, node.id)]
+
+    async def _replace_nodes(self, lost: Sequence[str], new_ids: Sequence[str]) -> None:
+        await self._store.update(partial(_choose_successors, lost, new_ids))
+        view = self._store.view()
+        successors = recovery_of(view)[1].successors
+        pairs, renaming = _pairs(view, successors)
+        present = [(old, new) for old, new in pairs if view.get(Node, old.id) is not None]
+        for old, new in present:
+            await self._say(f"the new machine {name_of(new)} replaces {name_of(old)}")
+        follow = partial(recovery_nodes.follow_service, renaming=renaming, lost=successors)
+        for service in view.find(Service):
+            await self._store.update(partial(follow, id=service.id))
+        for deployment in view.find(Deployment):
+            step = partial(recovery_nodes.follow_deployment, id=deployment.id, renaming=renaming)
+            await self._store.update(step)
+        for record in records.every(view):
+            settle = partial(recovery_volumes.settle, name=record.id, lost=successors)
+            await self._store.update(settle)
+        for old, _ in present:
+            with contextlib.suppress(NotFound):  # the user has removed it
+                await self._nodes.remove(old.id, force=True)
+
+    async def _restore_volumes(self, reader: str, wanted: Versions) -> None:
+        view = self._store.view()
+        plan, recovery = recovery_of(view)
+        repository = RemoteRepository(self._asks, plan, cluster_id_of(view))
+        snapshots = await repository.snapshots(reader)
+        view = self._store.view()
+        by_node: dict[str, list[dict[str, Snapshot]]] = {}
+        for group in recovery_volumes.choose(view, plan, snapshots, wanted):
+            home = records.get(view, min(group)).home
+            by_node.setdefault(recovery.successors.get(home, reader), []).append(group)
+        errors: list[str] = []
+
+        async def restore_on(node: Node, groups: Sequence[dict[str, Snapshot]]) -> None:
+            for group in groups:
+                try:
+                    await self._restore(repository, node, group, snapshots)
+                except ShoalError as error:
+                    errors.append(f"cannot restore {listed(group)} on {name_of(node)}: {error}")
+
+        async with asyncio.TaskGroup() as tasks:
+            for id, groups in by_node.items():
+                tasks.create_task(restore_on(source_of(view, id), groups))
+        if errors := errors or _would_start_empty(self._store.view()):
+            raise Conflict("\n".join([*errors, "No service starts until that is settled."]))
+        await self._store.update(partial(_note_unknown, snapshots))
+
+    async def _restore(
+        self,
+        repository: RemoteRepository,
+        node: Node,
+        group: Mapping[str, Snapshot],
+        snapshots: Sequence[Snapshot],
+    ) -> None:
+        first = group[min(group)]
+        await self._say(
+            f"{name_of(node)}: restoring {listed(group)} from version {version(first.made_at)}"
+        )
+        absent = {name: one for name, one in group.items() if await self._is_absent(node, one)}
+        await self._store.update(partial(_note_begun, group))
+        volumes = tuple(TaskVolume(name=n, stack=s.stack, snapshot=s) for n, s in absent.items())
+        try:
+            if volumes:
+                await repository.do(node.id, RESTORE, volumes=volumes)
+        except Conflict as error:  # the node has kept none of them
+            await self._store.update(partial(_note_failed, absent))
+            raise Conflict(
+                f"{error}\n  {recovery_volumes.other_versions(snapshots, first.name, first)}. To "
+                f"start empty instead: shoal volume forget {' '.join(sorted(group))}"
+            ) from error
+        await self._store.update(partial(_adopt, node.id, group))
+
+    async def _is_absent(self, node: Node, snapshot: Snapshot) -> bool:
+        """Whether `snapshot` has to be restored. An earlier attempt may have done that."""
+        name, typed = snapshot.name, nodes.to_type(self._store.view(), node.id)
+        if await self._disks.look(node.id, name) is None:
+            return True
+        begun = recovery_of(self._store.view())[1].volumes.get(name)
+        if begun is None:
+            raise Conflict(
+                f"it has a volume {name} already. To use these files: shoal volume set-home {name} "
+                f"{typed}; to delete them: shoal volume rm --node {typed} {name}"
+            )
+        if begun != snapshot.made_at:
+            aside = await self._disks.free_name(node, f"{name}.before-restore")
+            await self._disks.ask(node.id, SET_ASIDE, name, new_name=aside)
+            await self._say(f"{name_of(node)}: version {version(begun)} is set aside as {aside}")
+        return begun != snapshot.made_at
+
+    async def _resume(self) -> None:
+        for service in self._store.view().find(Service):
+            await self._store.update(partial(_end_empty_update, service.id))
+        await self._store.update(_finish)
+
+
+def _pairs(
+    view: View, successors: Mapping[str, str]
+) -> tuple[list[tuple[Node, Node]], recovery_nodes.Renaming]:
+    pairs = [(source_of(view, old), source_of(view, new)) for old, new in successors.items()]
+    pairs.sort(key=lambda pair: name_of(pair[0]))
+    remaining = [node for node in view.all(Node) if node.id not in successors]
+    return pairs, recovery_nodes.Renaming(pairs, remaining)
+
+
+def _choose_successors(lost: Sequence[str], new_ids: Sequence[str], tx: Tx) -> None:
+    _, recovery = recovery_of(tx)
+    # A volume may have been waiting for a removed node when the backup was made.
+    homes = {record.home for record in records.every(tx) if lost_home(tx, record)}
+    gone = [source_of(tx, id) for id in sorted({*lost, *homes} - recovery.successors.keys())]
+    chosen = recovery_nodes.successors(tx, gone, [source_of(tx, id) for id in new_ids])
+    for old, _ in sorted(_pairs(tx, chosen)[0], key=lambda p: name_of(p[0]) != name_of(p[1])):
+        if (new := tx.get(Node, chosen[old.id])) is not None:
+            tx.put(recovery_nodes.with_labels(new, [old]))
+    notes = (
+        *recovery.notes,
+        *recovery_nodes.notes(tx, *_pairs(tx, chosen)),
+        *(recovery_volumes.notes(tx, chosen) if chosen else ()),
+    )
+    # A successor may be lost, too, before the user tries again.
+    earlier = {old: chosen.get(new, new) for old, new in recovery.successors.items()}
+    _change(tx, successors=earlier | chosen, notes=tuple(dict.fromkeys(notes)))
+
+
+def _note_begun(group: Mapping[str, Snapshot], tx: Tx) -> None:
+    begun = {name: snapshot.made_at for name, snapshot in group.items()}
+    _change(tx, volumes=recovery_of(tx)[1].volumes | begun)
+
+
+def _note_failed(names: Mapping[str, Snapshot], tx: Tx) -> None:
+    _change(tx, volumes={n: at for n, at in recovery_of(tx)[1].volumes.items() if n not in names})
+
+
+def _adopt(node_id: str, group: Mapping[str, Snapshot], tx: Tx) -> None:
+    """Make the node the home of its restored volumes."""
+    if (node := tx.get(Node, node_id)) is None:
+        raise Conflict("the node was removed")
+    for name, snapshot in group.items():
+        if (home := lost_home(tx, records.get(tx, name))) is None:
+            raise Conflict(f"somebody has chosen other files for {name} meanwhile")
+        changes.relocate(tx, name, node, key=snapshot.id, source=home.node_id, is_new=True)
+        changes.tidy(tx, name)
+        _note_backup(tx, snapshot)
+
+
+def _note_backup(tx: Tx, snapshot: Snapshot) -> None:
+    """Store `snapshot` as the last good backup. The restored state was saved before it knew."""
+    status = tx.get(BackupStatus, snapshot.name) or BackupStatus(id=snapshot.name)
+    made = replace(status, made_at=snapshot.made_at, size=snapshot.size, failed_at=None, error="")
+    tx.put(made)
+
+
+def _would_start_empty(view: View) -> list[str]:
+    """Return an error for each volume without a backup whose services would not wait for it."""
+    found = []
+    for name, services in recovery_volumes.missing(view).items():
+        bound = recovery_volumes.bound_to(view, name)
+        if hasty := [s for s in services if s in bound and sharing.policy(view, s) != HOME]:
+            wait = f"shoal service update --detach --label-add shoal.volumes={HOME}"
+            found.append(
+                f"{name} has no backup, and the policy of {hasty[0].spec.name} for volumes is "
+                f"anywhere. To let it start empty: shoal volume forget {shlex.quote(name)}; to "
+                f"let it wait for its files: {wait} {hasty[0].spec.name}"
+            )
+    return found
+
+
+def _note_unknown(snapshots: Sequence[Snapshot], tx: Tx) -> None:
+    _, recovery = recovery_of(tx)
+    later = {one.name for one in snapshots if one.made_at > recovery.snapshot.made_at} - {CLUSTER}
+    if unknown := [name for name in later if not records.get(tx, name).key]:
+        note = (
+            "these volumes are newer than the restored state; deploy their stacks, and then run "
+            f"`shoal backup restore`: {listed(unknown)}"
+        )
+        _change(tx, notes=tuple(dict.fromkeys((*recovery.notes, note))))
+
+
+def _end_empty_update(id: str, tx: Tx) -> None:
+    """End an update that has no task left to replace.
+
+    When all services start at once, a task may fail until its database runs. That is no reason for
+    a rollback.
+    """
+    service = tx.get(Service, id)
+    if service is None or service.update_status is None:
+        return
+    is_idle = not any(map(nodes.is_placed, tx.find(Task, service_id=id)))
+    if is_idle and service.update_status.state == "updating":
+        tx.put(replace(service, update_status=None))
+
+
+def _finish(tx: Tx) -> None:
+    plan, recovery = recovery_of(tx)
+    _note_backup(tx, recovery.snapshot)
+    homes = {n: at for n, at in recovery.volumes.items() if records.in_use(tx, records.get(tx, n))}
+    tx.put(replace(plan, is_recovering=False, recovery=replace(recovery, volumes=homes)))

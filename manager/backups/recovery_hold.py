@@ -1,0 +1,44 @@
+"""Keeps control loops from acting until a restored cluster has its volumes back.
+
+Otherwise, tasks could start on empty volumes, and updates and deployments would take the wait for
+a failure, and roll back.
+"""
+
+import datetime as dt
+from collections.abc import Iterable
+
+from common.model.backups import BackupPlan
+from manager.control.loop import Loop
+from manager.store.store import Event, Tx, View
+from manager.store.watch import Kinds
+
+
+class HeldDuringRecovery:
+    """A loop that observes as `loop` does, but writes nothing while the cluster is recovering."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._is_held = False
+        own: Kinds | None = getattr(loop, "kinds", None)
+        self.kinds = own and own | {BackupPlan}
+
+    def restore(self, view: View) -> Iterable[None]:
+        self._is_held = any(plan.is_recovering for plan in view.all(BackupPlan))
+        return self._loop.restore(view)
+
+    def observe(self, event: Event) -> None:
+        if type(plan := event.object) is BackupPlan:
+            self._is_held = plan.is_recovering and event.action != "remove"
+        else:
+            self._loop.observe(event)
+
+    @property
+    def dirty(self) -> bool:
+        return not self._is_held and self._loop.dirty
+
+    @property
+    def wake_at(self) -> dt.datetime | None:
+        return None if self._is_held else self._loop.wake_at
+
+    def reconcile(self, tx: Tx, now: dt.datetime) -> None:
+        self._loop.reconcile(tx, now)

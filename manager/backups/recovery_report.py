@@ -1,0 +1,95 @@
+"""Waits until the services of a restored cluster run, and tells the user how things stand."""
+
+import asyncio
+import datetime as dt
+from collections.abc import Awaitable, Callable, Iterator
+
+from common.clock import Clock
+from common.errors import Conflict
+from common.model.access import Access
+from common.model.backups import Recovery, version_of
+from common.model.cluster import Cluster
+from common.model.deployment import RUNNING, Deployment, Step
+from common.model.node import Node, Role
+from common.model.service import Service
+from common.model.task import Task
+from common.model.volume import is_path
+from manager.backups.recovery_volumes import listed, missing
+from manager.backups.repository import needed_plan
+from manager.deployments import progress
+from manager.deployments.progress import Progress
+from manager.deployments.setbacks import Setbacks
+from manager.orchestrator import update
+from manager.routes.listing import all_routes
+from manager.store.store import Store, View
+from manager.volume_rules import nodes
+
+START_LIMIT = dt.timedelta(minutes=10)  # as long as `stack deploy` waits
+_LOOK_S = 0.5
+
+
+async def conclude(store: Store, clock: Clock, say: Callable[[str], Awaitable[None]]) -> None:
+    """Raises Conflict, after the closing lines, if a volume is missing or a service fails."""
+    await say("waiting for the services")
+    began = clock.now()
+    setbacks = Setbacks(began)
+    while True:
+        await asyncio.sleep(_LOOK_S)
+        view, now = store.view(), clock.now()
+        left = unready(view, now)
+        hopeful = [(Step(name=n, applied_at=began), p) for n, p in left.items() if not p.failure]
+        if not hopeful or setbacks.look(hopeful, now) or now - began > START_LIMIT:
+            break
+    if (recovery := needed_plan(view).recovery) is not None:
+        for line in closing_lines(view, recovery):
+            await say(line)
+    errors = [*_lacks(view), *(f"{n}: {p.failure or p.text}" for n, p in sorted(left.items()))]
+    if errors:
+        lines = ("The cluster is restored, but not all of it runs:", *errors)
+        raise Conflict("\n  ".join(lines) + "\nFor the remedies, run: shoal why")
+
+
+def unready(view: View, now: dt.datetime) -> dict[str, Progress]:
+    """Return the services that should run, and do not, by name. Jobs are left out."""
+    found = {}
+    for service in view.find(Service):
+        if service.pending_delete or service.spec.mode.is_job:
+            continue
+        one = progress.of_service(view, service, now)
+        # After an update that was paused before the backup, the old spec may serve well.
+        running = any(nodes.is_placed(task) for task in view.find(Task, service_id=service.id))
+        if not one.is_ready and not (update.is_paused(service) and running):
+            found[service.spec.name] = one
+    return found
+
+
+def _lacks(view: View) -> Iterator[str]:
+    for name, services in missing(view).items():
+        what = f"directory {name.partition(':')[2]}" if is_path(name) else f"volume {name}"
+        yield f"no backup has the {what} of {listed([one.spec.name for one in services])}"
+
+
+def closing_lines(view: View, recovery: Recovery) -> Iterator[str]:
+    yield ""
+    yield f"The cluster's state is from {version_of(recovery.snapshot.made_at)}."
+    for at in sorted(set(recovery.volumes.values())):
+        names = [name for name, made_at in recovery.volumes.items() if made_at == at]
+        yield f"The data of {listed(names)} is from {version_of(at)}."
+    yield "What was changed later is missing. Backups continue, in the same repository."
+    yield from (f"note: {note}" for note in recovery.notes)
+    for stack in sorted(one.stack for one in view.all(Deployment) if one.state == RUNNING):
+        yield f"A deployment of {stack} was under way, and continues: shoal stack history {stack}"
+    ready = [node for node in view.find(Node) if nodes.is_ready(view, node.id)]
+    hosts = listed({route.host for route in all_routes(view)}) or "your services"
+    yield f"Point the DNS records of {hosts} to {listed([node.status.addr for node in ready])}."
+    managers = [node.status.addr for node in ready if node.spec.role is Role.MANAGER]
+    if view.count(Access):
+        yield (
+            "Accesses keep their certificates. Give them the address of a new manager, such as "
+            f"DOCKER_HOST=tcp://{min(managers)}:2376, or point the managers' old names there."
+        )
+    if any(cluster.unlock_key for cluster in view.all(Cluster)):
+        yield (
+            "Autolock is on, so a manager needs the unlock key after each restart. It is the key "
+            "from the time of the backup; make sure that you have it: shoal swarm unlock-key"
+        )

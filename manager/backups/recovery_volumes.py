@@ -1,0 +1,227 @@
+"""Decides what becomes of the volumes of lost nodes when a cluster is restored. Does no I/O.
+
+A volume's record keeps its copy on the lost node until the files are back. So the records say what
+is left to do, and services wait for a volume that has no backup, as for any removed node.
+"""
+
+import enum
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from common.errors import Conflict, Invalid, NotFound
+from common.model.backups import CLUSTER, BackupPlan, Snapshot, version_of
+from common.model.node import Node
+from common.model.service import Service
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord, origin_of
+from manager.backups import coverage, versions
+from manager.specs import local_volumes
+from manager.store.view import Tx, View
+from manager.volume_rules import records, sharing, users
+
+OPTION = "--restore-version"
+_NAMED_MAX = 20
+
+
+class Fate(enum.Enum):
+    """What becomes of a copy that is not restored. The value is the note, for a list of names."""
+
+    LEFT_OUT = "these volumes start empty, because a label leaves them out of the backups: {}"
+    PER_NODE = "each node had its own files in these volumes, and new nodes start without any: {}"
+    UNUSED = "no service used these volumes, or these copies of them, so they are not restored: {}"
+    MOUNTED = (
+        "these volumes had options or a driver; create them in the same way on the new machines, "
+        "and then run `shoal volume forget` for each: {}"
+    )
+    PATH = "backups do not have the directories of bind mounts; create and fill them again: {}"
+
+
+class Versions(NamedTuple):
+    """The values of the option --restore-version: name -> version, where "" stands for the rest."""
+
+    by_name: Mapping[str, str]
+
+    @classmethod
+    def parse(cls, texts: Iterable[str]) -> "Versions":
+        """Raises Invalid."""
+        found: dict[str, str] = {}
+        for text in texts:
+            name, _, version = text.rpartition("=")
+            if not re.fullmatch(r"[\w:. -]{1,80}", version) or name in found:
+                raise Invalid(
+                    f"{OPTION} {text[:80]!r}: write VERSION, {CLUSTER}=VERSION or VOLUME=VERSION, "
+                    "once for each name"
+                )
+            found[name] = version
+        return cls(found)
+
+    def of(self, names: Collection[str]) -> str:
+        """Return the version for `names`, which are restored together."""
+        own = (self.by_name[name] for name in sorted(names) if name in self.by_name)
+        return next(own, self.by_name.get("", versions.LATEST))
+
+
+def other_versions(snapshots: Iterable[Snapshot], name: str, than: Snapshot | None = None) -> str:
+    """Return a sentence that says how to choose another version of `name`."""
+    times = {one.made_at for one in snapshots if one.name == name and one != than}
+    if not (found := [version_of(at) for at in sorted(times, reverse=True)]):
+        return f"The repository has no other version of {name}"
+    others = f"; others are {', '.join(found[1:6])}" if found[1:] else ""
+    return f"For another version, add: {OPTION} {name}={found[0]}{others}"
+
+
+def check_wanted(snapshots: Sequence[Snapshot], wanted: Versions) -> None:
+    """Raise NotFound if the user has named a volume that the repository does not have."""
+    for name in sorted(wanted.by_name.keys() - {"", CLUSTER} - {one.name for one in snapshots}):
+        raise NotFound(f"{OPTION} {name[:80]}=…: the repository has no backup of such a volume")
+
+
+def choose_state(snapshots: Sequence[Snapshot], wanted: Versions) -> Snapshot:
+    """Return the snapshot of the cluster that is to be restored. Raises NotFound and Conflict."""
+    own = sorted((s for s in snapshots if s.name == CLUSTER), key=lambda one: one.made_at)
+    if not own:
+        raise NotFound("the repository has no backup of a cluster; check the address in the kit")
+    version = wanted.of([CLUSTER])
+    start = "" if version == versions.LATEST else version.replace(" ", "T")
+    fitting = [s for s in own if version_of(s.made_at).startswith(start) or s.id.startswith(start)]
+    if not fitting:
+        raise NotFound(f"the cluster has no version {version!r}. {other_versions(own, CLUSTER)}")
+    newest = fitting[-1]
+    began = {one.plan_id: one.made_at for one in reversed(own)}
+    rivals = [s for s in own if began[s.plan_id] < began[newest.plan_id] < s.made_at]
+    if rivals and version == versions.LATEST:
+        raise Conflict(
+            "a restored copy of the cluster, as in a drill, has made backups beside the original. "
+            f"For the original, add: {OPTION} {CLUSTER}={version_of(rivals[-1].made_at)}; for the "
+            f"copy: {OPTION} {CLUSTER}={version_of(newest.made_at)}"
+        )
+    return newest
+
+
+def fate(view: View, record: VolumeRecord, copy: VolumeCopy) -> Fate | None:
+    """Return what becomes of a copy on a lost node, or None if it is to be restored."""
+    services = users.services_of(view, record.id, view.get(Node, copy.node_id))
+    if record.is_path:
+        return Fate.PATH
+    if copy.state is CopyState.MOUNTED:
+        is_plain = any(v.is_plain for s in services if (v := local_volumes.find(s, record.id)))
+        return Fate.MOUNTED if is_plain else Fate.UNUSED
+    if coverage.is_left_out(view, record.id):
+        return Fate.LEFT_OUT
+    is_used, home = copy.state is CopyState.USED, record.on(record.home)
+    if not services:
+        return None if is_used and copy == home else Fate.UNUSED
+    bound = {users.name_of(service) for service in bound_to(view, record.id)}
+    # Services that their constraints keep apart have a copy each.
+    is_own = bound & {*copy.users} - {*(home.users if home is not None else ())}
+    if is_used and (is_own or (bound and copy == home)):
+        return None
+    return Fate.PER_NODE if is_used or copy.state is CopyState.FOUND else Fate.UNUSED
+
+
+def bound_to(view: View, volume: str) -> list[Service]:
+    """Return the services that have to run where the files of `volume` are."""
+    return [
+        service
+        for service in users.services_of(view, volume)
+        if volume
+        in sharing.with_homes(view, service, local_volumes.slot_with(service, volume) or 1)
+    ]
+
+
+def notes(view: View, lost: Collection[str]) -> Iterator[str]:
+    """Yield a line for each kind of files on the `lost` nodes that do not come back."""
+    names: dict[Fate, set[str]] = {kind: set() for kind in Fate}
+    for record in records.every(view):
+        for copy in () if record.is_path or origin_of(record.id) else record.copies:
+            is_given_up = copy.state is CopyState.OLD
+            if copy.node_id in lost and not is_given_up and (kind := fate(view, record, copy)):
+                names[kind].add(record.id)
+    for service in view.find(Service):  # global services have no records of their directories
+        names[Fate.PATH] |= {name.partition(":")[2] for name in local_volumes.paths_of(service)}
+    yield from (kind.value.format(listed(found)) for kind, found in names.items() if found)
+
+
+def listed(names: Collection[str]) -> str:
+    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+    return ", ".join(sorted(names)[:_NAMED_MAX]) + more
+
+
+def settle(tx: Tx, name: str, lost: Collection[str]) -> None:
+    """Drop the copies of the volume `name` on the `lost` nodes for which nothing has to wait."""
+    record = old = records.get(tx, name)
+    for copy in (copy for copy in old.copies if copy.node_id in lost):
+        kind = fate(tx, old, copy)
+        if kind is None or (kind is Fate.PATH and copy.state is CopyState.USED):
+            continue
+        record = records.without(record, copy.node_id)
+        if kind is Fate.MOUNTED and not record.copies:
+            # A new node would create a plain, empty volume instead.
+            names = tuple(sorted(map(users.name_of, users.services_of(tx, name))))
+            record = records.with_copy(record, replace(copy, state=CopyState.USED, users=names))
+            record = replace(record, home=copy.node_id)
+    if record != old:
+        home = next((copy.node_id for copy in records.in_use(tx, record)), "")
+        records.put(tx, replace(record, home=home))
+
+
+def lost_home(view: View, record: VolumeRecord) -> VolumeCopy | None:
+    """Return the home of a volume, if that is on a removed node and no task has gone elsewhere."""
+    copy = record.on(record.home)
+    is_awaited = copy is not None and copy.state is CopyState.USED and not record.is_path
+    return copy if is_awaited and view.get(Node, record.home) is None else None
+
+
+def missing(view: View) -> dict[str, list[Service]]:
+    """Return the volumes and directories that services still lack, each with these services."""
+    found = {}
+    for record in records.every(view):
+        awaited = record.having(CopyState.USED, CopyState.LEFT)
+        if gone := [copy for copy in awaited if view.get(Node, copy.node_id) is None]:
+            names = {user for copy in gone for user in copy.users}
+            services = users.services_of(view, record.id)
+            found[record.id] = [s for s in services if users.name_of(s) in names] or services
+    return {name: services for name, services in found.items() if services}
+
+
+def choose(
+    view: View, plan: BackupPlan, snapshots: Sequence[Snapshot], wanted: Versions
+) -> list[dict[str, Snapshot]]:
+    """Return the snapshots for the volumes that are left to restore, in groups of one version.
+
+    Raises NotFound if a volume lacks the version that the user wants.
+    """
+    assert plan.recovery is not None
+    state = plan.recovery.snapshot
+    own = [s for s in snapshots if s.plan_id == state.plan_id or s.made_at <= state.made_at]
+    check_wanted(snapshots, wanted)
+    newest = {one.name: one.made_at for one in sorted(own, key=lambda one: one.made_at)}
+    left = [
+        coverage.Target(record=record, stack="", services=tuple(users.services_of(view, record.id)))
+        for record in records.every(view)
+        if record.id in newest and (copy := lost_home(view, record)) is not None
+        # The files in an earlier backup are those that the user has deleted since.
+        if copy.is_lost or not copy.is_missing or newest[record.id] >= state.made_at
+    ]
+    found = []
+    for group in ([target.name for target in one] for one in coverage.groups(left)):
+        version = wanted.of(group)
+        among = own if version == versions.LATEST else snapshots
+        try:
+            found += _of_one_version(plan, among, group, version)
+        except NotFound as error:
+            raise NotFound(
+                f"{listed(group)} has no version {version!r}. {other_versions(own, min(group))}"
+            ) from error
+    return found
+
+
+def _of_one_version(
+    plan: BackupPlan, snapshots: Sequence[Snapshot], names: Collection[str], version: str
+) -> list[dict[str, Snapshot]]:
+    try:
+        return [versions.choose(plan, snapshots, names, version)]
+    except Conflict:  # they were never backed up together
+        return [versions.choose(plan, snapshots, [name], version) for name in sorted(names)]

@@ -1,0 +1,84 @@
+"""Makes this node the only manager of the cluster whose backups a recovery kit opens."""
+
+from collections.abc import Awaitable, Callable
+
+from msgspec.structs import replace
+
+from common.errors import Conflict, Invalid, ShoalError, Unauthorized
+from common.model.backups import CLUSTER, BackupPlan, Kit, Recovery, Snapshot, version_of
+from manager.backups import recovery_volumes
+from manager.backups.recovery_volumes import Versions
+from node.membership import cluster_files
+from node.membership.addresses.requests import InitRequest
+from node.membership.recover_cluster import restore_cluster, restore_plan
+from node.membership.swarm import Swarm
+from worker.backups.cluster_state import restored_cluster
+from worker.backups.restic import Restic
+from worker.images.shared_store import SharedStore
+
+
+class KitRestore:
+    def __init__(
+        self,
+        *,
+        swarm: Swarm,
+        restic: Restic,
+        images: SharedStore,
+        say: Callable[[str], Awaitable[None]],
+    ) -> None:
+        self._swarm = swarm
+        self._restic = restic
+        self._images = images
+        self._say = say
+
+    async def run(self, kit: Kit, wanted: Versions, asked: InitRequest, *, dry_run: bool) -> None:
+        """Raises ShoalError and OSError. With `dry_run`, it only reads, and fails just the same."""
+        await self._say(f"reading the repository {kit.repository.address}")
+        snapshots = await self._restic.snapshots()
+        for note in self._restic.notes:
+            await self._say(f"warning: {note}")
+        snapshot = recovery_volumes.choose_state(snapshots, wanted)
+        recovery_volumes.check_wanted(snapshots, wanted)
+        await self._say(f"reading version {version_of(snapshot.made_at)} of the cluster")
+        is_read = False
+        try:
+            async with restored_cluster(self._restic, snapshot) as directory:
+                found = await cluster_files.read(directory, kit.state_key)
+                is_read = True
+                await self._continue(found, _recovering(found, kit, snapshot), asked, dry_run)
+        except Unauthorized as error:
+            if is_read:
+                raise
+            raise Invalid(
+                "the kit opens the repository, but its SHOAL_BACKUP_KEY is not the key of this "
+                "backup: use the kit that `shoal backup enable` wrote for this cluster"
+            ) from error
+        except ShoalError as error:
+            if is_read:
+                raise
+            others = recovery_volumes.other_versions(snapshots, CLUSTER, snapshot)
+            raise Conflict(f"{error}\n{others}") from error
+
+    async def _continue(
+        self, found: cluster_files.Contents, plan: BackupPlan, asked: InitRequest, dry_run: bool
+    ) -> None:
+        async def keep_images() -> None:
+            for name in found.images:
+                await found.files.give(name, self._images, self._swarm.deps.clock.now().timestamp())
+
+        backup = replace(found.backup, recovering=plan)
+        await self._say(f"it has {found.described}")
+        if not dry_run:
+            await restore_cluster(self._swarm, backup, asked, keep_images)
+        elif against := (await restore_plan(self._swarm, backup, asked)).against:
+            raise Conflict(". ".join(against))
+        elif backup.cluster.unlock_key:
+            await self._say("autolock is on: the new managers will need the cluster's unlock key")
+
+
+def _recovering(found: cluster_files.Contents, kit: Kit, snapshot: Snapshot) -> BackupPlan:
+    """Return the plan for the restored cluster. The kit may have newer credentials than it."""
+    for plan in found.backup.view.all(BackupPlan):
+        recovery = Recovery(snapshot=snapshot, notes=cluster_files.lack_notes(found.lacking))
+        return replace(plan, kit=kit, is_recovering=True, recovery=recovery)
+    raise Invalid("the backup of the cluster has no settings for backups")

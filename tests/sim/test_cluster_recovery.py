@@ -1,0 +1,207 @@
+"""Restores a cluster on other machines, with the leader's real loops and simulated disks."""
+
+import asyncio
+import contextlib
+import datetime as dt
+import itertools
+from collections.abc import AsyncIterator
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from common.errors import Conflict, NotFound
+from common.model.backups import CLUSTER, BackupPlan, Kit, Recovery, Repository, Snapshot
+from common.model.mounts import Mount, VolumeOptions
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import ContainerSpec
+from common.protocol.backups import LIST, BackupResult
+from common.protocol.local_volumes import BACKUPS, VolumeReply
+from manager.backups.recovery import ClusterRecovery
+from manager.backups.recovery_volumes import Versions, choose_state
+from manager.specs.task_dirty import constraints
+from tests.support import build
+from tests.support.memory_proposer import START
+from tests.support.volume_finder.cluster import Cluster
+from tests.support.volume_finder.machines import Copy, Machine
+
+KIT = Kit(repository=Repository(address="/backups", password="secret"), state_key="key")
+DATA = {"a": {1}, "b": {2}, "c": {3}}
+
+
+def snapshot(name: str, days_ago: int = 0, plan_id: str = "plan") -> Snapshot:
+    at = START - dt.timedelta(days=days_ago)
+    id = f"{name}{days_ago}"
+    return Snapshot(id=id, name=name, made_at=at, size=1, cluster_id="cluster-1", plan_id=plan_id)
+
+
+class Lost(Cluster):
+    """m1, m2 and m3 each run one database. `starts` has the files that each new task has found."""
+
+    def __init__(self, group: asyncio.TaskGroup) -> None:
+        self.starts: list[tuple[str, set[int]]] = []
+        self.witness = Mock(started=self._started)
+        super().__init__([Machine(f"m{n}", self.witness) for n in (1, 2, 3)], group, lambda _: None)
+        self.snapshots = [snapshot(name, days) for name in DATA for days in (0, 1)]
+        self.damaged: set[str] = set()
+        self.said: list[str] = []
+        self.new: list[Machine] = []
+
+    def _started(self, container) -> None:
+        self.starts += [(use.volume, set(use.copy.writes)) for use in container.uses]
+
+    async def create(self, name: str, *rules: str, off: bool = False, **labels: str) -> None:
+        options = VolumeOptions(labels={"shoal.backup": "off"} if off else {})
+        mount = Mount(type="volume", source=name, target="/data", volume_options=options)
+        container = ContainerSpec(image=f"{name}:1", mounts=(mount,))
+        service = build.service(name, constraints=rules, container_spec=container, labels=labels)
+        await self.api.services.create(service.spec)
+
+    async def lose(self, *names: str, survivor: str = "") -> None:
+        await asyncio.sleep(5)
+        plan = BackupPlan(id="plan", kit=KIT, schedule="0 3 * * *", keep="7d")
+        await self.store.update(lambda tx: tx.put(plan))
+        for machine in self.machines:
+            machine.is_on = machine.name == survivor
+        recovery = Recovery(snapshot=snapshot(CLUSTER))
+        await self.restore(self.store.view(), replace(plan, is_recovering=True, recovery=recovery))
+        self.starts.clear()
+        self.new = [Machine(name, self.witness) for name in names]
+        for machine in self.new:
+            self.machines = [*self.machines, machine]
+            await self._admit(machine)
+            self.reconnect(machine)
+
+    async def ask(self, node_id, request, *more, **named) -> VolumeReply:
+        if request.action != BACKUPS:
+            return await super().ask(node_id, request)
+        machine = self._connected(node_id)
+        for one in () if request.backup.action == LIST else request.backup.volumes:
+            await asyncio.sleep(0.1)
+            if one.snapshot.id in self.damaged or one.name in machine.volumes:
+                raise Conflict("it cannot be restored")
+            machine.volumes[one.name] = Copy(set(DATA[one.name]))
+            self.volumes_changed(machine)
+            await asyncio.sleep(0.1)
+        result = BackupResult(snapshots=tuple(self.snapshots))
+        return VolumeReply(request_id="", is_done=True, backup=result)
+
+    async def recover(self, *versions: str) -> str:
+        async def say(text: str) -> None:
+            self.said.append(text)
+            await asyncio.sleep(0.01)
+
+        async def answers(node: Node) -> bool:
+            return any(m.is_on and m.node_id == node.id for m in self.machines)
+
+        await ClusterRecovery(
+            store=self.store,
+            asks=self,
+            nodes=self.api.nodes,
+            answers=answers,
+            clock=self.clock,
+            say=say,
+        ).run(KIT, [machine.node_id for machine in self.new], Versions.parse(versions))
+        return "\n".join(self.said)
+
+    def places(self) -> dict[str, str]:
+        return {c.service: m.name for m in self.machines if m.is_on for c in m.running()}
+
+
+@contextlib.asynccontextmanager
+async def three_databases() -> AsyncIterator[Lost]:
+    async with asyncio.TaskGroup() as group:
+        world = Lost(group)
+        await world.begin()
+        await asyncio.sleep(1)
+        third = world.node_of(world.machines[2])
+        labelled = replace(third, spec=replace(third.spec, labels={"disk": "ssd"}))
+        await world.store.update(lambda tx: tx.put(labelled))
+        await world.create("a", "node.hostname == m1")
+        await world.create("b", f"node.id=={world.machines[1].node_id}", **{"shoal.apart": "a"})
+        await world.create("c", "node.labels.disk==ssd")
+        try:
+            yield world
+        finally:
+            await world.end_term()
+
+
+@pytest.mark.parametrize("names", ["n1 n2", "m3 m2 m1", "n1 m1 n2 n3"])
+async def test_each_service_gets_its_data_on_fewer_or_more_machines(names: str) -> None:
+    async with three_databases() as world:
+        await world.lose(*names.split())
+        await asyncio.sleep(900)  # longer than any patience with the lost nodes
+        said, places, view = await world.recover(), world.places(), world.store.view()
+        assert sorted(world.starts) == sorted(DATA.items())
+        assert places["a"] != places["b"]
+        assert len(set(places.values())) == min(len(world.new), 3)
+        assert {node.id for node in view.all(Node)} == {m.node_id for m in world.new}
+        [a] = view.find(Service, name="a")
+        assert constraints(a.spec.task_template) == (f"node.hostname == {places['a']}",)
+        assert (places["a"] == "m1") == ("m1" in names) == ("a now has the constraint" not in said)
+
+
+async def test_an_interrupted_recovery_continues_and_replaces_no_used_volume() -> None:
+    for steps in itertools.count():
+        async with three_databases() as world:
+            await world.lose("n1", "n2")
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(world.recover(), 0.25 + steps * 0.03)
+            await world.elect()
+            await world.recover()
+            assert sorted(world.starts) == sorted(DATA.items())
+            for machine in world.new:
+                for copy in machine.volumes.values():
+                    copy.writes.add(9)
+            await world.recover()
+            found = [copy.writes for machine in world.new for copy in machine.volumes.values()]
+            assert sorted(map(sorted, found)) == [[1, 9], [2, 9], [3, 9]]
+            if world.said.count("waiting for the services") == 3:
+                break
+    assert steps > 10
+
+
+async def test_a_worker_that_runs_keeps_its_volume() -> None:
+    async with three_databases() as world:
+        await world.lose("n1", "n2", survivor="m2")
+        assert "keep their volumes: m2" in await world.recover()
+        assert world.places()["b"] == "m2"
+        assert sorted(world.starts) == [("a", {1}), ("c", {3})]
+
+
+async def test_without_a_backup_only_a_volume_that_is_left_out_starts_empty() -> None:
+    async with three_databases() as world:
+        await world.create("cache", off=True)
+        await world.create("late")
+        await world.create("hasty", **{"shoal.volumes": "anywhere"})
+        await world.lose("n1", "n2")
+        with pytest.raises(Conflict, match="shoal volume forget hasty"):
+            await world.recover()
+        assert not world.starts
+        await world.api.homes.forget("hasty")
+        with pytest.raises(Conflict, match="no backup has the volume late"):
+            await world.recover()
+        assert world.places().keys() == {*DATA, "cache", "hasty"}
+        assert any("start empty" in line and "cache" in line for line in world.said)
+
+
+async def test_a_damaged_version_names_the_way_to_another() -> None:
+    async with three_databases() as world:
+        await world.lose("n1", "n2")
+        world.damaged = {"b0"}
+        with pytest.raises(Conflict, match="--restore-version b=") as caught:
+            await world.recover()
+        assert not world.starts
+        version = str(caught.value).partition("--restore-version ")[2].partition(". ")[0]
+        assert f"The data of b is from {version[2:]}" in await world.recover(version)
+
+
+def test_the_newest_state_is_chosen_unless_a_copy_of_the_cluster_has_made_it() -> None:
+    own, latest = [snapshot(CLUSTER, days) for days in (5, 3, 1)], Versions.parse([])
+    assert choose_state([*own, snapshot("a")], latest) == own[-1]
+    assert choose_state(own, Versions.parse([f"/cluster={own[1].made_at.date()}"])) == own[1]
+    with pytest.raises(NotFound, match="no backup of a cluster"):
+        choose_state([snapshot("a")], latest)
+    with pytest.raises(Conflict, match="as in a drill"):
+        choose_state([*own, snapshot(CLUSTER, 2, "drill"), snapshot(CLUSTER, 0, "drill")], latest)
