@@ -100,7 +100,7 @@ class FirstDay:
         variables = [f"PATH={self._home}:{os.environ['PATH']}"]
         # The forwarded socket: with ssh://, each request would start Python on the machine.
         variables += [f"SHOAL_HOST={self._cluster.machines[0].host}"]
-        variables += [f"SHOP_HOST={HOST}", f"SHOP_PORT={_PORT}", "BACKUP_DIR=/var/backups"]
+        variables += [f"SHOP_HOST={HOST}", f"SHOP_PORT={_PORT}"]
         command = ["env", *variables, sys.executable, "-m", "cli.main", *words]
         entered = self._cluster.switch.enter(command, PROJECT)
         if subprocess.run(entered, input=given.encode(), check=False).returncode:

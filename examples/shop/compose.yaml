@@ -78,9 +78,6 @@ services:
     environment:
       POSTGRES_USER: shop
       POSTGRES_PASSWORD_FILE: /run/secrets/db_password
-    configs:
-      - source: db_init
-        target: /docker-entrypoint-initdb.d/init.sh
     secrets: [db_password]
     volumes:
       - db:/var/lib/postgresql/data
@@ -90,10 +87,6 @@ services:
       # By TCP: while the image sets up a new database, a temporary server answers at the socket.
       test: pg_isready -q -t 10 -h 127.0.0.1 -U shop
       <<: *checks
-    deploy:
-      labels:
-        shoal.backup: 30 3 * * *
-        shoal.backup.by: backup
 
   redis:
     image: redis:7
@@ -111,26 +104,6 @@ services:
       test: REDISCLI_AUTH=$$(cat /run/secrets/redis_password) redis-cli ping | grep -q PONG
       <<: *checks
 
-  # Has no tasks of its own. It describes the jobs that back up and restore `db`.
-  backup:
-    image: postgres:17
-    command: sh /backup.sh save
-    environment:
-      PGHOST: db
-      PGUSER: shop
-    configs:
-      - source: db_backup
-        target: /backup.sh
-    secrets: [db_password]
-    volumes:
-      - ${BACKUP_DIR:-/mnt/backups}:/backups
-    networks: [back]
-    deploy:
-      mode: replicated-job
-      replicas: 0
-      labels:
-        shoal.backup.restore: sh /backup.sh restore
-
 networks:
   front:
   back:
@@ -143,10 +116,6 @@ volumes:
 configs:
   nginx:
     file: web/nginx.conf
-  db_init:
-    file: db/init.sh
-  db_backup:
-    file: db/backup.sh
 
 secrets:
   db_password:

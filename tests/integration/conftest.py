@@ -32,6 +32,7 @@ LONG = (
     "test_cluster_formation.py",
     "test_docker_cli.py",
     "test_shop.py",
+    "test_shop_recovery.py",
     "test_recovery.py",
     "test_changing_machines.py",
     "test_console.py",

@@ -230,6 +230,6 @@ def test_uploads_under_the_host_name_reach_each_replica_and_the_worker(shop: Sho
         check_notes(shop, notes)
     assert client.get(f"shop.test/notes/{order}", put=notes[order]).status == 201
     assert client.get(f"shop.test/notes/{order}", put="another note").status == 409
-    assert shop.service("uploads") not in shop.shoal("why")
+    assert shop.service("uploads") not in shop.shoal("why", "--format", "json")
     shop.run("service", "update", "-d", "--label-rm", "shoal.route", shop.service("web"))
     shop.run("service", "rm", "shoal-proxy")

@@ -72,7 +72,7 @@ class Shop(Project):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self.variables = {"SHOP_HOST": self.host, "BACKUP_DIR": str(directory)}
+        self.variables = {"SHOP_HOST": self.host}
 
     def set_version(self, version: int) -> None:
         self.edit("app/shop.py", r'\{"release": .*\}', f'{{"release": "{version}"}}')

@@ -20,6 +20,7 @@ from lab.namespaces import LabError
 
 PROJECT = Path(__file__).parents[2]
 COMPOSE_FILE = PROJECT / "examples/shop/compose.yaml"
+BACKUP_JOB = PROJECT / "tests/data/shop-backup-job/compose.yaml"
 SHOAL = (sys.executable, "-m", "cli.main")
 REPLICAS = {"web": 2, "app": 3, "worker": 1, "db": 1, "redis": 1}
 OPEN_MAX = 60  # orders without an answer
@@ -27,13 +28,17 @@ BUILT = ("migrate", "worker", "app")
 
 
 def for_docker(image: str) -> dict[str, Any]:
-    """Return the compose file for `docker stack deploy`, with `image` in place of the build.
+    """Return the compose file and BACKUP_JOB for `docker stack deploy`, with `image` for the build.
 
     That command has no conditions in `depends_on`, so the migration is a job that is repeated until
     the database answers. It also creates one service after the other, so the app needs a label:
     its replicas would spread before the cluster knows that the worker shares their volume.
     """
     tree: dict[str, Any] = yaml.safe_load(COMPOSE_FILE.read_text())
+    job = yaml.safe_load(BACKUP_JOB.read_text())
+    tree["services"]["db"] |= job["services"]["db"]
+    tree["services"]["backup"] = job["services"]["backup"]
+    tree["configs"] |= job["configs"]
     for name in BUILT:
         service = tree["services"][name]
         del service["build"], service["depends_on"]
@@ -180,6 +185,7 @@ class Shop:
         # Docker's command would watch one service after the other for 5 seconds.
         wait = "--detach=true" if detach or self._program != SHOAL else "--detach=false"
         options = "--resolve-image", "never", wait, "-c", str(self._file)
+        files = (BACKUP_JOB, *files) if self._program == SHOAL else files
         more = (f"--compose-file={file}" for file in files)
         self.run("stack", "deploy", *options, *more, self.name)
         self.wait_converged()
