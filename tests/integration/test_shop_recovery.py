@@ -63,6 +63,7 @@ def test_one_command_brings_the_shop_back_on_empty_machines(cluster, tmp_path):
         add = *add, *(f"root@{machine.ip}" for machine in new)
         said = laptop.shoal(*add, "--restore-version=/cluster=1999", code=1)
         assert "the cluster has no version '1999'" in said
+        assert "No cluster was created." in said
         assert new[0].api.get("/info")["Swarm"]["LocalNodeState"] == "inactive"
         cluster.load(*stand_ins.shop())  # a lab has no registry for the public images
         began = time.monotonic()

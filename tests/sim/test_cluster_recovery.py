@@ -14,7 +14,7 @@ from common.errors import Conflict, NotFound
 from common.model.backups import CLUSTER, BackupPlan, Kit, Recovery, Repository, Snapshot
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import Node
-from common.model.service import Service
+from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec
 from common.protocol.backups import LIST, BackupResult
 from common.protocol.local_volumes import BACKUPS, VolumeReply
@@ -184,6 +184,36 @@ async def test_without_a_backup_only_a_volume_that_is_left_out_starts_empty() ->
             await world.recover()
         assert world.places().keys() == {*DATA, "cache", "hasty"}
         assert any("start empty" in line and "cache" in line for line in world.said)
+
+
+async def test_bind_mounts_wait_and_volumes_of_each_node_are_named() -> None:
+    async with three_databases() as world:
+        for name, kind, source in (("files", "bind", "/srv/files"), ("agent", "volume", "spool")):
+            mounts = (Mount(type=kind, source=source, target="/data"),)
+            container = ContainerSpec(image=f"{name}:1", mounts=mounts)
+            service = build.service(name, global_=name == "agent", container_spec=container)
+            await world.api.services.create(service.spec)
+        await world.lose("n1", "n2")
+        with pytest.raises(Conflict, match="no backup has the directory /srv/files of files"):
+            await world.recover()
+        assert world.places().keys() == {*DATA, "agent"}
+        assert any("its own files" in line and "spool" in line for line in world.said)
+
+
+async def test_a_long_restore_does_not_roll_an_update_back() -> None:
+    async with three_databases() as world:
+        slow = UpdateConfig(delay=3600 * 10**9, failure_action="rollback")
+        await world.api.services.create(build.service("web", replicas=3, update=slow).spec)
+        await asyncio.sleep(5)
+        [web] = world.store.view().find(Service, name="web")
+        spec = replace(web.spec, task_template=build.task_spec("web:2"))
+        await world.store.update(lambda tx: tx.put(replace(web, spec=spec, previous_spec=web.spec)))
+        await world.lose("n1", "n2")
+        assert world.store.view().get(Service, web.id).update_status.state == "updating"
+        await asyncio.sleep(1800)
+        await world.recover()
+        tasks = [c.task for m in world.new for c in m.running() if c.service == "web"]
+        assert [task.spec.container_spec.image for task in tasks] == ["web:2"] * 3
 
 
 async def test_a_damaged_version_names_the_way_to_another() -> None:

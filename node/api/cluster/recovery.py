@@ -4,6 +4,7 @@ Both take the kit as their body, and each `version` is a value of the option --r
 """
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -107,7 +108,8 @@ class RecoveryRoutes:
         response = await start(request, "application/json")
 
         async def send(report: dict[str, object]) -> None:
-            await response.write(msgspec.json.encode(report) + b"\n")
+            with contextlib.suppress(ConnectionError):  # this handler is about to be cancelled
+                await response.write(msgspec.json.encode(report) + b"\n")
 
         if self._busy.locked():
             await send({"Step": "waiting for the end of an earlier attempt"})
@@ -115,7 +117,9 @@ class RecoveryRoutes:
             async with self._busy:
                 await work(lambda text: send({"Step": text}))
         except (ShoalError, OSError) as error:
-            await send({"Error": describe(error)})
+            is_empty = self._daemon.swarm.state == "inactive"
+            text = str(error) if isinstance(error, ShoalError) else describe(error)
+            await send({"Error": text + "\nNo cluster was created." * is_empty})
         else:
             await send({"IsDone": True})
         await response.write_eof()
