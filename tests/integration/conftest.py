@@ -46,6 +46,7 @@ LONG = (
     "test_api_socket.py",
     "test_delivery_recipes.py",
     "test_volume_move.py",
+    "test_engine_backups.py",
 )
 # These start no lab, and most take a few seconds. They come last, so that all workers end together.
 SHORT = ("test_engine_", "test_oci_")

@@ -35,8 +35,8 @@ class BackupNode:
         self._tasks = BackupTasks(ResticHost(node.engine, cast(Any, node.images), node.config))
 
     async def do(self, action: str, **fields: Any) -> BackupResult:
-        given = {"repository": self.repository, "cluster_id": "c1", "plan_id": "p1"} | fields
-        return await self._tasks.do(BackupTask(action=action, **given), self.copied.append)
+        fields = {"repository": self.repository, "cluster_id": "c1", "plan_id": "p1", **fields}
+        return await self._tasks.do(BackupTask(action=action, **fields), self.copied.append)
 
     async def volume(self, name: str, **files: bytes) -> Path:
         await self.node.engine.volumes.create(name)
