@@ -19,7 +19,6 @@ from common.model.service import Service
 from common.model.volume import CopyState, VolumeRecord
 from manager.backups import schedule
 from manager.backups.repository import plan_of
-from manager.diagnosis.advice import listed
 from manager.specs import backup_labels, extensions, local_volumes
 from manager.specs.local_volumes import Scope
 from manager.store.view import View
@@ -184,7 +183,7 @@ def overview(view: View, now: dt.datetime) -> BackupOverview:
         lacking += (
             target.name for target in found if target.writers and not _has_job(target.services)
         )
-        note = f"no backup of {listed(sorted(set(lacking)), 3)}; see: shoal backup enable --help"
+        note = f"no backup of {_some(lacking)}; see: shoal backup enable --help"
         return BackupOverview(uncovered=tuple(gaps), note=note if lacking else "")
     covered = [
         Covered(
@@ -207,8 +206,13 @@ def overview(view: View, now: dt.datetime) -> BackupOverview:
         is_recovering=plan.is_recovering,
         covered=tuple(covered),
         uncovered=tuple(gaps),
-        note=f"no backup of {listed(lacking, 3)}; see: shoal backup ls" if lacking else "",
+        note=f"no backup of {_some(lacking)}; see: shoal backup ls" if lacking else "",
     )
+
+
+def _some(names: Iterable[str]) -> str:
+    first, *more = sorted(set(names)) or [""]
+    return f"{first} and {len(more)} more" if more else first
 
 
 def _has_job(services: Sequence[Service]) -> bool:

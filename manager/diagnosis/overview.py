@@ -13,11 +13,11 @@ import msgspec
 
 from common.model.base import Model
 from common.model.certificates import Certificate
-from common.model.extension_labels import STACK
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import SECOND, Task
 from common.model.volume import VolumeHome, VolumeRecord
+from manager.access.ownership import stack_of_service
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
 from manager.diagnosis.problems import (
@@ -233,7 +233,7 @@ def _service_row(service: Service, status: ServiceStatus) -> ServiceRow:
     return ServiceRow(
         id=service.id,
         name=spec.name,
-        stack=spec.labels.get(STACK, ""),
+        stack=stack_of_service(spec),
         image=container.image.partition("@")[0] if container is not None else "",
         mode=spec.mode.name,
         running=status.running_tasks,

@@ -22,6 +22,8 @@ from common.histogram import Histogram
 from common.ids import Ids
 from lab import images as lab_images
 from manager.api.api import Api
+from manager.backups.plans import Plans
+from manager.backups.runner import Backups
 from manager.dispatcher.exec_relay import ExecRelay
 from manager.dispatcher.exec_runs import Runs
 from manager.dispatcher.volume_requests import VolumeRequests
@@ -62,9 +64,15 @@ async def _archive(directory: Path) -> AsyncGenerator[bytes, None]:
 async def _at_once(*_: object, **__: object) -> None: ...
 
 
+async def _none(*_: object) -> list[object]:
+    return []
+
+
 def manager_on(store: Any, ids: Ids) -> Any:
     """Return a leader that has the real API for `store`."""
     execs = ExecRelay(ids, lambda *_: False)
+    asks = VolumeRequests(ids, lambda *_: False)
+    backups = Backups(store=store, asks=asks, clock=LoopClock(), own_id="n1", before=_at_once)
     return SimpleNamespace(
         api=Api(
             store=store,
@@ -79,15 +87,22 @@ def manager_on(store: Any, ids: Ids) -> Any:
         dispatcher=SimpleNamespace(
             execs=execs,
             runs=Runs(store, execs),
-            local_volumes=VolumeRequests(ids, lambda *_: False),
+            local_volumes=asks,
             logs=_nothing,
             sender=SimpleNamespace(mismatches=0),
             deadlines=SimpleNamespace(unanswered=0),
         ),
-        volume_moves=SimpleNamespace(move=_refuse, runner=ChangeRunner(store, None, LoopClock())),
-        restores=SimpleNamespace(restore=_refuse),
-        returns=SimpleNamespace(go_back=_at_once),
-        notifier=SimpleNamespace(test=_at_once),
+        term=SimpleNamespace(
+            volume_moves=SimpleNamespace(
+                move=_refuse, runner=ChangeRunner(store, None, LoopClock())
+            ),
+            restores=SimpleNamespace(restore=_refuse),
+            returns=SimpleNamespace(go_back=_at_once),
+            notifier=SimpleNamespace(test=_at_once),
+            backups=SimpleNamespace(save=backups.save, check=backups.check, versions=_none),
+            plans=Plans(store=store, asks=asks, ids=ids, own_id="n1"),
+            repository_restores=SimpleNamespace(restore=_refuse),
+        ),
         node_id="n1",
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),
         history=SimpleNamespace(timeline=Timeline()),

@@ -28,7 +28,7 @@ from tests.unit.node.api import test_any_input as any_input
 pytestmark = any_input.pytestmark
 
 PLANTED = "hunter2"
-READS = {"/swarm/unlockkey", "/shoal/swarm/backup"} | {
+READS = {"/swarm/unlockkey", "/shoal/swarm/backup", "/shoal/backups/kit"} | {
     f"/containers/{{id}}/{rest}" for rest in ("archive", "export", "attach/ws")
 }
 
