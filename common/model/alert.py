@@ -1,4 +1,4 @@
-"""A URL at which the leader tells people about the errors of `shoal why`."""
+"""A webhook that receives the errors of `shoal why`."""
 
 from common.model.base import Model, Object
 

@@ -55,7 +55,7 @@ class Notifier:
     async def test(self, name: str) -> None:
         """Call the URL of an alert now. Raises Conflict if that fails, and NotFound."""
         alert = find_alert(self._store.view(), name)
-        with acting_as(None):  # storing the result is no change by the caller
+        with acting_as(None):  # keep the delivery status out of the audit log
             error = await self._send(alert, [f"This is a test of the alert {alert.name}."], None)
         if error:
             raise Conflict(f"alert {alert.name} cannot be delivered: {error}")

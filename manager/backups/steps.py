@@ -21,7 +21,7 @@ from common.model.backups import (
 )
 from common.model.node import Node
 from common.model.service import Service
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from common.protocol import backups as actions
 from common.protocol.backups import BackupResult, TaskVolume
 from common.protocol.local_volumes import VolumeReply
@@ -299,7 +299,7 @@ def trials(view: View, group: Sequence[Target]) -> tuple[tuple[str, ...], list[s
         running = [
             task.id
             for task in view.find(Task, service_id=service.id)
-            if task.node_id == home and nodes.is_placed(task) and task.status.container_status
+            if task.node_id == home and task.status.state in (TaskState.STARTING, TaskState.RUNNING)
             if any(users.uses(service, task, target.name) for target in group)
         ]
         if service.spec.mode.is_job:

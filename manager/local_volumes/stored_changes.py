@@ -109,7 +109,7 @@ def commit_move(tx: Tx, services: Iterable[Service], change: Move, now: dt.datet
 
 
 def proceed(tx: Tx, id: str, step: Change | None) -> None:
-    """Store the next state of a change. If `step` is None, it is complete."""
+    """Store the next state of a move or restore; None ends it."""
     for service in held_by(tx, id):
         _store(tx, service, id, step)
 

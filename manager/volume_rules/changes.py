@@ -64,7 +64,7 @@ def _used(
         if void.node_id != node.id and records.is_void(view, record, void):
             record = records.without(record, void.node_id)
     for found in record.having(CopyState.FOUND) if may_be_home and not record.home else ():
-        if found.generation and found.node_id != node.id:  # a restored cluster's tasks have used it
+        if found.generation and found.node_id != node.id:  # used after the cluster's backup
             record = records.with_copy(record, replace(found, state=LEFT))
     copy = record.on(node.id) or replace(_new(node), is_missing=True)
     # A removed service that came back would otherwise know only its other copies.

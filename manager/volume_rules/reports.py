@@ -178,7 +178,7 @@ def is_counted_on(view: View, record: VolumeRecord, copy: VolumeCopy) -> bool:
     services = users.services_of(view, record.id, view.get(Node, copy.node_id))
     if not services:
         return False
-    # Without the options of a MOUNTED volume, the next task would get a new, plain one.
+    # Keep a volume with driver options: after a prune, Shoal would create it again without them.
     if copy.state in (USED, LEFT, AWAY, MOUNTED) or record.is_outdated:
         return True
     if any(sharing.of(view, service, record) is Sharing.EACH for service in services):

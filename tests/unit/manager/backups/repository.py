@@ -1,0 +1,130 @@
+"""Plays the nodes' side of backups, with a repository in memory."""
+
+import asyncio
+import contextlib
+import itertools
+import random
+
+import pytest
+
+from common.backup.backup_key import new_backup_key
+from common.errors import Conflict
+from common.ids import Ids
+from common.model.backups import CLUSTER, Kit, NewBackupPlan, Repository, Snapshot
+from common.protocol import backups as actions
+from common.protocol.backups import BackupResult
+from common.protocol.local_volumes import VolumeReply
+from manager.backups.plans import Plans
+from manager.backups.restores import RepositoryRestores, Wish
+from manager.backups.runner import Backups
+from manager.diagnosis.backup_problems import backup_problems
+from tests.support.memory_proposer import LoopClock
+
+KIT = Kit(
+    repository=Repository(address="/backups", password="hunter2"),
+    state_key=new_backup_key(random.Random(1)),
+)
+
+
+class Nodes:
+    """A volume has 100 bytes, unless `sizes` says otherwise."""
+
+    def __init__(self, disks):
+        self.disks, self.store, self.clock = disks, disks.world.store, LoopClock()
+        self.snapshots, self.contents, self.sizes = [], {}, {}
+        self.tasks, self.commands = [], []
+        self.error, self.hangs, self.writing = "", set(), 0
+        self._numbers = itertools.count(1)
+        self.plans = Plans(store=self.store, asks=self, ids=Ids(random.Random(3)), own_id="n1")
+        self.backups = Backups(
+            store=self.store, asks=self, clock=self.clock, own_id="n1", before=self._before
+        )
+        self.restores = RepositoryRestores(self.store, disks.restores, self.backups.repository)
+
+    async def _before(self, service, command):
+        self.commands.append(command)
+        if command == "hang":
+            await asyncio.Event().wait()
+        if command == "false":
+            raise Conflict("the command ended with code 1")
+
+    async def ask(self, node_id, request, progress=None):
+        task = request.backup
+        self.tasks.append(task)
+        writes = task.action not in (actions.LIST, actions.RESTORE)
+        self.writing += writes
+        try:
+            assert self.writing <= 1
+            await asyncio.sleep(10**7 if task.action in self.hangs else 1)
+        finally:
+            self.writing -= writes
+        if self.error:
+            raise Conflict(self.error)
+        return VolumeReply(request_id="", is_done=True, backup=self._do(node_id, task))
+
+    def _do(self, node_id, task):
+        disk, new, refused = self.disks.on[node_id], [], {}
+        if task.action == actions.SAVE:
+            for volume in task.volumes:
+                if self.sizes.get(volume.name) == 0 and not volume.may_be_empty:
+                    refused[volume.name] = "it is empty"
+                else:
+                    new.append(self._add(task, volume.name, volume.stack, disk[volume.name]))
+        elif task.action == actions.SAVE_CLUSTER:
+            new.append(self._add(task, CLUSTER, "", 0))
+        elif task.action == actions.RESTORE:
+            disk |= {volume.name: self.contents[volume.snapshot.id] for volume in task.volumes}
+        elif task.action == actions.FORGET:
+            self.snapshots = [one for one in self.snapshots if one.id not in task.snapshot_ids]
+        found = self.snapshots if task.action == actions.LIST else new
+        return BackupResult(snapshots=tuple(found), refused=refused, repository_id="r")
+
+    def _add(self, task, name, stack, content):
+        snapshot = Snapshot(
+            id=f"{next(self._numbers):08x}",
+            name=name,
+            made_at=task.made_at,
+            size=self.sizes.get(name, 100),
+            stack=stack,
+            cluster_id=task.cluster_id,
+            plan_id=task.plan_id,
+        )
+        self.snapshots.append(snapshot)
+        self.contents[snapshot.id] = content
+        return snapshot
+
+    async def enable(self, **settings):
+        return await error_of(self.plans.enable(NewBackupPlan(kit=KIT, **settings)))
+
+    async def run(self, *names, empty=()):
+        return await error_of(self.backups.save(names, empty))
+
+    async def restore(self, name, **wishes):
+        steps = await self.restores.restore(Wish(name=name, **wishes), background=False)
+        return await error_of(steps)
+
+    def of(self, name):
+        return [one for one in self.snapshots if one.name == name]
+
+    def done(self, action):
+        return [task for task in self.tasks if task.action == action]
+
+    def why(self):
+        found = backup_problems(self.store.view(), self.clock.now())
+        return {(one.name, one.severity, one.text) for one in found}
+
+
+async def error_of(steps):
+    *_, last = [step async for step in steps]
+    assert last.is_done != bool(last.error)
+    return last.error
+
+
+@pytest.fixture
+async def nodes(disks):
+    nodes = Nodes(disks)
+    running = asyncio.get_running_loop().create_task(nodes.backups.run())
+    yield nodes
+    running.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await running

@@ -1,0 +1,217 @@
+"""The leader's side of backups, on simulated nodes and in simulated time."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from common.errors import Conflict, Invalid, NotFound
+from common.model.access import AccessRole, Caller
+from common.model.backups import CLUSTER, BackupPlan, BackupStatus, NewBackupPlan, version_of
+from common.model.base import to_json
+from common.model.caller import acting_as
+from common.model.extension_labels import STACK
+from common.model.mounts import Mount, VolumeOptions
+from common.model.node import NodeState
+from common.model.task import ContainerSpec
+from common.protocol import backups as actions
+from manager.access.guard import AccessGuard
+from manager.backups import coverage, runner
+from tests.unit.manager.backups.repository import KIT, error_of, nodes
+from tests.unit.manager.local_volumes.disks import disks, other
+from tests.unit.manager.orchestrator.conftest import full_world
+
+__all__ = ["disks", "full_world", "nodes"]
+
+HOUR, DAY = 3600, 24 * 3600
+FAILED = "error", "the backup has failed"
+
+
+@pytest.fixture(autouse=True)
+def few_looks(monkeypatch):
+    monkeypatch.setattr(runner, "LOOK_S", 120.0)
+
+
+async def mounting(disks, name, *mounts, **more):
+    container = ContainerSpec(image=f"{name}:1", mounts=mounts)
+    await disks.world.create(name, container_spec=container, **more)
+    await disks.rest()
+
+
+def overview(nodes):
+    return coverage.overview(nodes.store.view(), nodes.clock.now())
+
+
+async def test_later_volumes_are_saved_daily_checked_weekly_and_expire(disks, nodes):
+    assert await nodes.enable(keep="3d") == ""
+    await asyncio.sleep(HOUR)
+    await disks.create("db", "data", "wal")
+    await asyncio.sleep(HOUR)
+    assert len(nodes.of("data")) == 1
+    assert nodes.of(CLUSTER)[-1].made_at >= nodes.of("data")[0].made_at
+    for _ in range(9):
+        await asyncio.sleep(DAY)
+        assert nodes.why() == set()
+    saves = nodes.done(actions.SAVE)
+    assert [[one.name for one in task.volumes] for task in saves] == [["data", "wal"]] * 10
+    assert [one.made_at for one in nodes.of("data")] == [task.made_at for task in saves[-3:]]
+    assert [len(task.task_ids) for task in nodes.done(actions.CHECK)] == [1, 1]
+    assert len(nodes.done(actions.CHECK_CLUSTER)) == len(nodes.done(actions.CHECK_REPOSITORY)) == 2
+
+
+async def test_a_failure_is_an_error_until_a_retry_succeeds(disks, nodes):
+    await disks.create()
+    await nodes.enable()
+    assert await nodes.run() == ""
+    nodes.error = "the repository is full"
+    assert "data: the repository is full" in await nodes.run()
+    await asyncio.sleep(2 * DAY)
+    assert {("data", *FAILED), (CLUSTER, *FAILED)} <= nodes.why()
+    assert len(nodes.done(actions.SAVE)) < 45
+    assert len(nodes.of("data")) == 1
+    nodes.error = ""
+    await asyncio.sleep(3 * HOUR)
+    assert ("data", *FAILED) not in nodes.why()
+
+
+async def test_a_command_that_hangs_is_reported_and_delays_no_other_backup(disks, nodes):
+    await disks.create("a", "stuck", labels={"shoal.backup.before": "hang"})
+    await disks.create("b", "bad", labels={"shoal.backup.before": "false"})
+    await disks.create("c", "good", labels={"shoal.backup.pause": "0s"})
+    await nodes.enable()
+    await asyncio.sleep(3 * HOUR)
+    assert nodes.why() == {("stuck", "error", "the backup is overdue"), ("bad", *FAILED)}
+    assert {one.name for one in nodes.snapshots} == {"good", CLUSTER}
+    assert {task.pause_s for task in nodes.done(actions.SAVE)} == {0}
+
+
+async def test_a_hanging_backup_gives_way_to_a_restore(disks, nodes):
+    db = await disks.create()
+    await nodes.enable()
+    await nodes.run()
+    [home], saved = disks.where(db), nodes.contents[nodes.of("data")[0].id]
+    await disks.update(db)
+    newer, nodes.hangs = disks.on[home]["data"], {actions.SAVE}
+    hanging = asyncio.get_running_loop().create_task(nodes.run("db"))
+    await asyncio.sleep(60)
+    assert await nodes.restore("db") == ""
+    assert (disks.on[home]["data"], disks.on[home]["data.before-restore"]) == (saved, newer)
+    assert "stopped for the move or restore" in await hanging
+    assert nodes.why() == set()
+
+
+async def test_a_volume_of_a_lost_node_is_an_error_and_can_be_restored_elsewhere(disks, nodes):
+    db = await disks.create()
+    await nodes.enable()
+    await nodes.run()
+    [home] = disks.where(db)
+    await disks.node(home, state=NodeState.DOWN)
+    assert "is not ready" in await nodes.run("data")
+    with pytest.raises(Conflict, match="shoal backup restore --to NODE db"):
+        await nodes.restore("db")
+    assert await nodes.restore("db", to=other(home)) == ""
+    await disks.rest()
+    assert (disks.where(db), disks.stale) == ([other(home)], [])
+    assert await nodes.run("data") == ""
+    assert nodes.why() == set()
+
+
+async def test_empty_and_shrunk_volumes_are_noticed_and_replace_nothing(disks, nodes):
+    await disks.create()
+    await nodes.enable()
+    for nodes.sizes["data"] in (50_000_000, 1000):
+        assert await nodes.run() == ""
+    assert nodes.why() == {("data", "warning", "the last backup needs a look")}
+    nodes.sizes["data"] = 0
+    assert await nodes.run("db") == "data: it is empty"
+    assert ("data", *FAILED) in nodes.why()
+    assert await nodes.run("db", empty=["data"]) == ""
+    with pytest.raises(Conflict, match=r"is empty; choose another one with --version"):
+        await nodes.restore("db")
+    assert not nodes.done(actions.RESTORE)
+    assert await nodes.restore("db", version=version_of(nodes.of("data")[0].made_at)) == ""
+
+
+async def test_another_stack_gets_the_data_but_no_foreign_version_by_mistake(disks, nodes):
+    await disks.create("shop_db", "shop_data", labels={STACK: "shop"})
+    await nodes.enable()
+    await nodes.run()
+    [saved] = nodes.of("shop_data")
+    staging = await disks.create("test_db", "test_data", labels={STACK: "test"})
+    with pytest.raises(NotFound, match="no backup of test_data"):
+        await nodes.restore("test_db")
+    await nodes.run("test")
+    with pytest.raises(NotFound, match="has no version"):
+        await nodes.restore("test_db", version=saved.id)
+    [home] = disks.where(staging)
+    assert await nodes.restore("test_db", source="shop") == ""
+    assert disks.on[home]["test_data"] == nodes.contents[saved.id]
+
+
+async def test_a_role_reaches_only_its_stack_and_no_credentials(disks, nodes):
+    await disks.create("shop_db", "shop_data", labels={STACK: "shop"})
+    await disks.create("rival_db", "rival_data", labels={STACK: "rival"})
+    await nodes.enable()
+    await nodes.run()
+    nodes.store._guard = AccessGuard()
+    with acting_as(Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))):
+        assert await nodes.run() == ""
+        assert await error_of(nodes.backups.check([])) == ""
+        assert {one.name for one in await nodes.backups.versions([])} == {"shop_data"}
+        for name in ("rival", "rival_db", "rival_data", CLUSTER):
+            with pytest.raises(NotFound):
+                await nodes.run(name)
+        view = nodes.store.view()
+        seen = to_json([overview(nodes), view.find(BackupPlan), view.find(BackupStatus)]).decode()
+    assert "shop_data" in seen
+    assert not any(text in seen for text in ("rival", "hunter2", KIT.state_key))
+    assert [len(nodes.of(name)) for name in ("shop_data", "rival_data", CLUSTER)] == [2, 1, 1]
+
+
+async def test_data_without_a_backup_is_named_unless_a_label_leaves_it_out(disks, nodes):
+    assert overview(nodes).note == ""
+    off = VolumeOptions(labels={"shoal.backup": "off"})
+    await mounting(disks, "cache", Mount(source="cache", target="/c", volume_options=off))
+    assert overview(nodes).note == ""
+    await disks.create()
+    assert overview(nodes).note.startswith("no backup of data; see: shoal backup enable")
+    await nodes.enable()
+    await nodes.run()
+    assert ({one.name for one in nodes.snapshots}, overview(nodes).note) == ({"data", CLUSTER}, "")
+    await mounting(disks, "files", Mount(type="bind", source="/srv/files", target="/f"))
+    assert overview(nodes).note == "no backup of /srv/files; see: shoal backup ls"
+    with pytest.raises(Conflict, match="bind mount"):
+        await nodes.run("files")
+    unknown = VolumeOptions(labels={"shoal.backup": "of"})
+    with pytest.raises(Invalid, match="use on or off"):
+        await mounting(disks, "x", Mount(source="x", target="/x", volume_options=unknown))
+
+
+async def test_a_repository_that_fails_or_is_foreign_enables_nothing(disks, nodes):
+    nodes.error = "wrong password"
+    assert "wrong password" in await nodes.enable()
+    nodes.error = ""
+    assert overview(nodes).address == ""
+    await nodes.enable()
+    await nodes.run()
+    moved = replace(KIT, repository=replace(KIT.repository, address="/other"))
+    with pytest.raises(Conflict, match="backup disable"):
+        nodes.plans.enable(NewBackupPlan(kit=moved))
+    await nodes.plans.disable()
+    nodes.snapshots = [replace(one, cluster_id="other") for one in nodes.snapshots]
+    assert "backups of another cluster" in await nodes.enable()
+    assert overview(nodes).address == ""
+
+
+async def test_versions_of_a_drill_are_reported_and_are_not_the_latest(disks, nodes):
+    await disks.create()
+    await nodes.enable()
+    for _ in range(2):
+        await nodes.run("db")
+    own, drill = nodes.snapshots
+    nodes.snapshots[1] = replace(drill, plan_id="drill")
+    await nodes.run(CLUSTER)
+    await nodes.restore("db")
+    assert nodes.done(actions.RESTORE)[0].volumes[0].snapshot == own
+    await nodes.run()
+    assert nodes.why() == {("/repository", "warning", "the last backup needs a look")}
