@@ -22,6 +22,7 @@ LOCKED = Cause(
 MISSING = Cause(
     "repository does not exist|Is there a repository at|specified bucket does not exist",
     "there is no repository at {}: check the address, and that a directory is mounted on each node",
+    is_final=True,
 )
 AWAY = Cause(
     "connection refused|no route to host|network is unreachable|timed out|i/o timeout"
