@@ -15,6 +15,7 @@ from common.model.backups import (
     Covered,
     Uncovered,
 )
+from common.model.base import ZERO_TIME
 from common.model.service import Service
 from common.model.volume import CopyState, VolumeRecord
 from manager.backups import schedule
@@ -107,14 +108,15 @@ def writers_of(group: Iterable[Target]) -> list[Service]:
 
 
 def pause_s(group: Iterable[Target]) -> float:
-    """Return the shortest limit that a writer's label sets, or else the default."""
-    given = (extensions.parse_stored(one.spec).backup_pause for one in writers_of(group))
-    return min((limit.total_seconds() for limit in given if limit is not None), default=PAUSE_S)
+    """Return the shortest limit in the writers' labels. There is no pause only if all say so."""
+    given = [extensions.parse_stored(one.spec).backup_pause for one in writers_of(group)]
+    default = PAUSE_S if None in given or not given else 0.0
+    return min((limit.total_seconds() for limit in given if limit), default=default)
 
 
-def newest_since(found: Iterable[Target], default: dt.datetime) -> dt.datetime:
+def newest_since(found: Iterable[Target]) -> dt.datetime:
     """Return when the newest volume was created. Only a later cluster's backup knows all."""
-    return max((target.record.created_at for target in found), default=default)
+    return max((target.record.created_at for target in found), default=ZERO_TIME)
 
 
 def named(view: View, name: str, volumes: Collection[str]) -> list[str]:

@@ -6,11 +6,13 @@ import datetime as dt
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from common.asyncio_tasks import cancel_and_wait
 from common.clock import Clock
 from common.errors import Conflict, Invalid, Unavailable, describe
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, Snapshot
+from common.model.base import ZERO_TIME
 from common.model.caller import acting_as, restricted_caller
 from manager.backups import coverage, schedule, steps
 from manager.backups.coverage import Target
@@ -39,6 +41,7 @@ class Backups:
         self._own_id = own_id
         self._before = before
         self._turn = asyncio.Lock()
+        self._saving: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._requests = 0
         self._last_version: dt.datetime | None = None
 
@@ -71,11 +74,12 @@ class Backups:
             return schedule.check_at(plan, view.get(BackupStatus, name)) <= now
 
         for group in groups:
-            if any(is_due(target.name, target.record.created_at) for target in group):
+            is_running = any((lock := self._saving.get(t.name)) and lock.locked() for t in group)
+            if not is_running and any(is_due(one.name, one.record.created_at) for one in group):
                 yield ("save", group[0].name), partial(do.save, group, at)
-        if is_due(CLUSTER, coverage.newest_since(found, plan.created_at)):
+        if is_due(CLUSTER, coverage.newest_since(found)):
             yield ("save", CLUSTER), partial(do.save_cluster, at)
-        if is_due(REPOSITORY, plan.created_at) and not steps.restoring(view):
+        if is_due(REPOSITORY, ZERO_TIME) and not steps.restoring(view):
             yield ("save", REPOSITORY), partial(do.remove_expired, at)
         for group in groups:
             if any(needs_check(target.name) for target in group):
@@ -91,6 +95,7 @@ class Backups:
             clock=self._clock,
             repository=RemoteRepository(self._asks, plan, cluster_id_of(view)),
             turn=self._turn,
+            saving=self._saving,
             own_id=self._own_id,
             before=self._before,
             say=say,

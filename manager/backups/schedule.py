@@ -19,10 +19,13 @@ def next_after(plan: BackupPlan, moment: dt.datetime) -> dt.datetime:
 
 
 def due_at(plan: BackupPlan, status: BackupStatus | None, since: dt.datetime) -> dt.datetime:
-    """Return when the next good backup is expected of data that has existed from `since` on."""
-    since = max(since, plan.created_at)
+    """Return when the next good backup is expected of data that has existed from `since` on.
+
+    A restored cluster waits for its schedule, so that a drill can end before it writes anything.
+    """
     if status is not None and status.made_at is not None and status.made_at >= _whole(since):
-        return next_after(plan, status.made_at)
+        return next_after(plan, max(status.made_at, plan.created_at))
+    since = max(since, plan.created_at)
     return min(since + FIRST, next_after(plan, since))
 
 
@@ -45,6 +48,7 @@ def check_at(plan: BackupPlan, status: BackupStatus | None) -> dt.datetime:
         earliest = status.checked_at + 6 * DAY + 12 * HOUR
     else:
         earliest = status.created_at + HOUR
+    earliest = max(earliest, plan.created_at)
     return min(next_after(plan, earliest), earliest + DAY)
 
 

@@ -1,9 +1,10 @@
 """The steps of backups and checks. Each has nodes do the work, and stores its result."""
 
 import asyncio
+import contextlib
 import datetime as dt
 import logging
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, MutableMapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -56,16 +57,21 @@ class Steps:
         clock: Clock,
         repository: RemoteRepository,
         turn: asyncio.Lock,
+        saving: MutableMapping[str, asyncio.Lock],
         own_id: str,
         before: Before,
         say: Say = lambda _: None,
     ) -> None:
-        """Who holds `turn` may write to the repository. `own_id` is the id of this node."""
+        """Only the holder of `turn` writes to the repository. `own_id` is the id of this node.
+
+        `saving` has a lock for each volume, so that no second dump overwrites one that is copied.
+        """
         self._store = store
         self._clock = clock
         self._repository = repository
         self._plan = repository.plan
         self._turn = turn
+        self._saving = saving
         self._own_id = own_id
         self._before = before
         self._say = say
@@ -77,8 +83,16 @@ class Steps:
     ) -> list[str]:
         """Back up the volumes of one pause as the version `at`."""
         names = [target.name for target in group]
-        work = self._save(group, at, may_be_empty)
-        return await self._attempt(work, names, partial(moving, group), self._failed)
+
+        async def work() -> list[str]:
+            async with contextlib.AsyncExitStack() as held:
+                for name in sorted(names):
+                    if (lock := self._saving.setdefault(name, asyncio.Lock())).locked():
+                        self._tell(f"waiting for an earlier backup of {name}")
+                    await held.enter_async_context(lock)
+                return await self._save(group, at, may_be_empty)
+
+        return await self._attempt(work(), names, partial(moving, group), self._failed)
 
     async def _save(
         self, group: Sequence[Target], at: dt.datetime, may_be_empty: Collection[str]

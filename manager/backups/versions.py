@@ -38,8 +38,15 @@ def choose(
     runs: dict[object, dict[str, Snapshot]] = {}
     for one in own:
         runs.setdefault((one.made_at, one.plan_id), {})[one.name] = one
+    newest = max(fitting, key=lambda one: one.made_at)
     for one in sorted(fitting, key=lambda one: one.made_at, reverse=True):
         if len(run := runs[one.made_at, one.plan_id]) == len({*names}):
+            if wanted.lower() == LATEST and one.made_at < newest.made_at:
+                raise Conflict(
+                    f"the last backup of all these volumes is {version_of(one.made_at)}, and "
+                    f"{newest.name} has a newer one; choose with --version, or restore each volume "
+                    f"by its own name; {listing}"
+                )
             return run | {one.name: one}
     raise Conflict(
         f"no such backup has all of {', '.join(sorted(names))}; restore each volume by its own "

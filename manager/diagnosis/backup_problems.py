@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, version_of
+from common.model.base import ZERO_TIME
 from manager.backups import coverage, schedule
 from manager.backups.repository import plan_of
 from manager.diagnosis.advice import command
@@ -31,7 +32,7 @@ def backup_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
         return
     found = coverage.targets(view)
     since = {target.name: target.record.created_at for target in found}
-    since |= {CLUSTER: coverage.newest_since(found, plan.created_at), REPOSITORY: plan.created_at}
+    since |= {CLUSTER: coverage.newest_since(found), REPOSITORY: ZERO_TIME}
     for name, created_at in since.items():
         status = view.get(BackupStatus, name) or BackupStatus(id=name)
         yield from _problems(plan, status, schedule.due_at(plan, status, created_at), now)

@@ -215,3 +215,35 @@ async def test_versions_of_a_drill_are_reported_and_are_not_the_latest(disks, no
     assert nodes.done(actions.RESTORE)[0].volumes[0].snapshot == own
     await nodes.run()
     assert nodes.why() == {("/repository", "warning", "the last backup needs a look")}
+
+
+async def test_a_volume_that_stays_behind_does_not_take_its_companion_back(disks, nodes):
+    await disks.create("db", "data", "spool")
+    await nodes.enable()
+    await nodes.run()
+    nodes.sizes["spool"] = 0
+    assert await nodes.run() == "spool: it is empty"
+    with pytest.raises(Conflict, match="data has a newer one"):
+        await nodes.restore("db")
+    assert await nodes.restore("data") == ""
+    assert nodes.done(actions.RESTORE)[0].volumes[0].snapshot == nodes.of("data")[1]
+
+
+async def test_one_writer_cannot_take_the_pause_from_another(disks, nodes):
+    await disks.create("db", "data", "sockets")
+    await disks.create("app", "sockets", labels={"shoal.backup.pause": "0s"})
+    await nodes.enable()
+    await nodes.run()
+    assert [task.pause_s for task in nodes.done(actions.SAVE)] == [10]
+
+
+async def test_no_dump_is_written_while_the_last_one_is_copied(disks, nodes):
+    await disks.create(labels={"shoal.backup.before": "dump"})
+    await nodes.enable()
+    nodes.hangs = {actions.SAVE}
+    async with asyncio.TaskGroup() as group:
+        runs = [group.create_task(nodes.run("db")) for _ in range(2)]
+        await asyncio.sleep(HOUR)
+        assert nodes.commands == ["dump"]
+        for run in runs:
+            run.cancel()
