@@ -2,7 +2,7 @@
 
 import difflib
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from common.compose.problems import Keys
 from common.compose.section import Section
@@ -47,10 +47,11 @@ def check(service: Section) -> None:
         )
 
 
-def check_volume(service: Section, keys: Keys, labels: Iterable[str]) -> None:
+def check_volume(service: Section, keys: Keys, labels: Mapping[str, str]) -> None:
     """Add a note if the volume that `service` mounts at `keys` has labels for services."""
-    for name in labels:
-        if name.startswith(PREFIX) and name not in _OF_VOLUMES:
+    for name, value in labels.items():
+        is_switch = name == extension_labels.BACKUP and value.strip().isalpha()  # not a schedule
+        if name.startswith(PREFIX) and name not in _OF_VOLUMES and not is_switch:
             why = "has no effect on a volume; put it under deploy: labels: of the service"
             service.problems.note(keys, f"the label {name} {why}")
 

@@ -195,7 +195,9 @@ def choose(
     """
     assert plan.recovery is not None
     state = plan.recovery.snapshot
-    own = [s for s in snapshots if s.plan_id == state.plan_id or s.made_at <= state.made_at]
+    # Later snapshots of other plans are those of a copy of the cluster, as in a drill.
+    began = min(s.made_at for s in (state, *snapshots) if s.plan_id == state.plan_id)
+    own = [s for s in snapshots if s.plan_id == state.plan_id or s.made_at < began]
     check_wanted(snapshots, wanted)
     newest = {one.name: one.made_at for one in sorted(own, key=lambda one: one.made_at)}
     left = [
@@ -223,5 +225,5 @@ def _of_one_version(
 ) -> list[dict[str, Snapshot]]:
     try:
         return [versions.choose(plan, snapshots, names, version)]
-    except Conflict:  # they were never backed up together
+    except Conflict:  # they were not backed up together the last time
         return [versions.choose(plan, snapshots, [name], version) for name in sorted(names)]

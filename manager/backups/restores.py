@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.asyncio_tasks import cancel_and_wait
-from common.disk.consumers import size_text
+from common.byte_count import byte_count
 from common.errors import Conflict, Invalid, NotFound
 from common.model.backups import Snapshot, version_of
 from common.model.node import Node
@@ -160,7 +160,7 @@ async def _fill(
     for name, one in chosen.items():
         origin = f" of {one.name}" if one.name != name else ""
         version = f"version {version_of(one.made_at)}{origin}"
-        yield Progress(step=f"restoring {name} from {version}, {size_text(one.size)}")
+        yield Progress(step=f"restoring {name} from {version}, {byte_count(one.size)}")
     work = repository.do(restore.destination, RESTORE, progress, volumes=volumes)
     task = asyncio.get_running_loop().create_task(work, name="restore")
     try:

@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any
 
 from common.asyncio_tasks import race
+from common.byte_count import byte_count
 from common.clock import Clock
-from common.disk.consumers import size_text
 from common.errors import Conflict, ShoalError, describe
 from common.model.backups import (
     CLUSTER,
@@ -142,11 +142,11 @@ class Steps:
             if warning := await self._store.update(partial(made, plan=self._plan, warning=warning)):
                 self._tell(f"warning: {one.name}: {warning}")
         if result.snapshots:
-            pause = f", paused for {result.paused_s:.1f} s" if result.paused_s else ""
+            pause = f", paused for {result.paused_s:.2f} s" if result.paused_s else ""
             self._tell(
                 f"saved version {version_of(result.snapshots[0].made_at)}: "
-                f"{size_text(sum(one.size for one in result.snapshots))}, "
-                f"{size_text(result.sent_bytes)} sent{pause}"
+                f"{byte_count(sum(one.size for one in result.snapshots))}, "
+                f"{byte_count(result.sent_bytes)} sent{pause}"
             )
 
     async def remove_expired(self, at: dt.datetime) -> list[str]:

@@ -9,6 +9,7 @@ from shlex import quote
 import msgspec
 from msgspec.structs import replace
 
+from common.byte_count import byte_count
 from common.model import extension_labels
 from common.model.node import Node
 from common.model.service import Service
@@ -75,20 +76,13 @@ def label(service: Service, value: str) -> str:
 
 def described(copy: VolumeCopy) -> str:
     """Return a text such as "m2: 41 MB, last changed 2026-01-31 08:15 UTC"."""
-    facts = [_size(copy.size)] if copy.size >= 0 else ["not measured yet"]
+    facts = [byte_count(copy.size)] if copy.size >= 0 else ["not measured yet"]
     if copy.changed_at:
         moment = dt.datetime.fromtimestamp(copy.changed_at, dt.UTC)
         facts.append(f"last changed {moment:%Y-%m-%d %H:%M} UTC")
     if copy.users:
         facts.append(f"used by {', '.join(copy.users)}")
     return f"{copy.hostname}: {', '.join(facts)}"
-
-
-def _size(count: int) -> str:
-    for unit, name in ((10**9, "GB"), (10**6, "MB"), (10**3, "kB")):
-        if count >= unit:
-            return f"{count / unit:.1f} {name}"
-    return f"{count} B"
 
 
 def while_stopped(services: list[Service], command: str) -> str:

@@ -53,6 +53,11 @@ def test_what_may_be_meant_as_written_gets_a_note(directory, service, words):
     assert words in note
 
 
+def test_the_label_that_leaves_a_volume_out_of_backups_gets_no_note(directory):
+    volumes = "volumes: {data: {labels: {shoal.backup: 'off'}}}"
+    assert not notes(directory, "volumes: ['data:/data']", volumes)
+
+
 @pytest.mark.parametrize(
     "service",
     [
