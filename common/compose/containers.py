@@ -158,7 +158,7 @@ def mounts(section: Section, volumes: Mapping[str, Spec | None]) -> list[Spec]:
             own = mount.get("VolumeOptions", {})
             mount["Source"] = named.get("Source", name)
             mount["VolumeOptions"] = named.get("VolumeOptions", {}) | own
-        labels = mount.get("VolumeOptions", {}).get("Labels", ())
+        labels = mount.get("VolumeOptions", {}).get("Labels", {})
         misplaced_labels.check_volume(section, keys, labels)
         found.append(compact(mount))
     return found + [_tmpfs(section, text) for text in section.texts("tmpfs")]

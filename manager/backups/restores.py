@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from common.asyncio_tasks import cancel_and_wait
 from common.byte_count import byte_count
 from common.errors import Conflict, Invalid, NotFound
-from common.model.backups import Snapshot, version_of
+from common.model.backups import CLUSTER, Snapshot, version_of
 from common.model.node import Node
 from common.model.service import Service
 from common.model.volume import is_path
@@ -26,7 +26,7 @@ from manager.specs.node_release import REPOSITORY_BACKUPS, check_release
 from manager.store.store import Store, View
 from manager.volume_backups import empty_restores
 from manager.volume_backups.restores import Restores, nodes_for
-from manager.volume_rules import records, users
+from manager.volume_rules import homes, nodes, records, users
 
 
 class Wish(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,7 +79,8 @@ class RepositoryRestores:
         await self._check_not_empty(wish, old, chosen)
         stacks = {name: users.stack_with(view, records.get(view, name)) for name in volumes}
         fill = partial(_fill, repository, chosen, stacks)
-        return await self._restores.plan(service, volumes, old, node, fill, wish.command)
+        prepared = await self._restores.plan(service, volumes, old, node, fill, wish.command)
+        return replace(prepared, notes=(*prepared.notes, *_left_behind(view, prepared)))
 
     async def _check_not_empty(self, wish: Wish, old: Node, chosen: Mapping[str, Snapshot]) -> None:
         sizes = [await self._restores.sizes(old.id, name, one.size) for name, one in chosen.items()]
@@ -91,8 +92,31 @@ class RepositoryRestores:
             )
 
 
+def _left_behind(view: View, prepared: Prepared) -> list[str]:
+    """Return a note for each other volume on the lost node for which a service will still wait.
+
+    Raises Conflict for one that no restore brings back.
+    """
+    old, new, notes = prepared.source, prepared.destination, {}
+    for service in prepared.users if old.id != new.id else ():
+        for at in homes.locate_all(view, service, local_volumes.slots_of(service)[0]):
+            if at.node_id != old.id or at.volume in prepared.change.names:
+                continue
+            needs = f"service {service.spec.name} also needs {at.volume} from {at.hostname}"
+            if coverage.is_left_out(view, at.volume):
+                raise Conflict(
+                    f"{needs}, which has no backups; to let that volume start empty, first run: "
+                    f"shoal volume forget {at.volume}"
+                )
+            command = Wish(name=at.volume, to=nodes.to_type(view, new.id)).command
+            notes[at.volume] = f"{needs}, and waits until you run: {command}"
+    return [*notes.values()]
+
+
 def _meant(view: View, name: str) -> tuple[Service, list[str]]:
     """Return a service, and those of its volumes that `name` means."""
+    if name == CLUSTER:
+        raise Conflict("the cluster is restored on empty machines; see: shoal node add --help")
     for service in view.find(Service, name=name.lower()):
         own = [volume for volume in local_volumes.names_of(service) if not is_path(volume)]
         if own := [volume for volume in own if not coverage.is_left_out(view, volume)]:

@@ -273,7 +273,7 @@ class Steps:
         node = view.get(Node, node_id)
         if node is None or not nodes.is_ready(view, node_id):
             home = nodes.names_of(filter(None, [group[0].record.on(node_id)]))
-            raise Conflict(f"its node {home} is not ready; see: shoal why")
+            raise Conflict(f"its node {home} was not ready")
         check_release(node, REPOSITORY_BACKUPS)
         return node
 

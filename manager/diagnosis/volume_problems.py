@@ -87,7 +87,7 @@ def _choose(view: View, service: Service, location: Location, in_the_way: list[V
     is_unseen = record.is_outdated and all(copy.generation < record.latest for copy in copies)
     if is_unseen and not all(nodes.is_ready(view, node.id) for node in view.all(Node)):
         use = f"start the other nodes; or {use}"
-    if hazards.can_restore(view, service):
+    if hazards.can_restore(view, service, volume):
         use += f"{hazards.from_backup(view, service, volume)}; or "
     services = users.services_of(view, volume)
     tasks = (task for one in services for task in users.tasks_with(view, one, volume))

@@ -307,7 +307,7 @@ def _check_nothing_stays(
         for found in homes.locate_all(view, service, local_volumes.slots_of(service)[0]):
             if found.node_id == old.id and found.volume not in restored:
                 raise Conflict(
-                    f"service {service.spec.name} shares a volume, and also needs {found.volume}, "
+                    f"service {service.spec.name} also needs {found.volume}, "
                     f"which would stay on {name_of(old)}; move the volumes first: shoal volume "
                     f"move {found.volume} NODE"
                 )

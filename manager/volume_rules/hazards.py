@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from common.byte_count import byte_count
 from common.model import extension_labels
+from common.model.backups import BackupStatus
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
@@ -105,17 +106,24 @@ def unhindered(view: View, volume: str, command: str) -> str:
     return while_stopped(stopped, command)
 
 
-def can_restore(view: View, service: Service) -> bool:
-    """Whether `service` has backups, and no global service holds one of its volumes."""
+def can_restore(view: View, service: Service, volume: str = "") -> bool:
+    """Whether `volume`, or any of `service`, has backups, and no global service is in the way."""
     all_ = (
         one for name in local_volumes.names_of(service) for one in users.services_of(view, name)
     )
     has_global = any(one.spec.mode.global_ is not None for one in all_)
-    return extension_labels.BACKUP_BY in service.spec.labels and not has_global
+    has_job = extension_labels.BACKUP_BY in service.spec.labels
+    names = [volume] if volume else local_volumes.names_of(service)
+    return (has_job or _is_in_repository(view, names)) and not has_global
+
+
+def _is_in_repository(view: View, volumes: list[str]) -> bool:
+    return any((status := view.get(BackupStatus, name)) and status.made_at for name in volumes)
 
 
 def from_backup(view: View, service: Service, volume: str, to: str = " --to NODE") -> str:
-    restore = f"shoal volume restore {service.spec.name}{to}"
+    group = "backup" if _is_in_repository(view, local_volumes.names_of(service)) else "volume"
+    restore = f"shoal {group} restore {service.spec.name}{to}"
     return f"from a backup: {unhindered(view, volume, restore)}"
 
 
@@ -258,7 +266,7 @@ def _lost(
 ) -> Finding:
     has_another = any(users.name_of(service) in c.users for c in record.copies if c != copy)
     is_own = users.name_of(service) in copy.users or not has_another
-    has_backups = is_own and can_restore(view, service)
+    has_backups = is_own and can_restore(view, service, record.id)
     to = " --to NODE" if nodes.obstacle(view, copy.node_id, service.spec.task_template) else ""
     restore = f"{from_backup(view, service, record.id, to)}; or " if has_backups else ""
     whole = (one for one in records.in_use(view, record) if not one.is_lost)

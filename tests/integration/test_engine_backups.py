@@ -31,6 +31,7 @@ from common.protocol.backups import (
 from tests.support.backup_node import FIRST_NIGHT, BackupNode, backup_node, described
 from tests.support.backup_servers import new_ssh_key, s3_server, sftp_server
 from worker.backups import restic as commands
+from worker.backups import staging_copy
 from worker.backups.restic_container import WRITER
 
 pytestmark = pytest.mark.root
@@ -107,7 +108,8 @@ async def test_a_volume_comes_back_with_all_that_its_files_had(node: BackupNode)
         TaskVolume(name="unused", may_be_empty=True),
     )
     assert saved.refused == {
-        "new": "volume new has no data",
+        "new": "volume new has become empty; if that is intended, run: shoal backup run "
+        "--allow-empty new new",
         "gone": "volume gone is not on this node",
     }
     db, unused = saved.snapshots
@@ -270,3 +272,27 @@ async def test_s3(node: BackupNode, tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert "no progress for 3 s" in await error_of(node, LIST)
         server.stop()
         assert "does not answer" in await error_of(node, CREATE)
+
+
+async def test_an_old_file_that_changes_under_restic_spoils_no_snapshot(node, monkeypatch):
+    monkeypatch.setattr(staging_copy, "COLD_BUDGET", 0)
+    await node.do(CREATE)
+    data = await node.volume("db", index=b"1", table=b"1", photo=NOISE)
+    for name in ("table", "photo"):
+        os.utime(data / name, (10**9, 10**9))
+    upload, linked = commands.Restic.upload, []
+
+    async def after_a_write(self, directory, snapshot, **options):
+        linked.append({one.name for one in directory.iterdir() if one.stat().st_nlink > 1})
+        for name in ("index", "table"):
+            (data / name).write_text(str(len(linked) + 1))
+        return await upload(self, directory, snapshot, **options)
+
+    monkeypatch.setattr(commands.Restic, "upload", after_a_write)
+    [saved] = (await node.save("db")).snapshots
+    assert linked == [{"table", "photo"}, {"photo"}]
+    assert (await node.do(LIST)).snapshots == (saved,)
+    await node.restore(back=saved)
+    back = {one.name: one.read_bytes() for one in node.node.engine.volumes.path("back").iterdir()}
+    assert back == {"index": b"2", "table": b"2", "photo": NOISE}
+    assert ((data / "photo").stat().st_nlink, node.leftovers()) == (1, [])

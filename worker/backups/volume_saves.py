@@ -73,7 +73,10 @@ def _obstacle(volumes: Volumes, name: str) -> str:
 
 def _without_data(directory: Path, volumes: Sequence[TaskVolume]) -> dict[str, str]:
     return {
-        volume.name: f"volume {volume.name} has no data"
+        volume.name: (
+            f"volume {volume.name} has become empty; if that is intended, run: shoal backup run "
+            f"--allow-empty {volume.name} {volume.name}"
+        )
         for volume in volumes
         if not volume.may_be_empty and not disk_usage(directory / volume.name)
     }

@@ -34,8 +34,9 @@ def few_looks(monkeypatch):
 
 async def mounting(disks, name, *mounts, **more):
     container = ContainerSpec(image=f"{name}:1", mounts=mounts)
-    await disks.world.create(name, container_spec=container, **more)
+    service = await disks.world.create(name, container_spec=container, **more)
     await disks.rest()
+    return service
 
 
 def overview(nodes):
@@ -106,7 +107,8 @@ async def test_a_volume_of_a_lost_node_is_an_error_and_can_be_restored_elsewhere
     await nodes.run()
     [home] = disks.where(db)
     await disks.node(home, state=NodeState.DOWN)
-    assert "is not ready" in await nodes.run("data")
+    assert "was not ready" in await nodes.run("data")
+    assert "from a backup: shoal backup restore db --to NODE" in disks.why(db)
     with pytest.raises(Conflict, match="shoal backup restore --to NODE db"):
         await nodes.restore("db")
     assert await nodes.restore("db", to=other(home)) == ""
@@ -247,3 +249,20 @@ async def test_no_dump_is_written_while_the_last_one_is_copied(disks, nodes):
         assert nodes.commands == ["dump"]
         for run in runs:
             run.cancel()
+
+
+async def test_a_restore_names_the_volume_without_which_its_service_would_wait(disks, nodes):
+    off = VolumeOptions(labels={"shoal.backup": "off"})
+    cache = Mount(source="cache", target="/c", volume_options=off)
+    db = await mounting(disks, "db", cache, Mount(source="data", target="/d"))
+    await nodes.enable()
+    await nodes.run()
+    [home] = disks.where(db)
+    await disks.node(home, state=NodeState.DOWN)
+    assert "shoal backup restore db --to NODE" in disks.why(db)
+    with pytest.raises(Conflict, match="first run: shoal volume forget cache"):
+        await nodes.restore("db", to=other(home))
+    await disks.homes.forget("cache")
+    assert await nodes.restore("db", to=other(home)) == ""
+    await disks.rest()
+    assert (disks.where(db), disks.stale) == ([other(home)], [f"cache on {other(home)}"])
