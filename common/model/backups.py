@@ -51,6 +51,7 @@ class Snapshot(Model, frozen=True, kw_only=True):
     made_at: dt.datetime  # in whole seconds
     size: int  # of the files, in bytes
     stack: str = ""
+    key: str = ""  # `VolumeRecord.key`: a volume that is removed and created again gets another
     cluster_id: str
     plan_id: str
 

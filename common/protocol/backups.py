@@ -30,6 +30,7 @@ class TaskVolume(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     stack: str = ""  # SAVE: for the snapshot; RESTORE: for the new volume's label
+    key: str = ""  # SAVE: for the snapshot
     may_be_empty: bool = False  # SAVE: if not, a volume without data is refused
     snapshot: Snapshot | None = None  # RESTORE and checks; it may be of another volume
 

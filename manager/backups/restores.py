@@ -75,6 +75,9 @@ class RepositoryRestores:
         snapshots = await repository.snapshots(node.id)
         sources = _sources(view, wish.source, volumes, snapshots)
         found = versions.choose(repository.plan, snapshots, sources.values(), wish.version)
+        if wish.version.strip().lower() == versions.LATEST:
+            versions.check_not_outdated(view, found)
+            versions.check_same_volume(snapshots, found)
         chosen = {volume: found[source] for volume, source in sources.items()}
         await self._check_not_empty(wish, old, chosen)
         stacks = {name: users.stack_with(view, records.get(view, name)) for name in volumes}

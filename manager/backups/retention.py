@@ -4,6 +4,7 @@ Only periods that have a version count, so backups that keep failing use up none
 """
 
 import datetime as dt
+import itertools
 import re
 from collections.abc import Iterable
 
@@ -12,6 +13,7 @@ from common.model.backups import KEEP, BackupPlan, Snapshot
 from manager.backups.versions import is_stray
 
 RECENT = dt.timedelta(hours=24)  # all versions of this time before the newest one are kept
+BEFORE_LOSS = dt.timedelta(days=30)  # for the last version before a volume has lost its data
 COUNT_MAX = 1000
 _PERIODS = {"h": "%Y%j%H", "d": "%Y%j", "w": "%G%V", "m": "%Y%m", "y": "%Y"}
 
@@ -41,6 +43,10 @@ def expired(plan: BackupPlan, snapshots: Iterable[Snapshot]) -> list[Snapshot]:
         kept = {one.id for one in versions if versions[0].made_at - one.made_at < RECENT}
         # Empty versions must not push out the last one with data.
         kept |= {next((one.id for one in versions if one.size), "")}
+        for new, old in itertools.pairwise(versions):
+            is_loss = new.key != old.key or new.size < old.size / 2
+            if is_loss and versions[0].made_at - new.made_at < BEFORE_LOSS:
+                kept.add(old.id)
         for unit, count in counts.items():
             newest: dict[str, str] = {}
             for one in versions:

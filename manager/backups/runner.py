@@ -22,6 +22,7 @@ from manager.dispatcher.volume_requests import VolumeRequests
 from manager.local_volumes.change_log import ChangeLog
 from manager.local_volumes.prepared import Progress
 from manager.store.store import Store, View
+from manager.volume_rules.users import stack_of
 
 LOOK_S = 20.0  # between two looks for what is due; nodes reach a new leader in less time
 REQUESTS_MAX = 8  # users' requests that read or write the repository at a time
@@ -163,13 +164,14 @@ class Backups:
         view, caller = self._store.view(), restricted_caller()
         if needed_plan(view).is_recovering:
             raise Conflict("the cluster is still being restored; see: shoal why")
-        found = coverage.targets(view)
-        known = {one.name for one in found} | ({CLUSTER} if caller is None else set())
+        with acting_as(None):  # writers in other stacks count, too
+            groups = coverage.groups(coverage.targets(self._store.view()))
+        groups = [g for g in groups if caller is None or all(map(caller.has_stack, _stacks(g)))]
+        known = {one.name for g in groups for one in g} | ({CLUSTER} if caller is None else set())
         wanted = {one for name in names for one in coverage.named(view, name, known)} or known
         if not wanted:
             raise Conflict("your stacks have no volume to back up; see: shoal backup ls")
-        groups = [g for g in coverage.groups(found) if any(one.name in wanted for one in g)]
-        return groups, CLUSTER in wanted
+        return [g for g in groups if any(one.name in wanted for one in g)], CLUSTER in wanted
 
     def _new_version(self) -> dt.datetime:
         """Return the present second, or a later one if another backup has just got that."""
@@ -216,6 +218,12 @@ class Backups:
                     yield one
         finally:
             await cancel_and_wait(task)
+
+
+def _stacks(group: Sequence[Target]) -> set[str]:
+    """Return the stacks whose data a backup of `group` reads, or whose services it pauses."""
+    writers = coverage.writers_of(group)
+    return {one.stack for one in group} | {stack_of(writer.spec) for writer in writers}
 
 
 def _saved(view: View, group: Sequence[Target]) -> list[Target]:

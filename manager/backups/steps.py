@@ -8,6 +8,8 @@ from collections.abc import Callable, Collection, Coroutine, MutableMapping, Seq
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from common.asyncio_tasks import race
 from common.byte_count import byte_count
 from common.clock import Clock
@@ -112,7 +114,8 @@ class Steps:
             for target in group:
                 status = view.get(BackupStatus, target.name) or BackupStatus(id="")
                 is_free = target.name in may_be_empty or not status.size
-                volumes += [TaskVolume(name=target.name, stack=target.stack, may_be_empty=is_free)]
+                volume = TaskVolume(name=target.name, stack=target.stack, key=target.record.key)
+                volumes.append(replace(volume, may_be_empty=is_free))
             self._tell(f"backing up {_names(group)} on {nodes.name_of(node)}")
             result = await self._do(
                 node.id,
@@ -212,6 +215,7 @@ class Steps:
 
     async def _newest(self, node_id: str, names: Sequence[str]) -> tuple[TaskVolume, ...]:
         found = versions.choose(self._plan, await self._repository.snapshots(node_id), names)
+        versions.check_not_outdated(self._store.view(), found)
         return tuple(TaskVolume(name=name, snapshot=found[name]) for name in names)
 
     async def _passed(

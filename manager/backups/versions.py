@@ -1,12 +1,15 @@
 """Finds the snapshots that a user means by a version. Does no I/O."""
 
+import datetime as dt
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from common.errors import Conflict, NotFound
-from common.model.backups import BackupPlan, Snapshot, version_of
+from common.model.backups import BackupPlan, BackupStatus, Snapshot, version_of
+from manager.store.view import View
 
 LATEST = "latest"
+NEW_VOLUME = dt.timedelta(days=7)  # for so long, "latest" may mean the volume that it has replaced
 
 
 def is_stray(plan: BackupPlan, snapshot: Snapshot) -> bool:
@@ -52,3 +55,31 @@ def choose(
         f"no such backup has all of {', '.join(sorted(names))}; restore each volume by its own "
         f"name; {listing}"
     )
+
+
+def check_not_outdated(view: View, found: Mapping[str, Snapshot]) -> None:
+    """Raise Conflict if the cluster has made a later backup than the newest ones, `found`."""
+    for name, one in found.items():
+        status = view.get(BackupStatus, name)
+        if status is not None and status.made_at is not None and status.made_at > one.made_at:
+            raise Conflict(
+                f"version {version_of(status.made_at)} of {name} is missing from the repository, "
+                f"or cannot be read; the newest one there is --version {version_of(one.made_at)}"
+            )
+
+
+def check_same_volume(snapshots: Sequence[Snapshot], found: Mapping[str, Snapshot]) -> None:
+    """Raise Conflict if the newest backups, `found`, may be of a database that was just set up.
+
+    Who restores a volume that was removed and created again probably wants the earlier one.
+    """
+    for name, one in found.items():
+        earlier = [s for s in snapshots if s.name == name and s.key != one.key]
+        last = max(earlier, key=lambda s: s.made_at, default=None)
+        new = min(s.made_at for s in snapshots if (s.name, s.key) == (name, one.key))
+        if last is not None and one.made_at - new < NEW_VOLUME:
+            raise Conflict(
+                f"volume {name} was removed and created again; for its earlier files, add "
+                f"--version {version_of(last.made_at)}; for the new ones, --version "
+                f"{version_of(one.made_at)}"
+            )

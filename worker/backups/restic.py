@@ -103,9 +103,10 @@ class Restic:
                 elif message.bytes_done:
                     self._progress(self._copied + message.bytes_done)
 
-        arguments = ["backup", "--json", "--ignore-ctime", "--cleanup-cache", path]
+        arguments = ["backup", "--json", "--cleanup-cache", path]
         arguments += options_for(msgspec.structs.replace(snapshot, size=size))
-        arguments += ["--tag", UNFINISHED] if unfinished else []
+        # Only such a snapshot has hard links, which give old files a new ctime each time.
+        arguments += ["--tag", UNFINISHED, "--ignore-ctime"] if unfinished else []
         try:
             await self._run(Command(arguments, mount=bind(directory, path), on_line=take))
         except ResticFailed:

@@ -39,6 +39,7 @@ def options_for(snapshot: Snapshot) -> list[str]:
         "cluster": snapshot.cluster_id,
         "plan": snapshot.plan_id,
         "stack": snapshot.stack,
+        "key": snapshot.key,
         "size": str(snapshot.size),
     }
     time = snapshot.made_at.astimezone(dt.UTC).strftime("%Y-%m-%d %H:%M:%S")
@@ -60,6 +61,7 @@ def snapshot_of(listed: Listed) -> Snapshot | None:
         made_at=listed.time.astimezone(dt.UTC).replace(microsecond=0),
         size=int(tags["size"]),
         stack=tags.get("stack", ""),
+        key=tags.get("key", ""),
         cluster_id=tags.get("cluster", ""),
         plan_id=tags.get("plan", ""),
     )

@@ -39,6 +39,7 @@ async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
                     made_at=made_at,
                     size=0,
                     stack=volume.stack,
+                    key=volume.key,
                     cluster_id=task.cluster_id,
                     plan_id=task.plan_id,
                 )

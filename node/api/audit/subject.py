@@ -17,7 +17,7 @@ from node.api.server.backend import Backend
 
 _PARAMETERS = (
     "name", "fromImage", "repo", "tag", "image", "path", "signal", "force", "slot", "node", "to",
-    "all", "stack",
+    "all", "stack", "from", "allowEmpty",
 )  # fmt: skip
 _FIELDS = ("Image", "Container", "Service", "User", "Privileged", "ForceNewCluster")
 

@@ -69,9 +69,9 @@ class Nodes:
                 if self.sizes.get(volume.name) == 0 and not volume.may_be_empty:
                     refused[volume.name] = "it is empty"
                 else:
-                    new.append(self._add(task, volume.name, volume.stack, disk[volume.name]))
+                    new.append(self._add(task, volume, disk[volume.name]))
         elif task.action == actions.SAVE_CLUSTER:
-            new.append(self._add(task, CLUSTER, "", 0))
+            new.append(self._add(task, actions.TaskVolume(name=CLUSTER), 0))
         elif task.action == actions.RESTORE:
             disk |= {volume.name: self.contents[volume.snapshot.id] for volume in task.volumes}
         elif task.action == actions.FORGET:
@@ -79,13 +79,14 @@ class Nodes:
         found = self.snapshots if task.action == actions.LIST else new
         return BackupResult(snapshots=tuple(found), refused=refused, repository_id="r")
 
-    def _add(self, task, name, stack, content):
+    def _add(self, task, volume, content):
         snapshot = Snapshot(
             id=f"{next(self._numbers):08x}",
-            name=name,
+            name=volume.name,
+            key=volume.key,
             made_at=task.made_at,
-            size=self.sizes.get(name, 100),
-            stack=stack,
+            size=self.sizes.get(volume.name, 100),
+            stack=volume.stack,
             cluster_id=task.cluster_id,
             plan_id=task.plan_id,
         )

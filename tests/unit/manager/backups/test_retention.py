@@ -39,4 +39,4 @@ def test_gaps_and_empty_versions_cost_no_good_one(seed):
         assert new in kept
         assert full in kept
         assert set(days[-7:]) <= {one.made_at.date() for one in kept}
-        assert len([one for one in kept if at - one.made_at >= retention.RECENT]) <= 7 + 4 + 6 + 1
+        assert len([one for one in kept if at - one.made_at >= retention.RECENT]) <= 7 + 4 + 6 + 3

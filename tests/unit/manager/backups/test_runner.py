@@ -153,16 +153,25 @@ async def test_another_stack_gets_the_data_but_no_foreign_version_by_mistake(dis
 async def test_a_role_reaches_only_its_stack_and_no_credentials(disks, nodes):
     await disks.create("shop_db", "shop_data", labels={STACK: "shop"})
     await disks.create("rival_db", "rival_data", labels={STACK: "rival"})
+    look = await mounting(
+        disks,
+        "shop_look",
+        Mount(source="rival_data", target="/r", read_only=True),
+        labels={STACK: "shop"},
+    )
     await nodes.enable()
     await nodes.run()
     nodes.store._guard = AccessGuard()
-    with acting_as(Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))):
+    caller = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))
+    with acting_as(caller):
         assert await nodes.run() == ""
         assert await error_of(nodes.backups.check([])) == ""
         assert {one.name for one in await nodes.backups.versions([])} == {"shop_data"}
         for name in ("rival", "rival_db", "rival_data", CLUSTER):
             with pytest.raises(NotFound):
                 await nodes.run(name)
+    await disks.remove(look)
+    with acting_as(caller):
         view = nodes.store.view()
         seen = to_json([overview(nodes), view.find(BackupPlan), view.find(BackupStatus)]).decode()
     assert "shop_data" in seen
@@ -213,7 +222,9 @@ async def test_versions_of_a_drill_are_reported_and_are_not_the_latest(disks, no
     own, drill = nodes.snapshots
     nodes.snapshots[1] = replace(drill, plan_id="drill")
     await nodes.run(CLUSTER)
-    await nodes.restore("db")
+    with pytest.raises(Conflict, match="is missing from the repository"):
+        await nodes.restore("db")
+    await nodes.restore("db", version=version_of(own.made_at)[:4])
     assert nodes.done(actions.RESTORE)[0].volumes[0].snapshot == own
     await nodes.run()
     assert nodes.why() == {("/repository", "warning", "the last backup needs a look")}
@@ -266,3 +277,17 @@ async def test_a_restore_names_the_volume_without_which_its_service_would_wait(d
     assert await nodes.restore("db", to=other(home)) == ""
     await disks.rest()
     assert (disks.where(db), disks.stale) == ([other(home)], [f"cache on {other(home)}"])
+
+
+async def test_a_volume_that_is_created_again_does_not_hide_the_earlier_one(disks, nodes):
+    db = await disks.create()
+    await nodes.enable(keep="1d")
+    await nodes.run()
+    [home], [good] = disks.where(db), nodes.of("data")
+    await disks.remove(db)
+    await disks.delete(home)
+    await disks.create()
+    await asyncio.sleep(3 * DAY)
+    assert nodes.of("data")[0] == good != nodes.of("data")[-1]
+    with pytest.raises(Conflict, match=f"earlier files, add --version {version_of(good.made_at)}"):
+        await nodes.restore("db")
