@@ -223,9 +223,9 @@ def restore(
 ) -> None:
     """Restore a volume, or all volumes of a service.
 
-    The service is stopped, and starts again with the restored files. If anything fails, or you
-    press Ctrl-C, it starts again with its old files. After a successful restore, the old volumes
-    stay under other names until you remove them.
+    The service is stopped, and starts again with the restored files. If they cannot be restored,
+    or you press Ctrl-C, it starts again with its old files. After a successful restore, the old
+    volumes stay under other names until you remove them.
 
     The restore goes on if the connection is lost; `shoal volume wait` then follows it again.
 
