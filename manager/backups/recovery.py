@@ -31,6 +31,7 @@ from manager.api.nodes import Nodes
 from manager.backups import recovery_nodes, recovery_report, recovery_volumes
 from manager.backups.recovery_volumes import Versions, listed, lost_home
 from manager.backups.repository import RemoteRepository, cluster_id_of, plan_of
+from manager.backups.versions import LATEST
 from manager.dispatcher.volume_requests import VolumeRequests
 from manager.local_volumes.move_plan import source_of
 from manager.local_volumes.node_disks import NodeDisks
@@ -152,6 +153,8 @@ class ClusterRecovery:
         view = self._store.view()
         by_node: dict[str, list[dict[str, Snapshot]]] = {}
         for group in recovery_volumes.choose(view, plan, snapshots, wanted):
+            if wanted.of(group) == LATEST:
+                _check_not_outdated(view, group)
             home = records.get(view, min(group)).home
             by_node.setdefault(recovery.successors.get(home, reader), []).append(group)
         errors: list[str] = []
@@ -244,6 +247,18 @@ def _choose_successors(lost: Sequence[str], new_ids: Sequence[str], tx: Tx) -> N
     # A successor may be lost, too, before the user tries again.
     earlier = {old: chosen.get(new, new) for old, new in recovery.successors.items()}
     _change(tx, successors=earlier | chosen, notes=tuple(dict.fromkeys(notes)))
+
+
+def _check_not_outdated(view: View, group: Mapping[str, Snapshot]) -> None:
+    """Raise Conflict if the restored state knows a later backup than the repository shows."""
+    for name, one in sorted(group.items()):
+        status = view.get(BackupStatus, name)
+        if status is not None and status.made_at is not None and status.made_at > one.made_at:
+            raise Conflict(
+                f"version {version(status.made_at)} of {name} is missing from the repository, or "
+                f"cannot be read. For the newest one there, add: {recovery_volumes.OPTION} "
+                f"{name}={version(one.made_at)}"
+            )
 
 
 def _note_begun(group: Mapping[str, Snapshot], tx: Tx) -> None:

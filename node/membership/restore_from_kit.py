@@ -8,11 +8,13 @@ from common.errors import Conflict, Invalid, ShoalError, Unauthorized
 from common.model.backups import CLUSTER, BackupPlan, Kit, Recovery, Snapshot, version_of
 from manager.backups import recovery_volumes
 from manager.backups.recovery_volumes import Versions
+from manager.backups.versions import LATEST
 from node.membership import cluster_files
 from node.membership.addresses.requests import InitRequest
 from node.membership.recover_cluster import restore_cluster, restore_plan
 from node.membership.swarm import Swarm
 from worker.backups.cluster_state import restored_cluster
+from worker.backups.failures import ResticFailed
 from worker.backups.restic import Restic
 from worker.images.shared_store import SharedStore
 
@@ -34,11 +36,22 @@ class KitRestore:
     async def run(self, kit: Kit, wanted: Versions, asked: InitRequest, *, dry_run: bool) -> None:
         """Raises ShoalError and OSError. With `dry_run`, it only reads, and fails just the same."""
         await self._say(f"reading the repository {kit.repository.address}")
-        snapshots = await self._restic.snapshots()
+        try:
+            snapshots = await self._restic.snapshots()
+        except ResticFailed as error:  # its remedies are for a cluster that runs
+            raise Conflict(
+                f"{error}\nIf the address, a credential or the server's key has changed since the "
+                "kit was written, edit the kit: it is a text file."
+            ) from error
         for note in self._restic.notes:
             await self._say(f"warning: {note}")
         snapshot = recovery_volumes.choose_state(snapshots, wanted)
         recovery_volumes.check_wanted(snapshots, wanted)
+        if self._restic.notes and wanted.of([CLUSTER]) == LATEST:
+            raise Conflict(
+                "a version that cannot be read may be the newest. For the newest of the others, "
+                f"add: {recovery_volumes.OPTION} {CLUSTER}={version_of(snapshot.made_at)}"
+            )
         await self._say(f"reading version {version_of(snapshot.made_at)} of the cluster")
         is_read = False
         try:

@@ -33,6 +33,7 @@ LONG = (
     "test_docker_cli.py",
     "test_shop.py",
     "test_shop_recovery.py",
+    "test_restore_bad_days.py",
     "test_recovery.py",
     "test_changing_machines.py",
     "test_console.py",

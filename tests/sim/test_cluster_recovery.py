@@ -11,7 +11,15 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, NotFound
-from common.model.backups import CLUSTER, BackupPlan, Kit, Recovery, Repository, Snapshot
+from common.model.backups import (
+    CLUSTER,
+    BackupPlan,
+    BackupStatus,
+    Kit,
+    Recovery,
+    Repository,
+    Snapshot,
+)
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import Node
 from common.model.service import Service, UpdateConfig
@@ -225,6 +233,18 @@ async def test_a_damaged_version_names_the_way_to_another() -> None:
         assert not world.starts
         version = str(caught.value).partition("--restore-version ")[2].partition(". ")[0]
         assert f"The data of b is from {version[2:]}" in await world.recover(version)
+
+
+async def test_an_older_version_is_not_taken_for_a_lost_newest_one() -> None:
+    async with three_databases() as world:
+        await world.store.update(lambda tx: tx.put(BackupStatus(id="a", made_at=START)))
+        await world.lose("n1", "n2")
+        world.snapshots.remove(snapshot("a"))
+        with pytest.raises(Conflict, match="of a is missing from the repository") as refusal:
+            await world.recover()
+        assert not world.starts
+        await world.recover(str(refusal.value).split()[-1])
+        assert sorted(world.starts) == sorted(DATA.items())
 
 
 def test_the_newest_state_is_chosen_unless_a_copy_of_the_cluster_has_made_it() -> None:
