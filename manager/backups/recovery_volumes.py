@@ -91,13 +91,18 @@ def choose_state(snapshots: Sequence[Snapshot], wanted: Versions) -> Snapshot:
     newest = fitting[-1]
     began = {one.plan_id: one.made_at for one in reversed(own)}
     rivals = [s for s in own if began[s.plan_id] < began[newest.plan_id] < s.made_at]
-    if rivals and version == versions.LATEST:
+    if rivals and not _is_exact(version):
         raise Conflict(
             "a restored copy of the cluster, as in a drill, has made backups beside the original. "
             f"For the original, add: {OPTION} {CLUSTER}={version_of(rivals[-1].made_at)}; for the "
             f"copy: {OPTION} {CLUSTER}={version_of(newest.made_at)}"
         )
     return newest
+
+
+def _is_exact(version: str) -> bool:
+    """Whether `version` names one backup, by its second or by the id of a snapshot."""
+    return bool(re.fullmatch(r"[0-9a-f]{8,64}|.{10}[T ]\d\d:\d\d:\d\dZ?", version))
 
 
 def fate(view: View, record: VolumeRecord, copy: VolumeCopy) -> Fate | None:
@@ -210,7 +215,7 @@ def choose(
     found = []
     for group in ([target.name for target in one] for one in coverage.groups(left)):
         version = wanted.of(group)
-        among = own if version == versions.LATEST else snapshots
+        among = snapshots if _is_exact(version) else own
         try:
             found += _of_one_version(plan, among, group, version)
         except NotFound as error:

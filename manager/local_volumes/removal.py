@@ -149,7 +149,7 @@ class VolumeRemoval:
     """Removes copies for one request."""
 
     def __init__(self, store: Store, asks: Asks, caller: Caller | None) -> None:
-        """`store` must not be limited to `caller`, who is None for an admin."""
+        """`store` must show all stacks. `caller` is None for an admin."""
         self._caller = caller
         self._store = store
         self._asks = asks

@@ -25,7 +25,7 @@ MISSING = Cause(
     is_final=True,
 )
 AWAY = Cause(
-    "connection refused|no route to host|network is unreachable|timed out|i/o timeout"
+    "connection refused|no route to host|network is unreachable|timed out|timeout"
     "|no such host|could not resolve|server misbehaving|connection reset|connection closed"
     "|connection lost|broken pipe|not responding|ssh command exited|stale (NFS )?file handle"
     "|service unavailable|bad gateway|unable to start the sftp session",

@@ -93,10 +93,14 @@ def build(
             write_attributes(*stack[-1])
             os.close(stack.pop()[0])
 
+    def close_all() -> None:
+        for descriptor, _ in stack:
+            os.close(descriptor)
+
     with contextlib.ExitStack() as opened:
         root = os.open(top, _DIRECTORY)
         opened.callback(os.close, root)
-        opened.callback(lambda: [os.close(descriptor) for descriptor, _ in stack])
+        opened.callback(close_all)
         for directory in directories:
             step()
             finish(directory.path.count("/"))

@@ -291,3 +291,10 @@ async def test_a_volume_that_is_created_again_does_not_hide_the_earlier_one(disk
     assert nodes.of("data")[0] == good != nodes.of("data")[-1]
     with pytest.raises(Conflict, match=f"earlier files, add --version {version_of(good.made_at)}"):
         await nodes.restore("db")
+
+
+async def test_the_dump_of_a_service_s_own_job_is_not_written_twice(disks, nodes):
+    own = {"shoal.backup": "@yearly", "shoal.backup.by": "job", "shoal.backup.before": "dump"}
+    await disks.create(labels=own)
+    await nodes.enable()
+    assert (await nodes.run(), nodes.commands) == ("", [])

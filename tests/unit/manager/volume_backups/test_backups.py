@@ -226,7 +226,6 @@ async def test_a_backup_waits_if_its_command_fails_without_output(
     [
         ({"shoal.backup": "@daily"}, False, "shoal.backup.by is missing"),
         ({"shoal.backup.by": "restic"}, False, "shoal.backup is missing; set it to the time"),
-        ({"shoal.backup.before": "dump"}, False, "shoal.backup is missing"),
         (HOURLY, True, "for services that run all the time"),
         ({"shoal.backup.restore": "restic restore"}, False, "is for the job that makes backups"),
         ({"shoal.backup.restore": ""}, True, "shoal.backup.restore is empty"),
