@@ -96,7 +96,8 @@ def enable(
     except CliError as error:
         raise CliError(
             f"{error}\nKeep {file}: the repository may have its password already. The same "
-            "command uses it again, also with other credentials"
+            "command uses it again, also with other credentials. If the address was a mistake, "
+            "remove the file"
         ) from error
     write_kit(file, kit)
     try:

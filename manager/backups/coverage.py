@@ -109,7 +109,9 @@ def writers_of(group: Iterable[Target]) -> list[Service]:
 
 def pause_s(group: Iterable[Target]) -> float:
     """Return the shortest limit in the writers' labels. There is no pause only if all say so."""
-    given = [extensions.parse_stored(one.spec).backup_pause for one in writers_of(group)]
+    wishes = (extensions.parse_stored(one.spec) for one in writers_of(group))
+    # A service with a job of its own writes its dump only for that job, so it needs the pause.
+    given = [(w.backup_pause or None) if w.backup else w.backup_pause for w in wishes]
     default = PAUSE_S if None in given or not given else 0.0
     return min((limit.total_seconds() for limit in given if limit), default=default)
 

@@ -295,6 +295,7 @@ async def test_a_volume_that_is_created_again_does_not_hide_the_earlier_one(disk
 
 async def test_the_dump_of_a_service_s_own_job_is_not_written_twice(disks, nodes):
     own = {"shoal.backup": "@yearly", "shoal.backup.by": "job", "shoal.backup.before": "dump"}
-    await disks.create(labels=own)
+    await disks.create(labels=own | {"shoal.backup.pause": "0s"})
     await nodes.enable()
     assert (await nodes.run(), nodes.commands) == ("", [])
+    assert [task.pause_s for task in nodes.done(actions.SAVE)] == [10]
