@@ -96,4 +96,5 @@ async def _verdict(engine: Engine, name: str, service: str) -> str:
     raise Conflict(
         f"on the backup, and without a network, {service} {failure}; "
         + (f"its log ends with: {log}" if log else "its log is empty")
+        + ". If it needs other services, give it the label shoal.backup.check=files"
     )
