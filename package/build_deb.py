@@ -22,16 +22,15 @@ from email.parser import Parser
 from email.utils import formatdate
 from pathlib import Path
 
+from common.platforms import GLIBC, PYTHONS
 from common.version import VERSION
 from package import deb_archive
 
 PROJECT = Path(__file__).resolve().parents[1]
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")  # as in package/control
 PROGRAMS = {"shoal": "cli.start", "shoald": "node.main", "shoal-runtime": "worker.runtime.oci.cli"}
 
 _PACKAGES = ("cli", "common", "lab", "manager", "node", "worker")
 _MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
-_GLIBC = 36  # minor version of glibc in Debian 12, the oldest supported release
 # Pip's records of an installation. They are left out, because they may differ between Python
 # versions.
 _DIFFERENT = ("INSTALLER", "RECORD", "REQUESTED", "WHEEL")
@@ -46,6 +45,7 @@ _FILES = {
     "tmpfiles.conf": "usr/lib/tmpfiles.d/shoal.conf",
     "shoal.network": "usr/lib/systemd/network/05-shoal.network",
     "shoald.toml": "etc/shoal/shoald.toml",
+    "needrestart.conf": "etc/needrestart/conf.d/shoal.conf",
     "lintian-overrides": "usr/share/lintian/overrides/shoal",
 }
 _CONSOLE = PROJECT / "cli/console/page"
@@ -138,7 +138,7 @@ def _copy_sources(source: Path) -> int:
 def _add_program(root: Path, source: Path, arch: str) -> None:
     """Add Shoal and its dependencies as a virtual environment, and links in /usr/bin.
 
-    The environment uses the Python of the machine on which the package is installed.
+    The environment uses a Python of the machine, which the script `postinst` chooses.
     """
     home = root / "usr/lib/shoal"
     packages = home / "site-packages"
@@ -155,6 +155,7 @@ def _add_program(root: Path, source: Path, arch: str) -> None:
     _write(home / "pyvenv.cfg", b"home = /usr/bin\ninclude-system-site-packages = false\n")
     (home / "bin").mkdir()
     (home / "bin/python").symlink_to("../../../bin/python3")
+    _write(home / "bin/no-python", (source / "package/no-python").read_bytes(), mode=0o755)
     (root / "usr/bin").mkdir()
     for name, module in PROGRAMS.items():
         _write(home / "bin" / name, _SCRIPT.format(module=module).encode(), mode=0o755)
@@ -165,7 +166,8 @@ def _dependencies(source: Path, python: str, arch: str) -> Path:
     """Download, check and unpack the pinned wheels for one Python. Return their directory."""
     directory = source.with_name(python)
     machine = _MACHINES[arch]
-    platforms = [f"manylinux_2_{minor}_{machine}" for minor in range(_GLIBC, 16, -1)]
+    newest = int(GLIBC.removeprefix("2."))
+    platforms = [f"manylinux_2_{minor}_{machine}" for minor in range(newest, 16, -1)]
     platforms.append(f"manylinux2014_{machine}")
     _output(
         *(sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"),
@@ -262,6 +264,8 @@ def _add_control(root: Path, source: Path, arch: str) -> None:
     settings = sorted(path for path in (root / "etc").rglob("*") if path.is_file())
     names = "".join(f"/{path.relative_to(root)}\n" for path in settings)
     _write(directory / "conffiles", names.encode())
+    interests = (f"interest-noawait /usr/bin/python{python}\n" for python in ("3", *PYTHONS))
+    _write(directory / "triggers", "".join(interests).encode())
     for name in ("postinst", "prerm", "postrm"):
         _write(directory / name, (source / "package" / name).read_bytes(), mode=0o755)
 

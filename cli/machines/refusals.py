@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from cli.machines.survey import Survey
+from common.platforms import GLIBC, PYTHONS
 from common.releases import is_older, release_of
 
 ARCHITECTURES = ("amd64", "arm64")
@@ -84,12 +85,23 @@ def _reasons(one: Survey, node_ids: Collection[str], release: str) -> Iterator[s
         yield f"{one.system or 'it'} lacks {'systemd' if one.arch else 'apt'}; {_BY_HAND}"
     elif one.arch not in ARCHITECTURES:
         yield f"there is no package for {one.arch}, only for {' and '.join(ARCHITECTURES)}"
-    for name, has, needed in (("Linux", one.kernel, (5, 11)), ("Python", one.python, (3, 11))):
-        if has and tuple(map(int, re.findall(r"\d+", has)[:2])) < needed:
+    oldest = {"Linux": "5.11", "Python": PYTHONS[0], "glibc": GLIBC}
+    has = {"Linux": one.kernel, "Python": one.python, "glibc": one.libc}
+    for name, needed in oldest.items():
+        if has[name] and _numbers(has[name]) < _numbers(needed):
             yield (
-                f"{one.system} has {name} {has}, but Shoal needs {needed[0]}.{needed[1]}; use a "
-                "newer system, such as Debian 12"
+                f"{one.system} has {name} {has[name]}, but Shoal needs {needed}; use a newer "
+                "system, such as Debian 12"
             )
+    if _numbers(one.python) > _numbers(PYTHONS[-1]):
+        yield (
+            f"{one.system} has Python {one.python}, but the package works only up to "
+            f"{PYTHONS[-1]}; use a newer Shoal, or an older system, such as Debian 13"
+        )
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
 
 
 def _leave(what: str) -> str:

@@ -18,7 +18,10 @@ echo "boot_id=$(cat /proc/sys/kernel/random/boot_id)"
 echo "kernel=$(uname -r)"
 echo "arch=$(command -v apt-get >/dev/null && dpkg --print-architecture)"
 echo "systemd=$(systemctl show --property=Version)"
-echo "python=$(/usr/bin/python3 -V | cut -d' ' -f2)"
+python=$(/usr/bin/python3 -V | cut -d' ' -f2)
+[ -n "$python" ] || python=$(apt-cache show --no-all-versions python3 | sed -n 's/^Version: //p')
+echo "python=$python"
+echo "libc=$(getconf GNU_LIBC_VERSION | cut -d' ' -f2)"
 echo "command=$(command -v shoal)"
 echo "package=$(dpkg-query --show shoal | cut -f2)"
 echo "cluster_data=$(ls /var/lib/shoal/swarm/state.json)"
@@ -36,7 +39,8 @@ class Survey(NamedTuple):
     kernel: str = ""
     arch: str = ""  # in Debian's words; "" without apt
     systemd: str = ""
-    python: str = ""
+    python: str = ""  # the version that it has, or that apt would install
+    libc: str = ""
     command: str = ""  # path of `shoal`
     package: str = ""  # release of the Debian package
     cluster_data: str = ""
@@ -66,6 +70,7 @@ def parse(name: str, output: str) -> Survey:
         arch=said.get("arch", ""),
         systemd=said.get("systemd", ""),
         python=said.get("python", ""),
+        libc=said.get("libc", ""),
         command=said.get("command", ""),
         package=said.get("package", ""),
         cluster_data=said.get("cluster_data", ""),

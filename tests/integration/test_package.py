@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from common.platforms import PYTHONS
 from common.version import VERSION
-from package.build_deb import PYTHONS, build
+from package.build_deb import build
 from tests.support.other_system import OtherSystem
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
@@ -19,6 +20,19 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 _SYSTEMS = r"/(var/(lib/(dpkg|systemd)|log)|etc/(g?shadow|group|.pwd.lock)|etc/systemd/system)\b"
 _DATA = "/var/lib/shoal"
 _DPKG = ("dpkg", "--no-triggers")  # man-db would index all man pages
+_PYTHON = Path("/usr/bin/python3").resolve()
+# Installs a package with a new default Python. As a real one, it does not find Shoal's libraries.
+_NEWER_PYTHON = """
+mkdir -p /tmp/next/DEBIAN /tmp/next/usr/bin && cd /tmp/next
+cp "$0" usr/bin/python-copy
+printf '#!/bin/sh\\nexec /usr/bin/python-copy "$@"\\n' >usr/bin/python3.99
+chmod +x usr/bin/python3.99
+ln -s python3.99 usr/bin/python3
+printf '%s\\n' 'Package: next' 'Version: 1' 'Architecture: all' 'Replaces: python3-minimal' \\
+    'Maintainer: none' 'Description: none' >DEBIAN/control
+dpkg-deb -Znone --build . /tmp/next.deb
+dpkg --install /tmp/next.deb
+"""
 
 
 def _missing_requirement() -> str:
@@ -32,26 +46,29 @@ def _missing_requirement() -> str:
     return ""
 
 
-@pytest.fixture
-def system(tmp_path: Path) -> Iterator[OtherSystem]:
+@pytest.fixture(scope="module")
+def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if reason := _missing_requirement():
         pytest.skip(reason)
+    arch = subprocess.check_output(("dpkg", "--print-architecture"), text=True).strip()
+    with pytest.MonkeyPatch.context() as patch:
+        # The libraries of each Python take long to unpack: take only this system's and the newest.
+        own = _PYTHON.name.removeprefix("python")
+        patch.setattr("package.build_deb.PYTHONS", sorted({own, PYTHONS[-1]}))
+        return build(tmp_path_factory.mktemp("dist"), arch, fast=True)
+
+
+@pytest.fixture
+def system(package: Path, tmp_path: Path) -> Iterator[OtherSystem]:
     system = OtherSystem(tmp_path)
     try:
+        system.run("tee", "/tmp/shoal.deb", data=package.read_bytes())
         yield system
     finally:
         system.close()
 
 
-def test_the_package_can_be_installed_upgraded_and_purged(
-    system: OtherSystem, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # The libraries of each Python take long to unpack, so take only this system's and the newest.
-    own = system.run("python3", "-Bc", "import sysconfig; print(sysconfig.get_python_version())")
-    monkeypatch.setattr("package.build_deb.PYTHONS", sorted({own.strip(), PYTHONS[-1]}))
-    arch = subprocess.check_output(("dpkg", "--print-architecture"), text=True).strip()
-    package = build(tmp_path_factory.mktemp("dist"), arch, fast=True)
-    system.run("tee", "/tmp/shoal.deb", data=package.read_bytes())
+def test_the_package_can_be_installed_upgraded_and_purged(system: OtherSystem) -> None:
     system.run(*_DPKG, "--install", "/tmp/shoal.deb")
     assert f"shoald version {VERSION}\n" == system.run("shoald", "--version")
     assert "swarm" in system.run("shoal", "--help")
@@ -79,3 +96,22 @@ def test_the_package_can_be_installed_upgraded_and_purged(
     assert system.run("cat", "/tmp/users/table") == "rows"
     left = {path for path in system.written() if not re.match(_SYSTEMS, path)}
     assert left == set()
+
+
+def test_the_package_says_what_is_missing_and_outlives_a_newer_python(system: OtherSystem) -> None:
+    system.run("rm", "-f", "/usr/sbin/haproxy", "/usr/bin/restic", "/usr/sbin/iptables")
+    said = system.run(*_DPKG, "--install", "/tmp/shoal.deb")
+    assert re.findall(r"run: apt install (\w+)", said) == ["haproxy", "restic", "iptables"]
+
+    said = system.run("sh", "-ec", _NEWER_PYTHON, str(_PYTHON))
+    assert f"does not work with python3.99, so it uses {_PYTHON.name}" in said
+    assert system.run("shoald", "--version") == f"shoald version {VERSION}\n"
+    system.run(*_DPKG, "--install", "/tmp/shoal.deb")
+    assert system.run("shoald", "--version") == f"shoald version {VERSION}\n"
+
+    system.run("rm", str(_PYTHON))
+    system.run("dpkg-trigger", "--by-package=dpkg", "--no-await", str(_PYTHON))
+    assert "shoald cannot start" in system.run("dpkg", "--triggers-only", "shoal")
+    assert "Install a newer Shoal" in system.run("sh", "-c", "! shoald --version")
+    system.run("sh", "-c", "! dpkg --no-triggers --install /tmp/shoal.deb")
+    assert "end only at the next reboot" in system.run(*_DPKG, "--remove", "shoal")

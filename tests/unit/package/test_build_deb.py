@@ -1,14 +1,18 @@
 """Checks that the parts of the Debian package match each other."""
 
 import re
+import shutil
+import subprocess
 import tomllib
+from email.parser import Parser
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 
 from common.config import load
-from package.build_deb import PROJECT, PYTHONS, BuildError, merge
+from common.platforms import GLIBC, PYTHONS
+from package.build_deb import PROJECT, BuildError, merge
 
 
 def test_the_package_pins_all_dependencies_of_the_project() -> None:
@@ -20,10 +24,28 @@ def test_the_package_pins_all_dependencies_of_the_project() -> None:
     assert missing == [], "run: make package-lock"
 
 
-def test_the_package_depends_on_the_pythons_whose_libraries_it_has() -> None:
-    control = (PROJECT / "package/control").read_text()
-    ((first, end),) = re.findall(r"python3 \(>= 3.(\d+)\), python3 \(<< 3.(\d+)\),", control)
-    assert tuple(f"3.{minor}" for minor in range(int(first), int(end))) == PYTHONS
+def test_the_package_asks_for_what_node_add_checks_and_has_no_upper_limit() -> None:
+    control = Parser().parsestr((PROJECT / "package/control").read_text())
+    assert control["Depends"] == f"python3 (>= {PYTHONS[0]}), libc6 (>= {GLIBC}), passwd"
+    assert " | ".join(f"python{python}" for python in PYTHONS) in control["Recommends"]
+
+
+@pytest.mark.skipif(not shutil.which("perl"), reason="needrestart's settings are in Perl")
+@pytest.mark.parametrize(
+    ("service", "restarts"),
+    [("shoald.service", "0"), ("docker.service", "0"), ("my-shoald.service", "1")],
+)
+def test_needrestart_leaves_the_daemon_alone(service: str, restarts: str) -> None:
+    script = """
+        my %nrconf = (override_rc => {qr(^docker) => 0});
+        eval join "", <STDIN>;
+        die $@ if $@;
+        my ($pattern) = grep { $ARGV[0] =~ $_ } keys %{$nrconf{override_rc}};
+        print $pattern ? $nrconf{override_rc}{$pattern} : 1;
+    """
+    settings = (PROJECT / "package/needrestart.conf").read_text()
+    command = ["perl", "-Mstrict", "-e", script, service]
+    assert subprocess.check_output(command, input=settings, text=True) == restarts
 
 
 def test_examples_in_the_sample_settings_are_valid(tmp_path: Path) -> None:
