@@ -13,6 +13,7 @@ from common.crypto import tls
 from common.errors import Invalid
 
 BYTES_MAX = 14_000  # a command on HAProxy's socket has to fit into its buffer of 16 kB
+STAND_IN = "No certificate yet (Shoal)"  # the subject of `stand_in`
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z ]{1,30})-----([A-Za-z0-9+/=\s]++)-----END \1-----")
 
 
@@ -48,6 +49,26 @@ def read(data: bytes) -> ServerCertificate:
             f"TLS does not work with it ({reason}); it needs the host's certificate first, and the "
             "key that belongs to it"
         ) from error
+
+
+def stand_in() -> bytes:
+    """Return a new self-signed certificate that is valid for no host, and its key, as PEM."""
+    # Loaded only here, because it costs a daemon 9 MB of memory.
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, STAND_IN)])
+    made = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
+        .not_valid_before(dt.datetime(2020, 1, 1, tzinfo=dt.UTC))
+        .not_valid_after(dt.datetime(9999, 12, 31, 23, 59, 59, tzinfo=dt.UTC))  # RFC 5280: no end
+        .sign(key, hashes.SHA256())
+    )
+    pem = serialization.Encoding.PEM
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return made.public_bytes(pem) + secret
 
 
 def _block(kind: bytes, body: bytes) -> bytes:

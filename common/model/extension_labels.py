@@ -29,6 +29,10 @@ PUBLISH_AT = "shoal.publish.at"
 PUBLISH_OVER = "shoal.publish.over"
 ROUTE = "shoal.route"
 ROUTE_CERT = "shoal.route.cert"
+ROUTE_REDIRECT = "shoal.route.redirect"
+ROUTE_STRIP = "shoal.route.strip"
+ROUTE_PASSWORD = "shoal.route.password"
+ROUTE_TIMEOUT = "shoal.route.timeout"
 ROUTE_TRUSTED = "shoal.route.trusted"  # on the proxy's service: who may send X-Forwarded-For
 # On a service: on or off. On the cluster: number of tasks to move per minute
 REBALANCE = "shoal.rebalance"

@@ -15,6 +15,13 @@ PROXY_MAC = "02:53"
 # A header of the proxy's own answers, and its values
 MARK = "Shoal-Proxy"
 NO_ROUTE, NO_TASK = "no-route", "no-task"
+HEALTH_PATH = "/shoal-health"  # a proxy answers it with 200, unless the request matches a route
+WILDCARD = "*."  # a host that begins like this stands for all names with one more label
+
+
+def wildcard_of(host: str) -> str:
+    """Return the wildcard that stands for `host`, such as *.example.com for a.example.com."""
+    return WILDCARD + host.partition(".")[2]
 
 
 def is_proxy(task: "Task") -> bool:

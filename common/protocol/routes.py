@@ -3,11 +3,28 @@
 import msgspec
 
 
+class RouteOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """What the proxy does with the requests of a route, besides passing them on."""
+
+    redirect: str = ""  # the host to which it sends all clients
+    strips: bool = False  # whether it removes the route's path
+    timeout_s: int = 0  # how long a task may be silent; 0: the default
+    secret_id: str = ""  # of the secret with the password
+    digest: str = ""  # see `manager.specs.route_password.digest`
+
+    def __repr__(self) -> str:
+        return f"RouteOptions({self.redirect!r}, {self.strips}, {self.timeout_s}, {self.secret_id})"
+
+
 class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     host: str
     path: str
     service: str  # its name
     servers: tuple[str, ...]  # ADDRESS:PORT of the tasks that can take requests
+    options: RouteOptions = RouteOptions()
+    # Nodes of release 0.3.0 ignore `options`. If they must not serve the route without them, its
+    # servers travel in this field, which these nodes ignore too.
+    guarded_servers: tuple[str, ...] = ()
 
 
 class RouteChange(msgspec.Struct, frozen=True, kw_only=True):

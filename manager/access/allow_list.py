@@ -35,6 +35,7 @@ _LABELS = {
     labels.BACKUP_PAUSE, labels.BACKUP_CHECK,
     labels.BACKUP_RESTORE, labels.SOURCES, labels.API, labels.API_STACKS, labels.OPEN_TO,
     labels.TIME_LIMIT, labels.RUN_OF,
+    labels.ROUTE_REDIRECT, labels.ROUTE_STRIP, labels.ROUTE_PASSWORD, labels.ROUTE_TIMEOUT,
 }  # fmt: skip
 # The other drivers make the daemon connect to an address or socket of its host.
 _LOG_DRIVERS = ("", "json-file", "local", "none")

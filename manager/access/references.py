@@ -117,7 +117,7 @@ class References:
                 yield "volume", mount.source, volumes[0] if volumes else None
         wishes = extensions.read(spec)
         near = (*wishes.near, *wishes.near_preferred, *wishes.apart, *wishes.apart_preferred)
-        others: list[tuple[type[Object], str]] = [(Secret, wishes.cert)]
+        others: list[tuple[type[Object], str]] = [(Secret, wishes.cert), (Secret, wishes.password)]
         others += [(Service, one.name) for one in near]
         others += [(Service, one.name) for one in wishes.depends_on]
         for kind, name in (one for one in others if one[1]):

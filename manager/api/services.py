@@ -446,6 +446,7 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
         check_managers(view, ACCESS, "access rights")
     if extension_labels.TIME_LIMIT in spec.labels:
         check_managers(view, TIME_LIMITS, "time limits of jobs")
+    route_checks.check_releases(view, spec, view.get(Service, service_id))
     if extensions.has_newer_times(spec.labels):
         check_managers(view, TIMES, "time zones, and durations such as 2d,")
     api_socket.check_releases(view, spec, view.get(Service, service_id))

@@ -11,6 +11,7 @@ from common.crypto import der
 from common.errors import Invalid
 from common.model.base import ZERO_TIME, Model
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
+from common.model.routes import WILDCARD
 from common.model.secret import Secret
 from common.model.service import Service
 from manager.certificates import schedule
@@ -48,11 +49,13 @@ class ShownCertificate(Model, frozen=True, kw_only=True):
 
 
 def routed_hosts(view: View) -> Iterator[RoutedHost]:
-    """Yield the host names of all routes, sorted."""
+    """Yield the host names of all routes that have or can get a certificate, sorted."""
     for host, group in itertools.groupby(all_routes(view), key=lambda route: route.host):
         routes = list(group)
         services = {route.service.id: route.service for route in routes}
         own = max(routes, key=lambda route: route.cert)
+        if host.startswith(WILDCARD) and not own.cert:
+            continue  # authorities validate wildcards only by DNS
         secret = own_secret(view, own)
         yield RoutedHost(host, tuple(services.values()), secret.spec.name if secret else own.cert)
 

@@ -4,6 +4,7 @@ It goes out with the assignments. So a node that confirms an assignment also con
 sends no more requests to the tasks that are to stop (`stop_barrier.py`).
 """
 
+import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
@@ -14,11 +15,11 @@ from common.model.certificates import AcmeAccount, Certificate
 from common.model.secret import Secret
 from common.model.service import Service
 from common.model.task import Task
-from common.protocol.routes import RouteChange, RouteEntry
+from common.protocol.routes import RouteChange, RouteEntry, RouteOptions
 from manager.dispatcher.endpoint_entries import bare, has_endpoints
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, routes_of
-from manager.specs import extensions, route_label
+from manager.specs import extensions, route_label, route_password
 from manager.specs.task_dirty import is_dirty
 
 
@@ -99,6 +100,8 @@ class RouteTable:
         if not self.dirty:
             return None
         old = self._table
+        if self._has_news:  # a secret may have changed
+            self._stale |= {id: None for id, found in self._routes.items() if found[0].password}
         fresh = {id: self._entries(id) for id in self._stale}
         changed = {id: new for id, new in fresh.items() if new != old.routes.get(id, ())}
         certificates, renewed = old.certificates, {}
@@ -127,23 +130,42 @@ class RouteTable:
 
     def _entries(self, service_id: str) -> tuple[RouteEntry, ...]:
         tasks = list(self._serving(service_id))
-        return tuple(
-            RouteEntry(
-                host=route.host,
-                path=route.path,
-                service=route.service.spec.name,
-                servers=tuple(sorted(_servers(route, tasks))),
-            )
-            for route in self._routes.get(service_id, ())
+        return tuple(self._entry(route, tasks) for route in self._routes.get(service_id, ()))
+
+    def _entry(self, route: ServiceRoute, tasks: list[Task]) -> RouteEntry:
+        secret_id = digest = ""
+        if secret := self._secret(route, route.password):
+            with contextlib.suppress(Invalid):
+                secret_id, digest = secret.id, route_password.digest(secret)
+        # Without a usable password, the route is closed to everybody.
+        has_servers = not route.redirect and (digest or not route.password)
+        servers = tuple(sorted(_servers(route, tasks))) if has_servers else ()
+        is_guarded = route.password or route.strips
+        return RouteEntry(
+            host=route.host,
+            path=route.path,
+            service=route.service.spec.name,
+            servers=() if is_guarded else servers,
+            guarded_servers=servers if is_guarded else (),
+            options=RouteOptions(
+                redirect=route.redirect,
+                strips=route.strips,
+                timeout_s=route.timeout_s,
+                secret_id=secret_id,
+                digest=digest,
+            ),
         )
+
+    def _secret(self, route: ServiceRoute, name: str) -> Secret | None:
+        names = extensions.candidates(route.service.spec, name) if name else ()
+        return next(filter(None, map(self._secrets.get, names)), None)
 
     def _certificates(self) -> dict[str, bytes]:
         issued, own = {}, {}
         for route in (route for found in self._routes.values() for route in found):
             if route.host in self._issued:
                 issued[route.host] = self._issued[route.host]
-            names = extensions.candidates(route.service.spec, route.cert) if route.cert else ()
-            secret = next(filter(None, map(self._secrets.get, names)), None)
+            secret = self._secret(route, route.cert)
             if secret is not None and secret.spec.data:
                 own[route.host] = secret.spec.data
         return issued | own

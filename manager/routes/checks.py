@@ -5,12 +5,21 @@ from collections.abc import Iterable, Sequence
 from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
 from common.model import extension_labels, routes
+from common.model.node import Node
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from manager.routes import proxy_service
-from manager.routes.listing import ServiceRoute, own_secret, routes_of
-from manager.specs import defaults, extensions
+from manager.routes.listing import ServiceRoute, named_secret, own_secret, routes_of
+from manager.specs import defaults, extensions, route_password
+from manager.specs.node_release import ROUTE_OPTIONS, check_managers, check_release
 from manager.store.view import View
+
+_OPTIONS = (
+    extension_labels.ROUTE_REDIRECT,
+    extension_labels.ROUTE_STRIP,
+    extension_labels.ROUTE_PASSWORD,
+    extension_labels.ROUTE_TIMEOUT,
+)
 
 
 def check(view: View, services: Sequence[Service]) -> None:
@@ -18,13 +27,46 @@ def check(view: View, services: Sequence[Service]) -> None:
     own = [route for service in services for route in routes_of(service)]
     for service in services:
         _check_labels(service.spec)
+        if routes_of(service):
+            _check_options(view, service)
     if own:
         changed = {service.id for service in services}
         others = (one for one in view.find(Service, routed=True) if one.id not in changed)
-        _check_names(view, [route for other in others for route in routes_of(other)], own)
+        existing = [route for other in others for route in routes_of(other)]
+        _check_names(view, existing, own)
+        _check_wildcards(existing, own)
+        _check_redirects(existing, own)
         _check_certificates(view, own)
     if proxy_service.find(view) is not None:
         _check_ports(view, services, has_routes=bool(own))
+
+
+def check_releases(view: View, spec: ServiceSpec, old: Service | None) -> None:
+    """Raise Conflict if `spec` asks of routes what a manager or node is too old for.
+
+    An old node that joins later blocks no update. It refuses the requests of such routes.
+    """
+    had = _newer_features(old.spec) if old else []
+    for feature in _newer_features(spec):
+        check_managers(view, ROUTE_OPTIONS, feature)
+        for node in view.find(Node) if feature not in had else ():
+            if node.description.engine.engine_version:
+                try:
+                    check_release(node, ROUTE_OPTIONS)
+                except Conflict as error:
+                    needed = f"{feature} need release {ROUTE_OPTIONS} on all nodes"
+                    raise Conflict(f"{needed}: {error}") from error
+
+
+def _newer_features(spec: ServiceSpec) -> list[str]:
+    """Return what `spec` uses that release 0.3.0 cannot read, in the plural."""
+    found = [f"routes with the label {name}" for name in _OPTIONS if name in spec.labels]
+    if routes.WILDCARD in spec.labels.get(extension_labels.ROUTE, ""):
+        found.append("wildcard hosts")
+    ranges = spec.labels.get(extension_labels.ROUTE_TRUSTED, "").split(",")
+    if sum(bool(one.strip()) for one in ranges) > extensions.RANGES_MAX:
+        found.append(f"more than {extensions.RANGES_MAX} trusted ranges")
+    return found
 
 
 def _check_labels(spec: ServiceSpec) -> None:
@@ -35,12 +77,75 @@ def _check_labels(spec: ServiceSpec) -> None:
             f"on the service {routes.PROXY}"
         )
     if label not in spec.labels:
-        if extension_labels.ROUTE_CERT in spec.labels:
-            raise Invalid(f"service {spec.name} has {extension_labels.ROUTE_CERT}, but no {label}")
+        for name in (extension_labels.ROUTE_CERT, *_OPTIONS):
+            if name in spec.labels:
+                raise Invalid(f"service {spec.name} has {name}, but no {label}")
     elif spec.mode.is_job or spec.name == routes.PROXY:
         raise Invalid(f"label {label} is not for jobs or the proxy; remove it from {spec.name}")
     elif any(wish.target == "host" for wish in spec.task_template.networks):
         raise Invalid(f"the proxy cannot reach {spec.name} on network host; use another network")
+
+
+def _check_options(view: View, service: Service) -> None:
+    name, found = service.spec.name, extensions.parse_stored(service.spec)
+    if found.strip and not any(route.path for route in found.routes):
+        raise Invalid(
+            f"label {extension_labels.ROUTE_STRIP} of {name}: no route has a path to strip; write "
+            "one such as example.com/api:8000, or remove the label"
+        )
+    what = f"label {extension_labels.ROUTE_REDIRECT} of {name}"
+    if found.redirect and found.routes[0].host.startswith(routes.WILDCARD):
+        raise Invalid(
+            f"{what} leads to the first host of {extension_labels.ROUTE}, which is a wildcard; "
+            "put an exact name first"
+        )
+    for route in found.routes:
+        if route.name in found.redirect:
+            raise Invalid(f"{what}: {route.name} is in {extension_labels.ROUTE} too; name it once")
+    if found.password:
+        what = f"label {extension_labels.ROUTE_PASSWORD} of {name}"
+        secret = named_secret(view, service, found.password)
+        if secret is None:
+            # The value is not shown, because it may be a password instead of a secret's name.
+            raise Invalid(
+                f"{what}: the secret is not found; create it with: echo USER:PASSWORD | shoal "
+                "secret create NAME -, and give the label that NAME"
+            )
+        try:
+            route_password.credentials(secret)
+        except Invalid as error:
+            raise Invalid(f"{what}: secret {secret.spec.name} is unusable: {error}") from error
+
+
+def _check_wildcards(others: Sequence[ServiceRoute], own: Sequence[ServiceRoute]) -> None:
+    """A wildcard and the names that it stands for belong to one stack."""
+    for wide, narrow in ((own, (*others, *own)), (others, own)):
+        wildcards = {one.host: one for one in wide if one.host.startswith(routes.WILDCARD)}
+        for exact in narrow if wildcards else ():
+            wildcard = wildcards.get(routes.wildcard_of(exact.host))
+            if wildcard is not None and wildcard.stack != exact.stack:
+                other = exact if wide is own else wildcard
+                raise Conflict(
+                    f"wildcard {wildcard.host} includes {exact.host}, so both must be in one "
+                    f"stack, but {other.host} is in use by {_owner(other)}; choose another name, "
+                    "or remove it there"
+                )
+
+
+def _check_redirects(others: Sequence[ServiceRoute], own: Sequence[ServiceRoute]) -> None:
+    """No redirect leads to another one, so there are no loops."""
+    redirects = {one.host: one for one in (*others, *own) if one.redirect}
+    for route in redirects.values():
+        if route.redirect in redirects:
+            raise Conflict(
+                f"label {extension_labels.ROUTE_REDIRECT} of {route.service.spec.name} leads to "
+                f"{route.redirect}, which is redirected itself; remove one of the two redirects"
+            )
+
+
+def _owner(route: ServiceRoute) -> str:
+    stack = f"stack {route.stack}" if route.stack else "no stack"
+    return f"service {route.service.spec.name}, which belongs to {stack}"
 
 
 def _check_names(view: View, others: Iterable[ServiceRoute], own: Sequence[ServiceRoute]) -> None:
@@ -52,10 +157,9 @@ def _check_names(view: View, others: Iterable[ServiceRoute], own: Sequence[Servi
     for route in own:
         for other in hosts[route.host]:
             if other.stack != route.stack:
-                owner = f"stack {other.stack}" if other.stack else "no stack"
                 raise Conflict(
-                    f"host {route.host} is in use by service {other.service.spec.name}, which "
-                    f"belongs to {owner}; choose another name, or remove it there"
+                    f"host {route.host} is in use by {_owner(other)}; choose another name, or "
+                    "remove it there"
                 )
             if other.path == route.path:
                 raise Conflict(
@@ -115,10 +219,10 @@ def check_removal(view: View, service: Service) -> None:
 
 
 def users_of(view: View, secret: Secret) -> list[Service]:
-    """Return the services that have `secret` as the certificate of their routes."""
+    """Return the services that have `secret` as the certificate or password of their routes."""
     return [
         service
         for service in view.find(Service, routed=True)
-        if extensions.parse_stored(service.spec).cert
-        and any(own_secret(view, route) == secret for route in routes_of(service)[:1])
+        for route in routes_of(service)[:1]
+        if secret in (own_secret(view, route), named_secret(view, service, route.password))
     ]

@@ -1,6 +1,7 @@
 """Finds the routes of all services in the store."""
 
 import dataclasses
+import functools
 
 from common.model import extension_labels
 from common.model.secret import Secret
@@ -14,7 +15,7 @@ class ServiceRoute:
     """A route with its service.
 
     `cert` is the value of `shoal.route.cert`. If a route of a host has one, the host needs no
-    certificate by ACME.
+    certificate by ACME. Each host of `shoal.route.redirect` is a route too, with the port 0.
     """
 
     host: str
@@ -22,6 +23,10 @@ class ServiceRoute:
     port: int
     service: Service
     cert: str
+    redirect: str = ""  # the host to which clients are sent
+    strips: bool = False
+    password: str = ""  # the value of `shoal.route.password`
+    timeout_s: int = 0
 
     @property
     def name(self) -> str:
@@ -37,11 +42,19 @@ def routes_of(service: Service) -> list[ServiceRoute]:
     if service.pending_delete or extension_labels.ROUTE not in service.spec.labels:
         return []
     found = extensions.parse_stored(service.spec)
+    route = functools.partial(ServiceRoute, service=service, cert=found.cert)
     return [
-        ServiceRoute(
-            host=route.host, path=route.path, port=route.port, service=service, cert=found.cert
+        route(
+            host=one.host,
+            path=one.path,
+            port=one.port,
+            strips=found.strip and bool(one.path),
+            password=found.password,
+            timeout_s=found.timeout_s,
         )
-        for route in found.routes
+        for one in found.routes
+    ] + [
+        route(host=host, path="", port=0, redirect=found.routes[0].host) for host in found.redirect
     ]
 
 
@@ -53,5 +66,10 @@ def all_routes(view: View) -> list[ServiceRoute]:
 
 def own_secret(view: View, route: ServiceRoute) -> Secret | None:
     """Return the secret that `shoal.route.cert` names, or None. That of the stack comes first."""
-    names = extensions.candidates(route.service.spec, route.cert) if route.cert else ()
-    return next((secret for name in names for secret in view.find(Secret, name=name)), None)
+    return named_secret(view, route.service, route.cert)
+
+
+def named_secret(view: View, service: Service, name: str) -> Secret | None:
+    """Return the secret that a label of `service` means by `name`, or None."""
+    names = extensions.candidates(service.spec, name) if name else ()
+    return next((secret for one in names for secret in view.find(Secret, name=one)), None)

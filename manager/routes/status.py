@@ -9,18 +9,22 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from common.crypto import tls
+from common.crypto import server_certificate, tls
+from common.errors import Invalid
 from common.model import routes
 from common.model.base import Model
 from common.model.node import Node, NodeState
+from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.wire import transports
 from manager.routes import proxy_service
-from manager.routes.listing import ServiceRoute
+from manager.routes.listing import ServiceRoute, named_secret
+from manager.specs import route_password
 from manager.store.view import View
 
 TRY_S = 5.0  # for all requests together; the proxy itself tries a closed port for 3 s
 _AT_ONCE = 16
+_HEAD_MAX = 1 << 17  # more than the proxy lets through
 _MARK = re.compile(rf"(?im)^{routes.MARK}: *([a-z-]+)".encode())
 
 
@@ -40,6 +44,10 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     tasks: int  # those that can take requests
     proxies: int  # those that run, in the whole cluster
     answer: str
+    redirect: str = ""  # the host to which the proxy sends clients; `port` is then 0
+    strips: bool = False
+    password_secret: str = ""
+    timeout_seconds: int = 0
 
 
 def statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
@@ -55,6 +63,10 @@ def statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatus]:
             tasks=len(_serving(view, route.service.id)),
             proxies=proxies,
             answer="",
+            redirect=route.redirect,
+            strips=route.strips,
+            password_secret=route.password,
+            timeout_seconds=route.timeout_s,
         )
         for route in found
     ]
@@ -93,11 +105,12 @@ async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[R
 
     async def work() -> None:
         for route in waiting:
+            login = _login(view, route)
             with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
                 try:
-                    answers[route.name] = await _ask(address, route, secure=True)
+                    answers[route.name] = await _ask(address, route, login, secure=True)
                 except ssl.SSLError:  # the host has no certificate
-                    answers[route.name] = await _ask(address, route, secure=False)
+                    answers[route.name] = await _ask(address, route, login, secure=False)
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(TRY_S):
@@ -105,15 +118,28 @@ async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[R
     return [replace(route, answer=answers.get(route.name, "")) for route in found]
 
 
-async def _ask(address: str, route: RouteStatus, *, secure: bool) -> str:
+def _login(view: View, route: RouteStatus) -> str:
+    """Return the header with the route's password. Without it, no task would be asked."""
+    service = view.get(Service, route.service_id)
+    if service and (secret := named_secret(view, service, route.password_secret)):
+        with contextlib.suppress(Invalid):
+            return f"Authorization: Basic {route_password.credentials(secret)}\r\n"
+    return ""
+
+
+async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: bool) -> str:
     http, https = routes.PORTS
-    reader, writer = await asyncio.open_connection(address, https if secure else http)
+    port, host = https if secure else http, route.host.replace("*", "shoal-probe")
+    reader, writer = await asyncio.open_connection(address, port, limit=_HEAD_MAX)
     try:
         if secure:
             # A step of its own: if uvloop is cancelled while it connects with TLS, it goes on with
             # the handshake, and logs its failure as an error.
-            await writer.start_tls(tls.unverified_context(), server_hostname=route.host)
-        request = f"HEAD {route.path or '/'} HTTP/1.1\r\nHost: {route.host}\r\n"
+            await writer.start_tls(tls.unverified_context(), server_hostname=host)
+            shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            if server_certificate.STAND_IN.encode() in shown:
+                raise ssl.SSLError("the host has no certificate yet")
+        request = f"HEAD {route.path or '/'} HTTP/1.1\r\nHost: {host}\r\n{login}"
         writer.write(f"{request}User-Agent: shoal\r\nConnection: close\r\n\r\n".encode())
         mark = _MARK.search(await reader.readuntil(b"\r\n\r\n"))
     finally:

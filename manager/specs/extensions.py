@@ -5,6 +5,7 @@ An unknown label with this prefix is refused, because its user expects an effect
 
 import dataclasses
 import datetime as dt
+import math
 import re
 from collections.abc import Callable, Mapping
 from ipaddress import ip_network
@@ -51,6 +52,7 @@ STRATEGIES = ("spread", "pack")
 # Maximum number of address ranges at which published ports answer. The address of each connection
 # is compared with them.
 RANGES_MAX = 16
+TRUSTED_MAX = 500  # the largest CDNs publish about half as many ranges
 # Maximum number of services in one placement label. For each preferred service, the scheduler may
 # have to search for a node once more.
 AFFINITY_MAX = 16
@@ -128,6 +130,10 @@ class ServiceExtensions:
     - `open_to`: the stacks that may name the service in their own labels
     - `volumes`: how tasks share volumes, and whether they wait; "" means the cluster's policy
     - `cert`: the secret with the certificate for `routes`; "" means one by ACME
+    - `redirect`: the hosts whose clients are sent to the first host of `routes`
+    - `strip`: whether tasks get requests without the path of their route
+    - `password`: the secret with the user and password that `routes` ask for
+    - `timeout_s`: how long a task may be silent during a request; 0 means the default
     - `trusted`: the addresses whose X-Forwarded-For the proxy believes
     """
 
@@ -158,6 +164,10 @@ class ServiceExtensions:
     volumes: str = ""
     routes: tuple[route_label.Route, ...] = ()
     cert: str = ""
+    redirect: tuple[str, ...] = ()
+    strip: bool = False
+    password: str = ""
+    timeout_s: int = 0
     trusted: tuple[str, ...] = ()
 
 
@@ -425,6 +435,14 @@ def check_kind(name: str, text: str) -> str:
     return text
 
 
+def route_timeout(name: str, text: str) -> int:
+    """Parse the timeout of a route, and return it in seconds, rounded up. Raises Invalid."""
+    seconds = duration(name, text).total_seconds()
+    if not 1 <= seconds <= 24 * 3600:
+        raise Invalid(f"label {name} = {text[:80]!r} is out of range; use 1s to 24h")
+    return math.ceil(seconds)
+
+
 def strategy(name: str, text: str) -> bool:
     """Whether the strategy is "pack". Raises Invalid if it is unknown."""
     if text not in STRATEGIES:
@@ -452,8 +470,9 @@ def ranges(name: str, text: str) -> tuple[str, ...]:
         raise Invalid(
             f"label {name}: {error}; write addresses or ranges: 10.0.0.0/8,192.0.2.1"
         ) from error
-    if len(found) > RANGES_MAX:
-        raise Invalid(f"label {name} has {len(found)} ranges; use {RANGES_MAX} at most")
+    most = TRUSTED_MAX if name == extension_labels.ROUTE_TRUSTED else RANGES_MAX
+    if len(found) > most:
+        raise Invalid(f"label {name} has {len(found)} ranges; use {most} at most")
     return tuple(dict.fromkeys(found))
 
 
@@ -560,6 +579,10 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.VOLUMES: ("volumes", volume_use),
     extension_labels.ROUTE: ("routes", route_label.parse),
     extension_labels.ROUTE_CERT: ("cert", text),
+    extension_labels.ROUTE_REDIRECT: ("redirect", route_label.hosts),
+    extension_labels.ROUTE_STRIP: ("strip", switch),
+    extension_labels.ROUTE_PASSWORD: ("password", text),
+    extension_labels.ROUTE_TIMEOUT: ("timeout_s", route_timeout),
     extension_labels.ROUTE_TRUSTED: ("trusted", ranges),
     extension_labels.OPEN_TO: ("open_to", text),
 }

@@ -20,6 +20,7 @@ VOLUME_RECORDS = (
     "0.4.0"  # first release with records of volumes, and shoal.volumes=per-node, shared
 )
 REPOSITORY_BACKUPS = "0.4.0"  # first release that runs restic, and knows shoal.backup.pause
+ROUTE_OPTIONS = "0.4.0"  # first release that knows wildcard hosts, shoal.route.strip and so on
 TIME_LIMITS = "0.4.0"  # first release that knows the label shoal.time_limit
 
 

@@ -8,6 +8,7 @@ import functools
 import re
 
 from common.errors import Invalid
+from common.model.routes import WILDCARD
 
 ROUTES_MAX = 100  # of one service
 _HOST_MAX = 253
@@ -20,7 +21,7 @@ _SEGMENT = re.compile(r"[A-Za-z0-9._~-]+")
 class Route:
     """Requests for `host` whose path is `path` or lies below it go to `port` of the tasks."""
 
-    host: str  # in lower case
+    host: str  # in lower case; may be a wildcard
     path: str  # such as "/api"; "": all paths
     port: int
 
@@ -47,6 +48,23 @@ def parse(label: str, text: str) -> tuple[Route, ...]:
     return tuple(found.values())
 
 
+def hosts(label: str, text: str) -> tuple[str, ...]:
+    """Return the hosts in `text`, such as www.example.com,example.org. Raises Invalid."""
+    found: dict[str, None] = {}
+    for part in filter(None, (part.strip() for part in text.split(","))):
+        try:
+            if re.search("[:/]", part):
+                raise ValueError("leave out scheme, port and path, as in www.example.com")
+            found[_host(part)] = None
+        except ValueError as error:
+            raise Invalid(f"label {label}: {part[:80]!r} is not a host: {error}") from None
+    if not found:
+        raise Invalid(f"label {label} is empty; name a host, such as www.example.com")
+    if len(found) > ROUTES_MAX:
+        raise Invalid(f"label {label} has {len(found)} hosts; use {ROUTES_MAX} at most")
+    return tuple(found)
+
+
 def _route(text: str) -> Route:
     if "://" in text:
         raise ValueError("leave out the scheme, as in app.example.com:8000")
@@ -63,12 +81,12 @@ def _route(text: str) -> Route:
 
 
 def _host(text: str) -> str:
-    if "*" in text:
-        raise ValueError("wildcards are not supported; name each host")
     if not text.isascii():
         raise ValueError("write an international name in its ASCII form, which begins with xn--")
     host = text.lower().removesuffix(".")
-    labels = host.split(".")
+    labels = host.removeprefix(WILDCARD).split(".")
+    if "*" in host and (len(labels) < 2 or "*" in "".join(labels)):
+        raise ValueError("a wildcard is the whole first part before a domain, as in *.example.com")
     if len(host) > _HOST_MAX or not all(map(_DNS_LABEL.fullmatch, labels)):
         raise ValueError(
             f"a host name has at most {_HOST_MAX} letters, digits, hyphens and dots, and at most "

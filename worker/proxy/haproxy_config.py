@@ -3,35 +3,46 @@
 Names that users chose are only in maps and the list of certificates, never in the configuration.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from common.model.certificates import CHALLENGE_PATH, TOKEN_PATTERN
-from common.model.routes import MARK, NO_ROUTE, NO_TASK, PORTS
+from common.model.routes import HEALTH_PATH, MARK, NO_ROUTE, NO_TASK, PORTS
 from worker.proxy.plan import (
     CRT_LIST,
     DIRECTORY,
+    PASSWORDS,
+    PLAIN,
     SERVER_OPTIONS,
-    Pem,
+    SPECIAL,
     State,
+    Wanted,
     certificate_name,
     map_path,
 )
 
 CONFIG = "haproxy.cfg"
 KEEP_ALIVE_S = 75  # longer than the 60 s after which most load balancers close idle connections
+HEADERS_MAX = 1000
+# A buffer holds 64 KiB of headers, 8 bytes about each, and the 1,024 bytes of `tune.maxrewrite`.
+BUFFER_BYTES = 74 * 1024
 
 _FIXED = f"""\
   stats socket {DIRECTORY}/sockets/admin mode 600 level admin
   fd-hard-limit 131072
+  tune.bufsize {BUFFER_BYTES}
+  tune.http.maxhdr {HEADERS_MAX}
   ssl-load-extra-files none
   log stdout format raw local0 info
 
-defaults
+defaults plain
   mode http
   timeout connect 2s
   timeout http-request 30s
   timeout http-keep-alive {KEEP_ALIVE_S}s
   timeout client 5m
+.if version_atleast(2.9)
+  timeout client-hs 30s
+.endif
   timeout server 5m
   timeout tunnel 24h
   timeout client-fin 30s
@@ -40,10 +51,45 @@ defaults
   balance roundrobin
   http-error status 503 content-type text/plain hdr {MARK} {NO_TASK} string "No task answers.\\n"
 
-backend unknown
+backend unknown from plain
+  http-request return status 200 content-type text/plain string "OK\\n" if {{ path {HEALTH_PATH} }}
   http-request return status 404 content-type text/plain hdr {MARK} {NO_ROUTE} \
 string "No route has this name.\\n"
 """
+
+# The rules for routes with options. A request that they cannot check is refused.
+# Older HAProxy cannot cut a path at a variable place, so a back reference finds the prefix.
+_SPECIAL = f"""\
+defaults special from plain
+  acl https req.hdr(X-Forwarded-Proto) -i https
+  acl challenge path_beg {CHALLENGE_PATH}
+  acl secure be_name,map({map_path("wildcard")}),map({map_path("secure")}) -m found
+  acl moved be_name,map({map_path("redirect")}),set-var(txn.target) -m found
+  acl locked be_name,map({map_path("secret")}),set-var(txn.secret) -m found
+  acl known var(txn.secret),map({map_path(PASSWORDS)}),set-var(txn.digest) -m found
+  acl right "req.fhdr(Authorization),word(2,' '),concat(,txn.secret),sha2,hex,\
+secure_memcmp(txn.digest)" -m bool
+  acl stripped be_name,map({map_path("prefix")}),set-var(txn.prefix) -m found
+  acl timed be_name,map_str_int({map_path("timeout")}),set-var(txn.timeout) -m found
+  http-request redirect prefix https://%[var(txn.host)] code 308 if !https secure !challenge
+  http-request redirect prefix https://%[var(txn.target)] code 308 if moved https
+  http-request redirect prefix http://%[var(txn.target)] code 308 if moved
+  http-request auth realm Restricted unless !locked || known right
+  http-request del-header Authorization if locked
+  http-request set-timeout server var(txn.timeout) if timed
+  http-request set-header X-Forwarded-Prefix %[var(txn.prefix)] if stripped
+  http-request set-path %[var(txn.prefix)];%[path] if stripped
+  http-request replace-path '^([^;]*);\\1/?(.*)' '/\\2' if stripped"""
+
+# CGI and its heirs make one variable of X-Real-IP, X_Real_IP and X.Real.IP. HAProxy has names in
+# lower case. Its own option would also remove headers such as api_key, which programs need.
+_SEP, _ODD = "[^a-z0-9]", "[^a-z0-9-]"
+_FORWARDED = f"^(x{_SEP}(forwarded($|{_SEP})|real{_SEP}ip$)|forwarded({_SEP}for)?$)"
+# A trusted proxy sets the usual spelling, but passes its clients' other spellings on.
+_MISSPELT = (
+    f"^(x{_ODD}(forwarded|real{_SEP}ip$)|x-forwarded(-.*)?{_ODD}|x-real{_ODD}ip$|"
+    f"forwarded{_ODD}for$)"
+)
 
 # HAProxy formats an address slowly, so a connection does that once, instead of `option forwardfor`.
 _FRONTEND = f"""\
@@ -65,7 +111,8 @@ _FRONTEND = f"""\
 _TRUST = f"""\
   acl trusted var(sess.trusted) -m found
   acl was_secure req.hdr(X-Forwarded-Proto) -i https
-  tcp-request session set-var(sess.trusted) src,map_ip({map_path("trusted")})"""
+  tcp-request session set-var(sess.trusted) src,map_ip({map_path("trusted")})
+  http-request del-header '{_MISSPELT}' -m reg if trusted"""
 
 
 def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
@@ -74,26 +121,32 @@ def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
     Each condition costs about 0.3 % of a request's time, so those with a known result are left out.
     """
     tls = f" ssl crt-list {CRT_LIST} strict-sni alpn h2,http/1.1" if scheme == "https" else ""
-    yield from (f"frontend {scheme}", f'  bind "${scheme.upper()}" v6only{tls}', _FRONTEND)
+    yield from (
+        f"frontend {scheme} from plain",
+        f'  bind "${scheme.upper()}" v6only{tls}',
+        _FRONTEND,
+    )
     if trusts:
         yield _TRUST
-    for header in ("x-forwarded- -m beg", "forwarded", "x-real-ip"):
-        yield f"  http-request del-header {header}" + " unless trusted" * trusts
+    yield f"  http-request del-header '{_FORWARDED}' -m reg" + " unless trusted" * trusts
     # From here on, only requests from trusted addresses can be `was_secure`.
     if not tls:
         yield f"  acl secure var(txn.host),map({map_path('secure')}) -m found"
-        redirect = "  http-request redirect scheme https code 308 if secure !challenge"
-        yield redirect + " !was_secure" * trusts
+        redirect = "  http-request redirect prefix https://%[var(txn.host)] code 308"
+        yield f"{redirect} if secure !challenge" + " !was_secure" * trusts
     if trusts:
         yield f"  http-request set-header X-Forwarded-Proto {scheme} unless was_secure"
     else:
         yield f"  http-request add-header X-Forwarded-Proto {scheme}"
     yield "  http-request add-header X-Forwarded-For %[var(sess.client)]"
-    name = "var(txn.host),concat(,txn.path,/)"
-    yield f"  use_backend %[{name},map_beg({map_path('routes')},unknown)]"
+    exact = f"var(txn.host),concat(,txn.path,/),map_beg({map_path('routes')})"
+    yield f"  use_backend %[var(txn.backend)] if {{ {exact},set-var(txn.backend) -m found }}"
+    parent = "var(txn.host),field(2,.,0),concat(,txn.path,/)"
+    yield f"  use_backend %[{parent},map_beg({map_path('wildcard-routes')})]"
+    yield "  default_backend unknown"
 
 
-def files(state: State, pems: Mapping[str, Pem], token: str, *, ipv6: bool) -> dict[str, bytes]:
+def files(state: State, wanted: Wanted, token: str, *, ipv6: bool) -> dict[str, bytes]:
     """Return the files by name. A process that has read them shows `token` as its description."""
     lines = ["global", f"  description {token}"]
     for name, port in zip(("HTTP", "HTTPS"), PORTS, strict=True):
@@ -101,16 +154,19 @@ def files(state: State, pems: Mapping[str, Pem], token: str, *, ipv6: bool) -> d
     lines.append(_FIXED)
     for scheme in ("http", "https"):
         lines += _frontend(scheme, trusts=bool(state.maps["trusted"]))
-    for backend in (f"r{number}" for number in range(state.size)):
-        lines.append(f"backend {backend}")
-        lines += (f"  server {at} {at} {SERVER_OPTIONS}" for at in state.servers.get(backend, ()))
+    lines.append(_SPECIAL)
+    for kind, defaults in ((PLAIN, "plain"), (SPECIAL, "special")):
+        for backend in (f"{kind}{number}" for number in range(state.size[kind])):
+            lines.append(f"backend {backend} from {defaults}")
+            servers = state.servers.get(backend, ())
+            lines += (f"  server {at} {at} {SERVER_OPTIONS}" for at in servers)
     texts = {
         CONFIG: lines,
         "crt-list": [f"{DIRECTORY}/files/{certificate_name(h)} {h}" for h in state.certificates],
         **{
             f"{name}.map": [f"{key} {value}" for key, value in entries.items()]
-            for name, entries in state.maps.items()
+            for name, entries in (state.maps | {PASSWORDS: wanted.passwords}).items()
         },
     }
     found = {name: "".join(f"{line}\n" for line in text).encode() for name, text in texts.items()}
-    return found | {certificate_name(host): pems[host].data for host in state.certificates}
+    return found | {certificate_name(host): pem.data for host, pem in wanted.certificates.items()}

@@ -138,7 +138,7 @@ class NodeProxy:
         if state == worker.state and not worker.draining:
             return
         await self._set_worker(None)  # after a crash or an error, HAProxy's state is unknown
-        for command in plan.commands(worker.state, state, wanted.certificates, worker.draining):
+        for command in plan.commands(worker.state, state, wanted, worker.draining):
             await self.control.run(command)
         draining = _draining(worker, state)
         for server in sorted(draining):
@@ -161,7 +161,7 @@ class NodeProxy:
         state, token = plan.first_state(wanted), os.urandom(8).hex()
         await self._set_worker(None)
         installed = await asyncio.to_thread(container.installed)
-        files = haproxy_config.files(state, wanted.certificates, token, ipv6=container.has_ipv6())
+        files = haproxy_config.files(state, wanted, token, ipv6=container.has_ipv6())
         await asyncio.to_thread(self.control.write, files)
         try:
             await begin()

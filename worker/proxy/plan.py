@@ -3,6 +3,10 @@
 HAProxy can change servers, maps and certificates while it runs, but cannot add backends. So its
 configuration has spare backends, and a map says which route has which. A backend is never given to
 a second route, because it may still have connections and always has counters of the first.
+
+Routes with options get backends of a second kind, so that all others pay nothing for their rules.
+The options of a backend never change: the route moves to a new one, with a single command. So no
+request meets the servers of one state with the password of another.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -10,11 +14,17 @@ from typing import NamedTuple
 
 import msgspec
 
+from common.model.routes import WILDCARD
 from common.protocol.routes import RouteEntry
 
 DIRECTORY = "/run/proxy"  # in the container
 CRT_LIST = f"{DIRECTORY}/files/crt-list"
-SPARE_MIN = 200
+PLAIN, SPECIAL = "r", "s"  # the kinds of backends, and the first letters of their names
+SPARE_MIN = {PLAIN: 200, SPECIAL: 50}
+# The maps from a special backend to its options
+OPTION_MAPS = ("wildcard", "redirect", "prefix", "timeout", "secret")
+PASSWORDS = "passwords"  # the map from the id of a secret to its digest; no `State` has it
+STAND_IN = "stand-in"  # the `digest` of a certificate that only lets the authority in
 SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 5s"  # servers from the socket lack the defaults
 
 
@@ -34,12 +44,17 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     thumbprint: str = ""
     trusted: tuple[str, ...] = ()
 
+    @property
+    def passwords(self) -> dict[str, str]:
+        found = (route.options for route in self.routes)
+        return {options.secret_id: options.digest for options in found if options.secret_id}
+
 
 class State(msgspec.Struct, frozen=True, kw_only=True):
-    """What one process of HAProxy has loaded. It contains no keys."""
+    """What one process of HAProxy has loaded. It is saved, so it has no keys or passwords."""
 
-    size: int  # number of backends, which are called r0, r1 and so on
-    used: int  # number of backends that have or had a route
+    size: dict[str, int]  # kind -> number of its backends, which are called r0, r1 and so on
+    used: dict[str, int]  # kind -> number of its backends that have or had a route
     backends: dict[str, str]  # name of a route -> its backend
     services: dict[str, str]  # name of a route -> name of its service
     servers: dict[str, tuple[str, ...]]  # backend -> ADDRESS:PORT of its servers
@@ -54,14 +69,14 @@ class Command(NamedTuple):
     success: str = ""
 
     def __repr__(self) -> str:
-        return self.text.partition("\n")[0]  # without the key
+        return self.text.partition("\n")[0]  # without the key or digest
 
 
 def first_state(wanted: Wanted) -> State:
     """Return the state for a new process."""
-    names = dict.fromkeys(route.host + route.path for route in wanted.routes)
-    size = len(names) + max(SPARE_MIN, len(names) // 2)
-    return _state(wanted, {name: f"r{n}" for n, name in enumerate(names)}, size, len(names))
+    backends, used = _backends(None, wanted)
+    size = {kind: count + max(SPARE_MIN[kind], count // 2) for kind, count in used.items()}
+    return _state(wanted, backends, size, used)
 
 
 def next_state(old: State, wanted: Wanted) -> State | None:
@@ -71,29 +86,68 @@ def next_state(old: State, wanted: Wanted) -> State | None:
     """
     if bool(wanted.trusted) != bool(old.maps["trusted"]):
         return None
-    backends, used = {}, old.used
-    for route in wanted.routes:
-        name = route.host + route.path
-        if name in old.backends:
-            backends[name] = old.backends[name]
-        elif name not in backends:
-            backends[name], used = f"r{used}", used + 1
-    return _state(wanted, backends, old.size, used) if used <= old.size else None
+    backends, used = _backends(old, wanted)
+    fits = all(used[kind] <= old.size[kind] for kind in used)
+    return _state(wanted, backends, old.size, used) if fits else None
 
 
-def _state(wanted: Wanted, backends: dict[str, str], size: int, used: int) -> State:
+def _by_name(wanted: Wanted) -> dict[str, RouteEntry]:
+    return {route.host + route.path: route for route in wanted.routes}
+
+
+def _options(route: RouteEntry) -> dict[str, str]:
+    """Return the values that the backend of `route` needs, by the names of their maps."""
+    options = route.options
+    values = (
+        route.host if route.host.startswith(WILDCARD) else "",
+        options.redirect,
+        route.path if options.strips else "",
+        str(options.timeout_s * 1000 or ""),
+        options.secret_id,
+    )
+    return {name: value for name, value in zip(OPTION_MAPS, values, strict=True) if value}
+
+
+def _backends(old: State | None, wanted: Wanted) -> tuple[dict[str, str], dict[str, int]]:
+    """Return the backend of each route, and how many of each kind are used then."""
+    backends, used = {}, dict(old.used) if old else dict.fromkeys(SPARE_MIN, 0)
+    for name, route in _by_name(wanted).items():
+        options = _options(route)
+        if old and (had := old.backends.get(name)) and options == _loaded_options(old, had):
+            backends[name] = had
+        else:
+            kind = SPECIAL if options else PLAIN
+            backends[name] = f"{kind}{used[kind]}"
+            used[kind] += 1
+    return backends, used
+
+
+def _loaded_options(state: State, backend: str) -> dict[str, str]:
+    return {name: state.maps[name][backend] for name in OPTION_MAPS if backend in state.maps[name]}
+
+
+def _state(
+    wanted: Wanted, backends: dict[str, str], size: dict[str, int], used: dict[str, int]
+) -> State:
+    routes = _by_name(wanted)
+    maps: dict[str, dict[str, str]] = {
+        **{name: {} for name in (*OPTION_MAPS, "routes", "wildcard-routes")},
+        "secure": {h: "1" for h, pem in wanted.certificates.items() if pem.digest != STAND_IN},
+        "trusted": dict.fromkeys(wanted.trusted, "1"),
+        "acme": {"thumbprint": wanted.thumbprint} if wanted.thumbprint else {},
+    }
+    for name, route in routes.items():
+        table = "wildcard-routes" if name.startswith(WILDCARD) else "routes"
+        maps[table][f"{name.removeprefix(WILDCARD)}/"] = backends[name]
+        for option, value in _options(route).items():
+            maps[option][backends[name]] = value
     return State(
         size=size,
         used=used,
         backends=backends,
-        services={route.host + route.path: route.service for route in wanted.routes},
-        servers={backends[route.host + route.path]: route.servers for route in wanted.routes},
-        maps={
-            "routes": {f"{name}/": backend for name, backend in backends.items()},
-            "secure": dict.fromkeys(wanted.certificates, "1"),
-            "trusted": dict.fromkeys(wanted.trusted, "1"),
-            "acme": {"thumbprint": wanted.thumbprint} if wanted.thumbprint else {},
-        },
+        services={name: route.service for name, route in routes.items()},
+        servers={backends[name]: route.servers for name, route in routes.items()},
+        maps=maps,
         certificates={host: pem.digest for host, pem in wanted.certificates.items()},
     )
 
@@ -118,13 +172,19 @@ def added_servers(old: State, new: State) -> list[str]:
     ]
 
 
-def commands(
-    old: State, new: State, pems: Mapping[str, Pem], draining: Iterable[str]
-) -> Iterator[Command]:
+def commands(old: State, new: State, wanted: Wanted, draining: Iterable[str]) -> Iterator[Command]:
     """Yield the commands that change `old` into `new`, in an order that loses no request.
 
     `draining` are the servers that get no requests, but could not be deleted yet.
     """
+    # A backend has its options from before its first request until after its last.
+    both = {name: old.maps[name] | new.maps[name] for name in OPTION_MAPS}
+    secrets = set(old.maps["secret"].values())
+    for id, digest in wanted.passwords.items():
+        if id not in secrets:
+            yield Command(f"add map {map_path(PASSWORDS)} <<\n{id} {digest}\n")
+    for name, entries in both.items():
+        yield from _change_map(map_path(name), old.maps[name], entries)
     for server in added_servers(old, new):
         if server not in draining:
             address = server.partition("/")[2]
@@ -132,11 +192,17 @@ def commands(
         yield Command(f"enable server {server}")
     for host, digest in new.certificates.items():
         if old.certificates.get(host) != digest:
-            yield from _put_certificate(host, pems[host], is_new=host not in old.certificates)
+            pem = wanted.certificates[host]
+            yield from _put_certificate(host, pem, is_new=host not in old.certificates)
     for name, entries in new.maps.items():
-        yield from _change_map(map_path(name), old.maps[name], entries)
+        if name not in both:
+            yield from _change_map(map_path(name), old.maps[name], entries)
     for server in added_servers(new, old):
         yield Command(f"disable server {server}")  # its connections continue
+    for name, entries in both.items():
+        yield from _change_map(map_path(name), entries, new.maps[name])
+    for id in secrets.difference(new.maps["secret"].values()):
+        yield Command(f"del map {map_path(PASSWORDS)} {id}")
     for host in old.certificates.keys() - new.certificates.keys():
         path = f"{DIRECTORY}/files/{certificate_name(host)}"
         yield Command(f"del ssl crt-list {CRT_LIST} {path}", "deleted")

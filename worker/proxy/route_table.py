@@ -3,33 +3,56 @@
 import hashlib
 import logging
 
+from msgspec.structs import replace
+
 from common.crypto import server_certificate
 from common.errors import Invalid
+from common.model.routes import WILDCARD, wildcard_of
 from common.protocol.routes import RouteChange, RouteEntry
-from worker.proxy.plan import Pem, Wanted
+from worker.proxy.plan import STAND_IN, Pem, Wanted
 
 log = logging.getLogger(__name__)
+
+_AWAITED = b"awaited"  # instead of a certificate that the authority has yet to issue
 
 
 class RouteTable:
     def __init__(self) -> None:
         self._routes: dict[str, tuple[RouteEntry, ...]] = {}
         self._given: dict[str, bytes] = {}  # certificates by host, as the leader sent them
+        self._certificates: dict[str, bytes] = {}
         self._last = RouteChange()
 
     def apply(self, change: RouteChange) -> None:
         # New dicts, because `Checked.update` may be reading the old ones in a thread.
-        routes = change.routes if change.complete else self._routes | change.routes
+        sent = {id: tuple(map(_unguarded, entries)) for id, entries in change.routes.items()}
+        routes = sent if change.complete else self._routes | sent
         self._routes = {id: entries for id, entries in routes.items() if entries}
         if change.complete or change.certificates:
             given = change.certificates if change.complete else self._given | change.certificates
             self._given = {host: data for host, data in given.items() if data}
         self._last = change
+        if (certificates := self._given | self._awaited()) != self._certificates:
+            self._certificates = certificates
+
+    def _awaited(self) -> dict[str, bytes]:
+        """Return the hosts that need a stand-in for their first certificate.
+
+        A CDN may redirect the authority's challenge to HTTPS, and TLS needs some certificate.
+        """
+        entries = self._routes.values() if self._last.thumbprint else ()
+        return {
+            host: _AWAITED
+            for host in (route.host for found in entries for route in found)
+            if not host.startswith(WILDCARD)
+            and host not in self._given
+            and wildcard_of(host) not in self._given
+        }
 
     @property
     def certificates(self) -> dict[str, bytes]:
         """Return the unchecked certificates. It is the same object until one of them changes."""
-        return self._given
+        return self._certificates
 
     def wanted(self, certificates: dict[str, Pem]) -> Wanted:
         return Wanted(
@@ -38,6 +61,12 @@ class RouteTable:
             thumbprint=self._last.thumbprint,
             trusted=self._last.trusted,
         )
+
+
+def _unguarded(route: RouteEntry) -> RouteEntry:
+    if not route.guarded_servers:
+        return route
+    return replace(route, servers=route.guarded_servers, guarded_servers=())
 
 
 class Checked:
@@ -55,7 +84,9 @@ class Checked:
             if self.given.get(host) == data:
                 continue
             try:
-                if data not in read:
+                if data not in read and data == _AWAITED:
+                    read[data] = Pem(STAND_IN, server_certificate.stand_in())
+                elif data not in read:
                     pem = server_certificate.read(data).pem
                     read[data] = Pem(hashlib.sha256(pem).hexdigest()[:32], pem)
                 pems[host] = read[data]

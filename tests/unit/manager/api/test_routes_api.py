@@ -66,7 +66,7 @@ def test_an_accepted_route_has_only_harmless_characters(pieces: list[str], at: i
         ([routed("t_a", "a.test")], "write HOST:PORT"),
         ([routed("t_a", "a.test:80\nbackend x")], "white space"),
         ([routed("t_a", "https://a.test:80")], "leave out the scheme"),
-        ([routed("t_a", "*.a.test:80")], "wildcards"),
+        ([routed("t_a", "a*.a.test:80")], "a wildcard is"),
         ([routed("t_a", "192.0.2.1:80")], "not an address"),
         ([routed("t_a", "a.test/../b:80")], "a path has"),
         ([routed("t_a", "WWW.a.test/other:80")], "belongs to stack s"),

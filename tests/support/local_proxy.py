@@ -1,0 +1,172 @@
+"""Runs the real HAProxy on loopback, and leads services to it as a leader and a node would."""
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import socket
+import ssl
+import subprocess
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from http.client import HTTPMessage, HTTPResponse
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from common.model.base import Annotations, Object
+from common.model.routes import NETWORK_ID
+from common.model.service import Service
+from common.model.task import NetworkAttachment, Task
+from common.protocol.routes import RouteChange
+from lab.api import wait_until
+from manager.dispatcher import route_table as leader
+from tests.support import build
+from tests.support.ports import free_port
+from worker.proxy import haproxy_config, plan
+from worker.proxy.control import Control
+from worker.proxy.route_table import Checked, RouteTable
+
+PROGRAM = shutil.which("haproxy", path=f"{os.environ['PATH']}:/usr/sbin")
+
+
+class _Echo(BaseHTTPRequestHandler):
+    """Answers with its port, and the request's path and headers."""
+
+    def do_GET(self) -> None:
+        time.sleep(float(self.headers.get("sleep", 0)))
+        seen = {"port": self.connection.getsockname()[1], "path": self.path}
+        body = json.dumps(seen | {"headers": self.headers.items()}).encode()
+        count, size = map(int, self.headers.get("cookies", "0 0").split())
+        cookies = (f"Set-Cookie: {'=' * (size - 14)}\r\n" * count).encode()
+        with contextlib.suppress(OSError):
+            head = b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n%s\r\n" % (len(body), cookies)
+            self.wfile.write(head + body * (self.command == "GET"))
+
+    do_HEAD = do_GET
+
+
+@contextlib.contextmanager
+def echo_server() -> Iterator[int]:
+    """Yield the port of a server that stands for a task."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), _Echo) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: HTTPMessage
+    body: bytes
+
+    @property
+    def seen(self) -> Any:
+        """Return what the task has seen."""
+        assert self.status == 200
+        return json.loads(self.body)
+
+
+def routed(name: str, labels: Mapping[str, str]) -> Service:
+    """Return a service whose labels are those of `labels`, after shoal.route."""
+    full = {f"shoal.route.{key}".rstrip("."): value for key, value in labels.items()}
+    return replace(build.service(name, networks=(NETWORK_ID,), labels=full), id=name)
+
+
+class LocalProxy:
+    """Each service has one task, at 127.0.0.1."""
+
+    def __init__(self, directory: Path) -> None:
+        self.ports = free_port(), free_port()
+        self.loads = 0  # how often HAProxy has read its files
+        self.state: plan.State | None = None
+        self._control = Control(directory)
+        self._services: dict[str, Service] = {}
+        self._leader = leader.RouteTable(self._tasks)
+        self._table, self._checked = RouteTable(), Checked()
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def _tasks(self, id: str) -> list[Task]:
+        service = self._services[id]
+        here = NetworkAttachment(network_id=NETWORK_ID, addresses=("127.0.0.1/8",))
+        about = Annotations(name=service.spec.name, labels=service.spec.labels)
+        task = build.task(service)
+        return [replace(task, service_annotations=about, networks_attachments=(here,))]
+
+    def put(self, *objects: Object, removed: bool = False, anew: bool = False) -> None:
+        """Bring a change of the store to HAProxy: by its socket if possible, and not `anew`."""
+        for one in objects:
+            if isinstance(one, Service):
+                self._services[one.id] = one
+            self._leader.observe(one, removed=removed)
+        if change := self._leader.drain():
+            sent = msgspec.msgpack.encode(change)
+            self._table.apply(msgspec.msgpack.decode(sent, type=RouteChange))
+        self._checked.update(self._table.certificates)
+        wanted, old = self._table.wanted(self._checked.pems), self.state
+        if old and not anew and (new := plan.next_state(old, wanted)):
+            for command in plan.commands(old, new, wanted, ()):
+                asyncio.run(self._control.run(command._replace(text=self._local(command.text))))
+            for server in plan.added_servers(new, old):
+                asyncio.run(self._control.ask(f"del server {server}"))
+            self.state = new
+        else:
+            self.state = plan.first_state(wanted)
+            self._start(haproxy_config.files(self.state, wanted, "token", ipv6=False))
+
+    def _local(self, text: str) -> str:
+        for name, port, own in zip(("HTTP", "HTTPS"), (80, 443), self.ports, strict=True):
+            text = text.replace(f"setenv {name} :{port}", f"setenv {name} 127.0.0.1:{own}")
+        return text.replace(plan.DIRECTORY, str(self._control.directory))
+
+    def _start(self, files: Mapping[str, bytes]) -> None:
+        self.stop()
+        self._control.write({name: self._local(d.decode()).encode() for name, d in files.items()})
+        admin = self._control.directory / "sockets" / "admin"
+        admin.unlink(missing_ok=True)
+        config = self._control.directory / "files" / haproxy_config.CONFIG
+        command = [str(PROGRAM), "-db", "-n", "100", "-f", str(config)]
+        self._process = process = subprocess.Popen(command)
+        wait_until(lambda: admin.exists() or process.poll() is not None, "HAProxy starts", 30)
+        assert asyncio.run(self._control.info())["description"] == "token"
+        self._control.write({})
+        self.loads += 1
+
+    def stop(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+
+    def connect(self, host: str, *, secure: bool, protocol: str = "http/1.1") -> socket.socket:
+        plain = socket.create_connection(("127.0.0.1", self.ports[secure]), 30)
+        if not secure:
+            return plain
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.set_alpn_protocols([protocol])
+        return context.wrap_socket(plain, server_hostname=host)
+
+    def get(self, url: str, headers: Mapping[str, str] | None = None) -> Answer:
+        """Request `url`, such as https://a.test/b or a.test/b. Its host may be empty."""
+        host, _, path = url.removeprefix("https://").partition("/")
+        given = {"Host": host, **(headers or {})}
+        lines = "".join(f"{name}: {value}\r\n" for name, value in given.items() if value)
+        with self.connect(host, secure=url.startswith("https://")) as connection:
+            connection.sendall(f"GET /{path} HTTP/1.{int(bool(host))}\r\n{lines}\r\n".encode())
+            with HTTPResponse(connection) as response:
+                response.begin()
+                return Answer(response.status, response.headers, response.read())
+
+    def certificate(self, host: str) -> bytes:
+        """Return the certificate that `host` shows (DER), or b"" if the handshake fails."""
+        with contextlib.suppress(ssl.SSLError), self.connect(host, secure=True) as connection:
+            assert isinstance(connection, ssl.SSLSocket)
+            return connection.getpeercert(binary_form=True) or b""
+        return b""
