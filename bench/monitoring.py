@@ -122,7 +122,7 @@ async def measure_console(daemon: Any, directory: Path) -> None:
     await runner.setup()
     path = directory / "api.sock"
     await web.UnixSite(runner, str(path)).start()
-    async with Upstream(f"unix://{path}", None) as upstream, async_playwright() as playwright:
+    async with Upstream(f"unix://{path}") as upstream, async_playwright() as playwright:
         server = ConsoleServer(Client(f"unix://{path}"), upstream)
         console = web.AppRunner(server.app())
         await console.setup()

@@ -155,8 +155,8 @@ def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None
     "--host",
     metavar="URL",
     help=(
-        "Daemon to connect to: unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST (default: "
-        "SHOAL_HOST, DOCKER_HOST, or the daemon of this machine)."
+        "Daemon to connect to: unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST, or several "
+        "managers with commas (default: SHOAL_HOST, DOCKER_HOST, or the daemon of this machine)."
     ),
 )
 @click.option(
@@ -185,15 +185,23 @@ def shoal(
     tlskey: str,
 ) -> None:
     """Run containers on a cluster of machines."""
-    from cli.daemon.client import Client, default_host  # imported here, as the help needs neither
+    from cli.daemon.client import Client, default_host, split_hosts  # the help needs none of them
+
+    def note(line: str) -> None:
+        click.echo(line, err=True)
 
     address, source = (host, "-H") if host else default_host()
-    context = None
-    if tlsverify and address.startswith("tcp://"):
+    hosts, context = split_hosts(address), None
+    if tlsverify and any(one.startswith("tcp://") for one in hosts):
         from cli.daemon.tls import client_context
 
         context = client_context(tlscacert, tlscert, tlskey)
-    ctx.obj = Client(address, lambda line: click.echo(line, err=True), context, source)
+    if len(hosts) == 1:
+        ctx.obj = Client(address, note, context, source)
+    else:
+        from cli.daemon.managers import Managers
+
+        ctx.obj = Managers(hosts, note, context, source)
 
 
 class _Unwritable(Exception):

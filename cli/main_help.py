@@ -17,8 +17,9 @@ Usage: shoal [OPTIONS] COMMAND [ARGS]...
 Options:
   -v, --version     Show the version and exit.
   -H, --host URL    Daemon to connect to: unix://PATH, tcp://HOST:PORT or
-                    ssh://[USER@]HOST (default: SHOAL_HOST, DOCKER_HOST, or
-                    the daemon of this machine).
+                    ssh://[USER@]HOST, or several managers with commas
+                    (default: SHOAL_HOST, DOCKER_HOST, or the daemon of this
+                    machine).
   --tlsverify       Use TLS with certificates on both sides for a tcp://
                     daemon (default: DOCKER_TLS_VERIFY).
   --tlscacert FILE  CA certificate that signed the daemon's certificate.

@@ -67,8 +67,8 @@ def add(
     for path in (directory / file for file in _FILES):
         if path.exists():
             raise CliError(f"{path} exists; remove it, or name another directory with --out")
-    used = urlsplit(client.host).hostname if not client.host.startswith("unix:") else None
-    known = [*hosts, used] if used and "_" not in used else hosts  # ssh aliases may be no DNS names
+    used = [urlsplit(one).hostname for one in client.hosts if not one.startswith("unix:")]
+    known = [*hosts, *(one for one in used if one and "_" not in one)]  # "_": an alias of ssh
     named = [one.strip() for text in stacks for one in text.split(",")]
     body = {"Name": name, "Role": role.lower(), "Stacks": named, "Days": days, "Hosts": known}
     made = client.post("/shoal/access", body)

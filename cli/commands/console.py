@@ -9,8 +9,8 @@ import webbrowser
 import click
 from aiohttp import web
 
+from cli.console.bridge import bridged
 from cli.console.server import PAGE, ConsoleServer
-from cli.console.ssh_bridge import bridged
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
@@ -70,8 +70,9 @@ async def _serve(client: Client, port: int, open_it: bool) -> None:
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
-    daemon = bridged(client.ssh) if client.ssh is not None else contextlib.nullcontext(client.host)
-    async with daemon as host, Upstream(host, None if client.ssh else client.tls) as upstream:
+    is_local = client.host.startswith("unix://")
+    daemon = contextlib.nullcontext(client.host) if is_local else bridged(client)
+    async with daemon as host, Upstream(host) as upstream:
         server = ConsoleServer(client, upstream)
         runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.5)
         await runner.setup()

@@ -10,7 +10,7 @@ import click
 from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
-from cli.daemon.terminal import detach_option, follow_size, raw_terminal, relay_terminal
+from cli.daemon.terminal import detach_option, exit_code, follow_size, raw_terminal, relay_terminal
 from cli.flags import types
 from cli.flags.exec_options import exec_options
 from cli.flags.resolve_image import short_image
@@ -206,9 +206,8 @@ def run_in(
     if tty and sys.stdout.isatty():
         follow_size(lambda height, width: _resize(client, exec_id, height, width))
     with contextlib.closing(raw), raw_terminal(tty and interactive):
-        relay_terminal(raw, started, stdin=interactive, is_tty=tty, keys=keys)
-    code: int = client.get(f"/exec/{exec_id}/json")["ExitCode"]
-    return code
+        has_left = relay_terminal(raw, started, stdin=interactive, is_tty=tty, keys=keys)
+    return exit_code(client.get(f"/exec/{exec_id}/json"), has_left=has_left)
 
 
 @container.command("rm")

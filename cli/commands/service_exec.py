@@ -10,7 +10,7 @@ import click
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
-from cli.daemon.terminal import follow_size, raw_terminal, relay_terminal
+from cli.daemon.terminal import exit_code, follow_size, raw_terminal, relay_terminal
 from cli.flags import types
 from cli.flags.exec_options import exec_options
 from cli.output.command import pass_client
@@ -59,9 +59,8 @@ def exec_in_service(
     id = client.post(f"/services/{service}/exec", config, **place)["Id"]
     if detach:
         client.post(f"/shoal/exec/{id}/start", {"Detach": True, "Tty": tty})
-    else:
-        _attach(client, id, interactive=interactive, tty=tty)
-    return _exit_code(client, id)
+    has_left = detach or _attach(client, id, interactive=interactive, tty=tty)
+    return _exit_code(client, id, has_left=has_left)
 
 
 def target(ref: str) -> tuple[str, dict[str, object]]:
@@ -76,19 +75,20 @@ def target(ref: str) -> tuple[str, dict[str, object]]:
     return service, {"slot": int(place)} if is_number(place) else {"node": place}
 
 
-def _attach(client: Client, id: str, *, interactive: bool, tty: bool) -> None:
+def _attach(client: Client, id: str, *, interactive: bool, tty: bool) -> bool:
+    """Connect the terminal to the command. Return True if the user has detached."""
     raw, started = client.hijack(f"/shoal/exec/{id}/start", {"Detach": False, "Tty": tty})
     if tty and sys.stdout.isatty():
         follow_size(lambda height, width: _resize(client, id, height, width))
     with contextlib.closing(raw), raw_terminal(tty and interactive):
-        relay_terminal(raw, started, stdin=interactive, is_tty=tty)
+        return relay_terminal(raw, started, stdin=interactive, is_tty=tty)
 
 
-def _exit_code(client: Client, id: str) -> int:
+def _exit_code(client: Client, id: str, *, has_left: bool) -> int:
     found = client.get(f"/shoal/exec/{id}/json")
     if found["Error"]:
         raise CliError(found["Error"])
-    return found["ExitCode"] or 0
+    return exit_code(found, has_left=has_left)
 
 
 def _resize(client: Client, id: str, height: int, width: int) -> None:

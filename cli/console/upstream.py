@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import ssl
 from collections.abc import Mapping
 
 import aiohttp
@@ -15,20 +14,16 @@ CONNECT_S = 10.0
 class Upstream:
     """Sends requests to one daemon. Use it with `async with`."""
 
-    def __init__(self, host: str, tls: ssl.SSLContext | None) -> None:
-        """Prepare requests to `host`, which is unix://PATH or tcp://HOST:PORT."""
-        scheme, _, self._rest = host.partition("://")
-        self._is_unix, self._tls = scheme == "unix", tls
-        name = "localhost" if self._is_unix else self._rest
-        self.address = f"{'https' if tls is not None else 'http'}://{name}"
+    def __init__(self, host: str) -> None:
+        """Prepare requests to `host`, which is unix://PATH. `bridge` gives that for all others."""
+        self._path = host.removeprefix("unix://")
 
     async def __aenter__(self) -> "Upstream":
-        if self._is_unix:
-            connector: aiohttp.BaseConnector = aiohttp.UnixConnector(self._rest, limit=0)
-        else:
-            connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
+        connector = aiohttp.UnixConnector(self._path, limit=0)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
-        self.session = aiohttp.ClientSession(self.address, connector=connector, timeout=timeout)
+        self.session = aiohttp.ClientSession(
+            "http://localhost", connector=connector, timeout=timeout
+        )
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -44,11 +39,7 @@ class Upstream:
         payload = json.dumps(body).encode()
         try:
             async with asyncio.timeout(CONNECT_S):
-                if self._is_unix:
-                    reader, writer = await asyncio.open_unix_connection(self._rest)
-                else:
-                    host, _, port = self._rest.rpartition(":")
-                    reader, writer = await asyncio.open_connection(host, int(port), ssl=self._tls)
+                reader, writer = await asyncio.open_unix_connection(self._path)
                 writer.write(
                     f"POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n"
                     f"Upgrade: tcp\r\nContent-Type: application/json\r\n"

@@ -6,19 +6,20 @@ All calls block. Commands that need several responses at the same time use threa
 import contextlib
 import json
 import os
+import re
 import socket
 import urllib.parse
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from cli.daemon.connection import PIECE, Body, Connection, Response, TcpConnection, UnixConnection
-from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.daemon.errors import ApiError, CliError, ConnectionLost, HttpError
 from common.numbers import is_number
 
 if TYPE_CHECKING:
     import ssl
 
-    from cli.daemon.ssh import Destination
+    from cli.daemon.ssh import SharedLogin
 
 DEFAULT_HOST = "unix:///run/shoal/shoal.sock"
 _BYTES = "surrogateescape"  # keeps arguments that are not valid in the locale's encoding
@@ -26,6 +27,7 @@ _READING = ("GET", "HEAD")  # HTTP methods that change nothing
 # Seconds to wait for a response, or for its next part. Streams such as logs have no time limit.
 TIMEOUT_S = 60.0
 _SEE_LOG = "see its log on that machine: journalctl -u shoald"
+_UNKNOWN = "it is not known whether the request took effect, so check before you repeat it"
 
 
 class Client:
@@ -47,6 +49,7 @@ class Client:
         the daemon is Shoal.
         """
         self.host = host
+        self.hosts = [host]  # all that the user has named
         self._source = source
         # The error for requests that change something; "": they are allowed; None: not checked yet
         self._refusal = None if source and host != DEFAULT_HOST else ""
@@ -54,18 +57,19 @@ class Client:
         self._note: Callable[[str], object] | None = note
         self.was_stale = False  # whether a manager has answered without a leader
         scheme, _, self._rest = host.partition("://")
+        if scheme != "unix" and "," in self._rest.partition("/")[0]:
+            raise CliError("each host of a list needs its scheme: write ssh://m1,ssh://m2")
         if scheme not in ("unix", "tcp", "ssh") or not self._rest:
             raise CliError(
                 f"host {host!r} is not valid: write unix://PATH, tcp://HOST:PORT or "
                 "ssh://[USER@]HOST"
             )
         self._unix = scheme == "unix"
-        self.ssh: Destination | None = None
+        self._shared_login: SharedLogin | None = None
         if scheme == "ssh":
-            from cli.daemon.ssh import SharedLogin, parse
+            from cli.daemon import ssh
 
-            self.ssh = parse(host)
-            self._shared_login = SharedLogin(self.ssh)
+            self._shared_login = ssh.SharedLogin(ssh.parse(host))
 
     def check_shoal(self) -> None:
         """Raise CliError if the user chose the address of another program, such as Docker.
@@ -162,21 +166,14 @@ class Client:
         Raises ApiError if the daemon refuses, and another CliError if it does not answer.
         """
         url = _url(path, query)
-        connection = self._connection(method, None if patient else TIMEOUT_S)
+        if method not in _READING:
+            self._check_change(path)
+        connection = self.connection(None if patient else TIMEOUT_S)
         kind = {"Content-Type": content_type} if body is not None else {}
         try:
             response = connection.request(method, url, {**kind, **(headers or {})}, body)
-        except TimeoutError as error:
-            raise CliError(
-                f"the daemon at {self.host} did not answer in time; {_SEE_LOG}"
-            ) from error
         except (OSError, HttpError) as error:
-            refusal = connection.refusal()
-            if untrusted := getattr(error, "verify_message", ""):
-                refusal = f"its certificate is not trusted: {untrusted}"
-            if refusal:
-                raise CliError(f"cannot talk to the daemon at {self.host}: {refusal}") from error
-            raise CliError(self._unreachable(error)) from error
+            raise CliError(self._no_answer(connection, error, method)) from error
         if response.status >= 400:
             raise ApiError(response.status, _message(response))
         stale = response.headers.get("shoal-stale")
@@ -197,19 +194,20 @@ class Client:
             f"Upgrade: tcp\r\nContent-Type: application/json\r\n"
             f"Content-Length: {len(payload)}\r\n\r\n"
         )
-        connection = self._connection("POST")
+        self._check_change(path)
+        connection = self.connection()
         raw = self._connected(connection)
-        data = b""
-        with contextlib.suppress(ConnectionError):
-            raw.sendall(head.encode() + payload)
-            while b"\r\n\r\n" not in data and (piece := raw.recv(PIECE)):
+        connection.has_sent, data = True, b""
+        try:
+            with contextlib.suppress(BrokenPipeError):  # reading shows why
+                raw.sendall(head.encode() + payload)
+            while b"\r\n\r\n" not in data:
+                if not (piece := raw.recv(PIECE)):
+                    raise HttpError("connection closed")
                 data += piece
-        if b"\r\n\r\n" not in data:
+        except (OSError, HttpError) as error:
             raw.close()
-            refusal = connection.refusal()
-            raise CliError(
-                refusal or f"the daemon at {self.host} closed the connection; {_SEE_LOG}"
-            )
+            raise CliError(self._no_answer(connection, error, "POST")) from error
         start, _, rest = data.partition(b"\r\n\r\n")
         status = int(start.split(b" ", 2)[1])
         if status >= 400:
@@ -220,7 +218,7 @@ class Client:
 
     def dial(self) -> socket.socket:
         """Return a connection to the daemon for another client's requests. Raises CliError."""
-        raw = self._connected(self._connection("GET"))
+        raw = self._connected(self.connection())
         raw.settimeout(None)
         return raw
 
@@ -230,17 +228,11 @@ class Client:
         except OSError as error:
             raise CliError(self._unreachable(error)) from error
 
-    def _connection(self, method: str, timeout_s: float | None = TIMEOUT_S) -> Connection:
-        """Return a connection for one request with `method`.
-
-        If the request can change something, and the user chose the daemon's address, first check
-        that the daemon is Shoal. Raises CliError.
-        """
-        if method not in _READING:
-            self.check_shoal()
+    def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
+        """Return a connection for one request. Raises CliError."""
         if self._unix:
             return UnixConnection(self._rest, timeout_s)
-        if self.ssh is not None:
+        if self._shared_login is not None:
             return self._shared_login.connection(timeout_s)
         host, _, port = self._rest.rpartition(":")
         if not is_number(port) or not 0 < int(port) < 65536:
@@ -250,6 +242,26 @@ class Client:
 
             return TlsConnection(host.strip("[]"), int(port), self.tls, timeout_s)
         return TcpConnection(host.strip("[]"), int(port), timeout_s)
+
+    def _check_change(self, path: str) -> None:
+        """Raise CliError if no request that changes something may be sent to `path`."""
+        self.check_shoal()
+
+    def _no_answer(self, connection: Connection, error: Exception, method: str) -> str:
+        """Return the message for a request that has ended with `error` instead of a response."""
+        unknown = f"; {_UNKNOWN}" if connection.has_sent and method not in _READING else ""
+        if isinstance(error, ConnectionLost) and unknown:
+            return f"the connection to {self.host} was lost ({error}){unknown}"
+        if isinstance(error, TimeoutError):
+            return f"the daemon at {self.host} did not answer in time{unknown}; {_SEE_LOG}"
+        refusal = connection.refusal()
+        if untrusted := getattr(error, "verify_message", ""):
+            refusal = f"its certificate is not trusted: {untrusted}"
+        if refusal:
+            return f"cannot talk to the daemon at {self.host}: {refusal}"
+        if unknown:
+            return f"the daemon at {self.host} closed the connection{unknown}; {_SEE_LOG}"
+        return self._unreachable(error)
 
     def _why_not_shoal(self) -> str:
         """Return the error for a daemon that is not Shoal, or "" for Shoal."""
@@ -291,6 +303,11 @@ def default_host() -> tuple[str, str]:
         if host := os.environ.get(variable):
             return host, variable
     return DEFAULT_HOST, ""
+
+
+def split_hosts(text: str) -> list[str]:
+    """Return the addresses in a list such as ssh://m1,ssh://m2. A path may contain commas, too."""
+    return re.split(r"\s*,\s*(?=\w+://)", text)
 
 
 def _join_group(path: str) -> str:

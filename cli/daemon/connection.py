@@ -7,14 +7,15 @@ some responses silently when their connection breaks.
 import io
 import re
 import socket
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import IO, Any
 
-from cli.daemon.errors import CliError, HttpError
+from cli.daemon.errors import CliError, ConnectionLost, HttpError
 
 Body = bytes | IO[bytes] | Iterable[bytes]
 
 PIECE = 65536  # maximum number of bytes to read at once, and the maximum length of a line
+CONNECT_S = 30.0  # also for requests whose answer has no time limit
 _HEADERS_MAX = 100
 _SWITCHING = 101  # after this status, the connection carries another protocol
 _WITHOUT_BODY = (204, 304)
@@ -30,6 +31,7 @@ class Connection:
 
     def __init__(self, timeout: float | None) -> None:
         self.timeout = timeout
+        self.has_sent = False  # whether the daemon may have got the request
 
     def connect(self) -> socket.socket:
         """Return a connected socket with the time limit `timeout`. Raises OSError."""
@@ -56,6 +58,7 @@ class Connection:
                 raise CliError(f"the header {name} must not contain control characters")
         lines = [f"{method} {url} HTTP/1.1", *map(": ".join, fields.items()), "\r\n"]
         sock = self.connect()
+        self.has_sent = True
         try:
             sock.sendall("\r\n".join(lines).encode())
             for piece in _framed(body):
@@ -88,16 +91,48 @@ class TcpConnection(Connection):
         if not name.isprintable() or " " in name:
             raise CliError(f"host {name!r} is not valid: write tcp://HOST:PORT")
         self.name, self._port = name, port
+        self._connect_s = min(timeout or CONNECT_S, CONNECT_S)
         self.host = f"[{name.partition('%')[0]}]:{port}" if ":" in name else f"{name}:{port}"
 
     def connect(self) -> socket.socket:
-        sock = socket.create_connection((self.name, self._port), self.timeout)
+        sock = socket.create_connection((self.name, self._port), self._connect_s)
+        sock.settimeout(self.timeout)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEP_ALIVE.items():
             if hasattr(socket, name):
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         return sock
+
+
+class Relayed(socket.socket):
+    """A local socket whose data a thread carries to the daemon and back.
+
+    That thread can only close its end. So at the end of the data, `why_lost` is asked, and reading
+    raises ConnectionLost if it returns a reason.
+    """
+
+    def __init__(self, sock: socket.socket, why_lost: Callable[[], str]) -> None:
+        super().__init__(fileno=sock.detach())
+        self._why_lost = why_lost
+
+    def recv(self, size: int, flags: int = 0, /) -> bytes:
+        buffer = bytearray(size)
+        return bytes(buffer[: self.recv_into(buffer, size, flags)])
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        try:
+            count = super().recv_into(buffer, nbytes, flags)
+        except ConnectionResetError:
+            self._check()
+            raise
+        if not count:
+            self._check()
+        return count
+
+    def _check(self) -> None:
+        if why := self._why_lost():
+            raise ConnectionLost(why)
 
 
 def _framed(body: Body | None) -> Iterator[bytes]:

@@ -15,3 +15,7 @@ class ApiError(CliError):
 
 class HttpError(Exception):
     """The daemon's response is not complete, or not valid HTTP."""
+
+
+class ConnectionLost(ConnectionAbortedError, HttpError):
+    """The connection has died, so its end does not mean that the daemon has finished."""

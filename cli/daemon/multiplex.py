@@ -48,6 +48,7 @@ class Channel:
         self.number = number
         self.refusal = ""
         self.is_closed = False
+        self.was_cut = False  # whether the stream has ended before this connection
         self.room = threading.Semaphore(_WINDOW)
         self.arrived: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()  # see _WINDOW
 
@@ -121,6 +122,7 @@ class Multiplexer:
         finally:
             self._ended.set()
             for channel in self._channels.copy().values():
+                channel.was_cut = not channel.is_closed
                 channel.close()
 
     def _read(self, size: int, silence_s: float | None) -> bytes:

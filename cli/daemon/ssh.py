@@ -13,7 +13,7 @@ import threading
 import urllib.parse
 from typing import NamedTuple, Protocol
 
-from cli.daemon.connection import Connection
+from cli.daemon.connection import Connection, Relayed
 from cli.daemon.errors import CliError
 from cli.daemon.multiplex import HELLO, WELCOME, Channel, Multiplexer, read_some
 
@@ -109,13 +109,18 @@ class SharedLogin:
         self._lock = threading.Lock()
         self._link: _Link | None = None
         self._can_share = True
+        self._logins = 0
 
     def connection(self, timeout: float | None) -> Connection:
         """Log in if necessary. Raises CliError if ssh cannot be run."""
+        earlier_logins = self._logins
         with self._lock:
-            if self._can_share and (self._link is None or self._link.multiplexer.has_ended):
+            # Threads that have waited for a login share its failure, instead of trying one by one.
+            is_over = self._link is None or self._link.multiplexer.has_ended
+            if self._can_share and is_over and self._logins == earlier_logins:
                 self._link = _Link(self._destination)
                 self._can_share = self._link.log_in()
+                self._logins += 1
             if self._link is None or not self._can_share:
                 return SshConnection(self._destination, timeout)
             return _SharedConnection(self._link, timeout)
@@ -128,6 +133,7 @@ class _Link:
         self._host = destination.host
         self._sock, self._process = _run(destination)
         self._is_silent = False
+        self._has_hung_up = threading.Event()
         self.multiplexer = Multiplexer(self._sock.fileno(), self._sock.fileno())
 
     def log_in(self) -> bool:
@@ -153,6 +159,7 @@ class _Link:
 
     def refusal(self) -> str:
         """Return why the multiplexer has ended."""
+        self._has_hung_up.wait()  # the channels are closed before the reason is known
         if self._is_silent:
             return f"{self._host} does not answer"
         code, errors = self._process.end()
@@ -172,6 +179,7 @@ class _Link:
             self._sock.shutdown(socket.SHUT_RDWR)
         if self._is_silent:
             self._process.stop()
+        self._has_hung_up.set()
 
 
 class _SharedConnection(Connection):
@@ -181,7 +189,9 @@ class _SharedConnection(Connection):
         self._channel: Channel | None = None
 
     def connect(self) -> socket.socket:
-        sock, self._channel = self._link.multiplexer.open()
+        ours, channel = self._link.multiplexer.open()
+        self._channel = channel
+        sock = Relayed(ours, lambda: self._link.refusal() if channel.was_cut else "")
         sock.settimeout(self.timeout)
         return sock
 

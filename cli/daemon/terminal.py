@@ -139,6 +139,19 @@ def relay_terminal(
                     output.feed(data or b"")
 
 
+def exit_code(found: dict[str, Any], *, has_left: bool) -> int:
+    """Return the exit code in the details of an exec whose output has ended. Raises CliError.
+
+    `has_left`: the user has detached, so the command is meant to go on.
+    """
+    if found["ExitCode"] is None and not has_left:
+        raise CliError(
+            "the connection ended before the command did: its exit code is not known, and it may "
+            "still run"
+        )
+    return int(found["ExitCode"] or 0)
+
+
 def _received(raw: socket.socket) -> bytes | None:
     """Return the bytes that have arrived, None if there are none yet, or b"" at the end."""
     try:

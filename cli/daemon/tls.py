@@ -2,16 +2,23 @@
 
 import contextlib
 import os
+import select
 import socket
 import ssl
 import threading
 from pathlib import Path
 
-from cli.daemon.connection import TcpConnection
-from cli.daemon.errors import CliError
+from cli.daemon.connection import Relayed, TcpConnection
+from cli.daemon.errors import CliError, HttpError
 from common.crypto.tls_stream import TlsStream
 
 _CHUNK = 65536
+# A connection that has been quiet for QUIET_S is checked by a ping on another one, and counts as
+# dead after two pings without an answer. TCP's keep-alive is not enough: it rests while sent data
+# is unconfirmed, as in an upload. TCP_USER_TIMEOUT would also cut off a process that reads slowly.
+QUIET_S = 12.0
+PING_S = 10.0
+_MISSES_MAX = 2
 
 
 def client_context(ca: str = "", certificate: str = "", key: str = "") -> ssl.SSLContext:
@@ -54,13 +61,16 @@ class TlsConnection(TcpConnection):
         self._context = context
         self._lock = threading.Lock()
         self._refusal = ""
+        self._lost = ""  # why the connection has died
+        self._is_ping = False
 
     def refusal(self) -> str:
-        return self._refusal
+        return self._refusal or self._lost
 
     def connect(self) -> socket.socket:
         """Connect with TLS. Raises OSError."""
         outer = super().connect()
+        outer.settimeout(self._connect_s)
         self._stream = TlsStream(self._context, server=False, server_hostname=self.name)
         try:
             begun = self._shake_hands(outer)
@@ -68,7 +78,8 @@ class TlsConnection(TcpConnection):
             outer.close()
             raise
         outer.settimeout(None)
-        inner, ours = socket.socketpair()
+        inner, plain = socket.socketpair()
+        ours = Relayed(plain, lambda: self._lost)
         ours.settimeout(self.timeout)
         inner.sendall(begun)
         threading.Thread(target=self._relay, args=(outer, inner), daemon=True).start()
@@ -95,30 +106,56 @@ class TlsConnection(TcpConnection):
 
     def _receive(self, outer: socket.socket, inner: socket.socket) -> None:
         try:
-            while not self._stream.ended and (data := outer.recv(_CHUNK)):
+            while not self._stream.ended and (data := self._next(outer)):
                 with self._lock:
                     text = self._stream.receive(data)
                 inner.sendall(text)
         # With TLS 1.3, the server refuses a certificate only after the handshake.
         except ssl.SSLError as error:
             self._refusal = f"it refused this client's certificate: {error.reason}"
-        except OSError:
-            pass  # one side has closed the connection
+        except OSError as error:
+            self._note_loss(error)
         for one, how in ((inner, socket.SHUT_WR), (outer, socket.SHUT_RDWR)):
             with contextlib.suppress(OSError):
                 one.shutdown(how)
+
+    def _next(self, outer: socket.socket) -> bytes:
+        """Wait for data while the daemon answers pings. Raises OSError."""
+        misses, arrival = 0, select.poll()
+        arrival.register(outer, select.POLLIN)
+        while not arrival.poll(0 if misses == _MISSES_MAX else QUIET_S * 1000):
+            if misses == _MISSES_MAX or self._is_ping:
+                raise TimeoutError
+            misses = 0 if self._answers() else misses + 1
+        return outer.recv(_CHUNK)
+
+    def _answers(self) -> bool:
+        ping = TlsConnection(self.name, self._port, self._context, PING_S)
+        ping._is_ping = True
+        try:
+            ping.request("GET", "/_ping", {}).close()
+        except (OSError, HttpError) as error:
+            # A refusal is an answer, too. If the daemon has ended, its machine ends the connection.
+            return isinstance(error, ConnectionRefusedError | ssl.SSLError) or bool(ping._refusal)
+        return True
+
+    def _note_loss(self, error: OSError) -> None:
+        if not isinstance(error, ConnectionError | ssl.SSLError):  # one side has closed it
+            self._lost = f"{self.name} does not answer"
 
     def _send(self, outer: socket.socket, inner: socket.socket) -> None:
         """Encrypt the data from `inner`, and send it.
 
         Only this thread sends, so the data stays in order.
         """
-        with contextlib.suppress(OSError):
+        try:
             while data := inner.recv(_CHUNK):
                 outer.sendall(self._encrypted(data))
             with self._lock:
                 self._stream.end()
             outer.sendall(self._encrypted(b""))
+        except OSError as error:
+            self._note_loss(error)
 
     def _encrypted(self, data: bytes) -> bytes:
         with self._lock:

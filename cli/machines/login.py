@@ -143,7 +143,7 @@ class _Daemon(Client):
         self._login = login
         self._password = password
 
-    def _connection(self, method: str, timeout_s: float | None = TIMEOUT_S) -> Connection:
+    def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
         connection = _Connection(self._login, timeout_s)
         connection.password = self._password
         return connection

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.console.ssh_bridge import bridged
+from cli.console.bridge import bridged
 from cli.console.upstream import Upstream
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
@@ -117,18 +117,22 @@ def test_permission_error_of_ssh_comes_with_a_remedy() -> None:
 @pytest.mark.real_time
 async def test_the_console_reaches_the_daemon_by_ssh(programs: Path, tmp_path: Path) -> None:
     async with (
-        bridged(parse(f"ssh://node{tmp_path}/api.sock")) as host,
-        Upstream(host, None) as upstream,
+        bridged(Client(f"ssh://node{tmp_path}/api.sock")) as host,
+        Upstream(host) as upstream,
     ):
         private = Path(host.removeprefix("unix://")).parent
         assert private.stat().st_mode & 0o077 == 0
         with served(tmp_path, SHOAL):
             async with upstream.session.get("/info", headers={"Connection": "close"}) as answer:
                 assert (await answer.json())["Name"] == "x"
-        (programs / "shoal").unlink()
-        with pytest.raises(CliError, match="node has no command `shoal` for this user"):
+        with pytest.raises(CliError, match="cannot reach the daemon at unix://"):
             await upstream.hijack("/shoal/exec/x/start", {})
     assert not private.exists()
+    assert len((programs / "ssh.log").read_text().splitlines()) == 1
+    (programs / "shoal").unlink()
+    async with bridged(Client("ssh://node")) as host, Upstream(host) as upstream:
+        with pytest.raises(CliError, match="node has no command `shoal` for this user"):
+            await upstream.hijack("/shoal/exec/x/start", {})
 
 
 class Daemon(threading.Thread):

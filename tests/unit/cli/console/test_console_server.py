@@ -1,7 +1,6 @@
 """Tests which clients can use the console's server, and that it forwards the daemon's answers."""
 
 import json
-import ssl
 
 import aiohttp
 import pytest
@@ -63,7 +62,7 @@ async def console(daemon, tmp_path):
     page.mkdir()
     (page / "index.html").write_text('<meta content="NONCE">')
     (page / "secret.txt").write_text("no part of the page")
-    async with Upstream(daemon[0], None) as upstream:
+    async with Upstream(daemon[0]) as upstream:
         server = ConsoleServer(Client(daemon[0]), upstream, page)
         runner = web.AppRunner(server.app())
         await runner.setup()
@@ -277,8 +276,3 @@ async def test_a_deployment_follows_its_plan_if_the_cluster_stores_them(
         assert (body["After"], body["Message"]) == (after, "why")
         body = body["Stack"]
     assert [service["Name"] for service in body["Services"]] == ["shop_web"]
-
-
-def test_a_tcp_address_with_tls_becomes_an_https_url():
-    upstream = Upstream("tcp://127.0.0.1:2376", ssl.create_default_context())
-    assert upstream.address == "https://127.0.0.1:2376"

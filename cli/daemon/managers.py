@@ -1,0 +1,114 @@
+"""Chooses one of several managers, as in SHOAL_HOST=ssh://m1,ssh://m2,ssh://m3.
+
+The choice is made once, by pings, before the command's first request. So no request is ever sent to
+two managers, and all answers of a command come from one node.
+"""
+
+import queue
+import re
+import threading
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from cli.daemon.client import TIMEOUT_S, Client
+from cli.daemon.connection import Connection
+from cli.daemon.errors import CliError, HttpError
+
+if TYPE_CHECKING:
+    import ssl
+
+HEAD_START_S = 3.0  # then the next manager is asked, too
+LAST_WAIT_S = 15.0  # how long to wait after all were asked
+# Changes at these paths concern the node that gets them, and mean something else on another one.
+# What a build does with images and their caches is not among them: a stack can be built anywhere.
+_OF_ONE_NODE = re.compile(
+    r"/(containers/|commit|volumes/|images/(?!load$|.*/(tag|push)$|shoal-build-cache:)"
+    r"|(build|networks)/prune|networks/.*/(dis)?connect|swarm/(init|join|leave|unlock)"
+    r"|shoal/swarm/(restore|recover))"
+)
+_NO_MANAGER = {
+    "locked": "it is locked; run `shoal swarm unlock` with only this host",
+    "inactive": "it is in no cluster",
+    "active/worker": "it is a worker",
+}
+
+
+class Managers(Client):
+    """Sends all requests to the first of several managers that answers."""
+
+    def __init__(
+        self,
+        hosts: Sequence[str],
+        note: Callable[[str], object],
+        tls: "ssl.SSLContext | None",
+        source: str,
+    ) -> None:
+        super().__init__(hosts[0], note, tls, source)
+        self.hosts = list(dict.fromkeys(hosts))
+        self._clients = [Client(host, tls=tls) for host in self.hosts]
+        self._warn = note
+        self._lock = threading.Lock()
+        self._chosen: Client | None = None
+        self._failure = ""
+
+    def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
+        return self._choice().connection(timeout_s)
+
+    def _check_change(self, path: str) -> None:
+        if self._choice().host != self.hosts[0] and _OF_ONE_NODE.match(path):
+            raise CliError(
+                f"this command changes only one node, and {self.hosts[0]} cannot be used; to run "
+                f"it on another node, name only that one: shoal -H {self.host} ..."
+            )
+        super()._check_change(path)
+
+    def _choice(self) -> Client:
+        with self._lock:
+            if self._chosen is None and not self._failure:
+                self._choose()
+        if self._chosen is None:
+            raise CliError(self._failure)
+        return self._chosen
+
+    def _choose(self) -> None:
+        self._chosen, said = _first(self._clients)
+        lines = [f"{host}: {text}" for host, text in said.items()]
+        if self._chosen is None:
+            self._failure = "\n  ".join([f"no manager of {self._source} can be used:", *lines])
+            return
+        self.host = self._chosen.host
+        if skipped := lines[: self.hosts.index(self.host)]:
+            using = f"Warning: using {self.host}, with the containers, images and volumes there"
+            self._warn("\n  ".join([using, *skipped]))
+
+
+def _first(clients: Sequence[Client]) -> tuple[Client | None, dict[str, str]]:
+    """Return the first manager that answers, and why each of the hosts that were asked has not."""
+    answers: queue.SimpleQueue[tuple[Client, str]] = queue.SimpleQueue()
+    said: dict[str, str] = {}
+    waiting: set[Client] = set()
+    for asked in clients:
+        said[asked.host] = "no answer in time"
+        waiting.add(asked)
+        threading.Thread(target=lambda it=asked: answers.put((it, _ping(it))), daemon=True).start()
+        is_last = asked is clients[-1]
+        while waiting if is_last else asked in waiting:
+            try:
+                client, trouble = answers.get(timeout=LAST_WAIT_S if is_last else HEAD_START_S)
+            except queue.Empty:
+                break
+            if not trouble:
+                return client, said
+            waiting.remove(client)
+            said[client.host] = trouble
+    return None, said
+
+
+def _ping(client: Client) -> str:
+    """Return why `client` cannot be used as a manager, or ""."""
+    try:
+        with client.open("GET", "/_ping") as answer:
+            state = answer.headers.get("swarm", "")
+    except (CliError, OSError, HttpError) as error:
+        return " ".join(str(error).replace(f" at {client.host}", "").split()) or "no answer"
+    return "" if state == "active/manager" else _NO_MANAGER.get(state, "it is not a manager")
