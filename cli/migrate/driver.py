@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from cli.daemon.client import Client
 from cli.daemon.credentials import credentials
 from cli.daemon.errors import ApiError, CliError
-from cli.migrate import compose, helpers, obstacles, specs, steps
+from cli.migrate import compose, helpers, images, obstacles, specs, steps
 from cli.migrate.read import Reader
 from cli.migrate.state import SOURCE, Json, Old, Record, World, labels
 from cli.migrate.steps import Do, Done, Step
@@ -140,7 +140,7 @@ class Driver:
                 self._check_volume(name, step.where)
             case Do.CHECK_IMAGE:
                 login = self._login(step.spec)
-                remedy = "run `shoal migrate node` there, or give --with-registry-auth"
+                remedy = images.remedy(specs.container(step.spec)["Image"])
                 helpers.check_image(shoal, step.spec, step.where, login, self._timeout_s, remedy)
             case Do.CHECK_OLD_IMAGE:
                 remedy = f"run `docker pull {specs.container(step.spec)['Image']}` there"

@@ -8,13 +8,14 @@ large volume. To Shoal it is a plain volume, so it gets a home.
 import contextlib
 import hashlib
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.migrate import helpers
 from cli.migrate.compose import PROJECT
+from cli.migrate.images import copy_images
 from cli.migrate.state import HELPER, SOURCE, Json, labels
 from common.disk.files import sync_directory
 
@@ -24,7 +25,7 @@ Say = Callable[[str], object]
 
 def take_over(docker: Client, shoal: Client, say: Say) -> list[str]:
     """Take over all images and volumes that can be, and return a line for each of the others."""
-    problems = list(_copy_images(docker, shoal, say))
+    problems = list(copy_images(docker, shoal, say))
     volumes = sorted(docker.get("/volumes")["Volumes"] or (), key=lambda each: each["Name"])
     roots = {"DOCKER": docker, "SHOAL": shoal}
     variables = {
@@ -63,42 +64,6 @@ def _is_wanted(docker: Client) -> Callable[[Json], bool]:
         return "ClusterVolume" not in volume and (is_named or volume["Name"] in used)
 
     return is_wanted
-
-
-def _copy_images(docker: Client, shoal: Client, say: Say) -> Iterator[str]:
-    def tags(client: Client) -> dict[str, Json]:
-        found = client.get("/images/json")
-        return {tag: image for image in found for tag in image.get("RepoTags") or ()}
-
-    here, copied, same = tags(shoal), 0, 0
-    for tag, image in sorted(tags(docker).items()):
-        if tag.startswith(("<none>", f"{helpers.IMAGE}:")):
-            continue
-        if tag in here and here[tag]["Id"] == image["Id"]:
-            same += 1
-            continue
-        if tag in here and here[tag]["Created"] > image["Created"]:
-            # A database may not run on the files of a later version, nor get one by a move.
-            yield (
-                f"image {tag}: Shoal's is newer, and stays: remove the one that is not needed, "
-                "with `shoal image rm --force` or `docker image rm --force`"
-            )
-            continue
-        try:
-            helpers.send_tar(shoal, "/images/load", _saved(docker, tag), {})
-        except CliError as error:
-            yield f"image {tag}: {error}"
-        else:
-            copied += 1
-            if tag in here:
-                say(f"image {tag}: Docker's replaces {here[tag]['Id'][:19]}")
-    say(f"images: {copied} copied, {same} here already")
-
-
-def _saved(docker: Client, tag: str) -> Iterator[bytes]:
-    with docker.open("GET", "/images/get", query={"names": tag}, patient=True) as archive:
-        while piece := archive.read(1 << 20):
-            yield piece
 
 
 def _link(shoal: Client, volume: Json) -> bool:

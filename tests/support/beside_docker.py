@@ -66,10 +66,15 @@ def _start(machine: Machine, argv: list[str]) -> None:
 class Both:
     """A lab whose machines are nodes of Shoal, and also run Docker. m1 manages both."""
 
-    def __init__(self, cluster: Cluster, machines: int) -> None:
+    def __init__(self, cluster: Cluster, machines: int, *, containerd_store: bool = False) -> None:
         if shutil.which("dockerd") is None:
             pytest.skip("dockerd is not installed: apt-get install docker.io")
         self.cluster = cluster
+        self._store = (
+            "--feature=containerd-snapshotter=true"
+            if containerd_store
+            else "--storage-driver=overlay2"
+        )
         cluster.prepare(machines, 1)
         cluster.each(self._start_docker)
         cluster.up(machines, 1)
@@ -91,7 +96,7 @@ class Both:
             "env", "DOCKER_SERVICE_PREFER_OFFLINE_IMAGE=1",
             "dockerd", "--host", f"unix://{self.docker_of(machine).path}", "--log-level", "warn",
             "--data-root", str(home / "docker"), "--cgroup-parent", f"/{machine.cgroup_parent}/d",
-            "--exec-opt", "native.cgroupdriver=cgroupfs", "--storage-driver", "overlay2",
+            "--exec-opt", "native.cgroupdriver=cgroupfs", self._store,
             "--containerd", "/run/containerd/containerd.sock",
         ]  # fmt: skip
         _start(machine, argv)

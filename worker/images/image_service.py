@@ -382,15 +382,23 @@ class Images:
         repository = await self._registries.repository(tag, auth)
         return await repository.digest(tag.target) or (await repository.manifest(tag.target))[0]
 
-    async def load(self, stream: AsyncIterator[bytes], progress: Report | None = None) -> Names:
+    async def load(
+        self,
+        stream: AsyncIterator[bytes],
+        progress: Report | None = None,
+        aliases: Sequence[str] = (),
+    ) -> Names:
         """Load the images in an archive. Return their names, or the ids of images without names.
 
-        Raises Invalid, Unavailable, and NotFound if an image is only for other platforms.
+        `aliases` need an archive of one image; see `Archive.with_aliases`. Raises Invalid,
+        Unavailable, and NotFound if an image is only for other platforms.
         """
         async with self.incoming.keeping_files():
-            return await self._load(stream, progress or _nothing)
+            return await self._load(stream, progress or _nothing, aliases)
 
-    async def _load(self, stream: AsyncIterator[bytes], report: Report) -> Names:
+    async def _load(
+        self, stream: AsyncIterator[bytes], report: Report, aliases: Sequence[str]
+    ) -> Names:
         loaded: Names = []
         with self.incoming.temporary(2) as (path, expanded):
             await self.incoming.receive(stream, path)
@@ -398,7 +406,12 @@ class Images:
                 plain = await asyncio.to_thread(archives.expand, path, expanded)
             archive = await asyncio.to_thread(archives.Archive, plain, manifests.platform())
             with archive:
-                for found in await asyncio.to_thread(archive.images):
+                images = await asyncio.to_thread(archive.images)
+                if aliases and len(images) != 1:
+                    raise Invalid(f"the archive has {len(images)} images instead of one")
+                if aliases:
+                    images = [await asyncio.to_thread(archive.with_aliases, images[0], aliases)]
+                for found in images:
                     loaded += await self._load_one(archive, found, report)
         return loaded
 

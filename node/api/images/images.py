@@ -142,6 +142,7 @@ class ImageRoutes:
                 )
 
         quiet = params.flag(request, "quiet")
+        aliases = request.query.getall("alias", [])  # only Shoal has this, for `shoal migrate`
 
         async def load_archive(progress: Progress) -> None:
             """Load images from an archive.
@@ -150,7 +151,7 @@ class ImageRoutes:
             """
             steps: Progress = (lambda _: None) if quiet else progress
             try:
-                names = await self._daemon.images.load(_chunks(request), steps)
+                names = await self._daemon.images.load(_chunks(request), steps, aliases)
             except ShoalError as error:
                 progress(failure(error))
                 return

@@ -8,15 +8,16 @@ import hashlib
 import json
 import os
 import tarfile
+import urllib.parse
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
 import msgspec
 
-from common.docker.image_reference import Reference, parse
+from common.docker.image_reference import Reference, is_digest, parse
 from common.errors import Invalid
 from worker.images.store import manifest as manifests
 from worker.images.store.content_store import Store
@@ -34,6 +35,9 @@ _CHUNK = 1024 * 1024
 _MAX_MEMBERS = 20_000
 _DIGESTS = "shoal.digests"  # annotation for an image's names of the form NAME@DIGEST
 _NAME, _REF_NAME = "io.containerd.image.name", "org.opencontainers.image.ref.name"
+# containerd notes the repositories from which an image was pulled, or to which it was pushed. The
+# annotation's name ends with the registry's host, without its port.
+_SOURCE = "containerd.io/distribution.source."
 
 
 class ArchivedImage(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,6 +112,30 @@ class Archive:
             "the archive contains no image: it has no manifest.json or index.json (for a root "
             "file system, use import)"
         )
+
+    def with_aliases(self, image: ArchivedImage, aliases: Sequence[str]) -> ArchivedImage:
+        """Add the id and the names NAME@DIGEST that `image` has in the daemon that saved it.
+
+        Docker's classic store saves no proof of such names, so the caller is trusted. With the
+        containerd store, the id is the digest of a manifest or index, and that document is kept.
+        Raises Invalid.
+        """
+        names, documents = list(image.digests), dict.fromkeys(image.documents)
+        has_index = "index.json" in self._members
+        index = manifests.parse(self._read("index.json"), "the archive") if has_index else None
+        roots = {one.digest: one for one in index.manifests} if isinstance(index, Index) else {}
+        for text in aliases:
+            name = None if is_digest(text) else parse(text)
+            digest = name.digest if name else text
+            if not digest:
+                raise Invalid(f"alias {text!r}: write an image's id, or NAME@DIGEST")
+            if digest in roots:
+                documents |= dict.fromkeys(self._documents_to(digest, _digest(image.config)))
+            # The containerd store makes up a digest for each tag, also for a local build. With it,
+            # tasks would ask a registry for the tag, where it may be a stranger's image.
+            if name and not (image.names and digest in roots and _is_local(roots[digest], name)):
+                names.append(name.with_digest(digest))
+        return msgspec.structs.replace(image, digests=tuple(names), documents=tuple(documents))
 
     def extract(self, member: str, target: Path) -> str:
         """Write a member of the archive to `target`, and return its digest."""
@@ -240,6 +268,13 @@ class Archive:
         clean = _clean(name)
         if clean.startswith("blobs/sha256/") and clean != _blob_name(digest):
             raise Invalid(f"{name} in the archive is damaged: its digest is {digest}")
+
+
+def _is_local(root: Descriptor, name: Reference) -> bool:
+    """Whether containerd has neither pulled the image `root` from `name` nor pushed it there."""
+    host = urllib.parse.urlsplit(f"//{name.host}").hostname
+    notes = {key.lower(): text for key, text in (root.annotations or {}).items()}
+    return name.path not in notes.get(f"{_SOURCE}{host}", "").split(",")
 
 
 def expand(source: Path, target: Path) -> Path:

@@ -9,6 +9,7 @@ from common.errors import Conflict, Invalid, NotFound
 from worker.images.store.index import Index, Record
 
 _SHORTEST_PREFIX = 2
+_SHORT_ID = 12
 _HEX = frozenset("0123456789abcdef")
 
 
@@ -33,7 +34,8 @@ class Removal(msgspec.Struct, frozen=True):
 def find(index: Index, text: str) -> Found:
     """Return an image by its name, digest, id or a unique beginning of its id.
 
-    Raises NotFound, Invalid.
+    The digest of a manifest or index counts as an id, too: it is the id in a Docker with the
+    containerd image store. Raises NotFound, Invalid.
     """
     if text in index.images:
         return Found(index.images[text])
@@ -46,6 +48,12 @@ def find(index: Index, text: str) -> Found:
     prefix = text.removeprefix("sha256:")
     if len(prefix) >= _SHORTEST_PREFIX and _HEX.issuperset(prefix):
         fits = [key for key in index.images if key.startswith(f"sha256:{prefix}")]
+        if not fits and len(prefix) >= _SHORT_ID:
+            fits = [
+                key
+                for key, record in index.images.items()
+                if any(one.startswith(f"sha256:{prefix}") for one in record.manifests)
+            ]
         if len(fits) > 1:
             raise Invalid(f"image id {text} is ambiguous: {len(fits)} images begin so; give more")
         if fits:

@@ -16,13 +16,12 @@ HEX = "a" * 64
 
 
 class Daemon(Client):
-    def __init__(self, volumes: list[Json], image: Json) -> None:
+    def __init__(self, volumes: list[Json]) -> None:
         super().__init__("unix:///daemon")
         self.posted: dict[str, Any] = {}
         self._answers = {
             "/info": {"DockerRootDir": "/root"},
             "/volumes": {"Volumes": volumes},
-            "/images/json": [image | {"RepoTags": ["db:1"]}],
             f"/images/{helpers.IMAGE}/json": {"Id": "helper"},
         }
 
@@ -41,21 +40,11 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.mark.usefixtures("sent")
 def test_a_linked_volume_stays_held_when_its_container_is_gone() -> None:
-    docker = Daemon([{"Name": HEX}, {"Name": "b" * 64}], {"Id": "1"})
-    shoal = Daemon([{"Name": HEX, "Labels": {SOURCE: "/files"}}], {"Id": "1"})
+    docker = Daemon([{"Name": HEX}, {"Name": "b" * 64}])
+    shoal = Daemon([{"Name": HEX, "Labels": {SOURCE: "/files"}}])
     assert node.take_over(docker, shoal, len) == []
     mounts = docker.posted["/containers/create"]["HostConfig"]["Mounts"]
     assert [mount["Source"] for mount in mounts if mount["Type"] == "volume"] == [HEX]
-
-
-@pytest.mark.parametrize(("created", "stays"), [(1, False), (3, True)])
-def test_no_image_is_replaced_by_an_older_one(sent: list[str], created: int, stays: bool) -> None:
-    docker, shoal = (
-        Daemon([], {"Id": "1", "Created": 2}),
-        Daemon([], {"Id": "2", "Created": created}),
-    )
-    assert ("Shoal's is newer" in "".join(node.take_over(docker, shoal, len))) == stays
-    assert ("/images/load" not in sent) == stays
 
 
 def script(root: Path, text: str, *arguments: str) -> int:
