@@ -7,6 +7,7 @@ import os
 import random
 import signal
 import subprocess
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any
@@ -274,13 +275,14 @@ async def test_s3(node: BackupNode, tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert "does not answer" in await error_of(node, CREATE)
 
 
-async def test_an_old_file_that_changes_under_restic_spoils_no_snapshot(node, monkeypatch):
+async def test_a_linked_file_that_changes_under_restic_spoils_no_snapshot(node, monkeypatch):
     monkeypatch.setattr(staging_copy, "COLD_BUDGET", 0)
     await node.do(CREATE)
     data = await node.volume("db", index=b"1", table=b"1", photo=NOISE)
     for name in ("table", "photo"):
         os.utime(data / name, (10**9, 10**9))
-    upload, linked = commands.Restic.upload, []
+    os.utime(data / "index", (time.time() - 60,) * 2)
+    upload, linked = commands.Restic.save, []
 
     async def after_a_write(self, directory, snapshot, **options):
         linked.append({one.name for one in directory.iterdir() if one.stat().st_nlink > 1})
@@ -288,9 +290,9 @@ async def test_an_old_file_that_changes_under_restic_spoils_no_snapshot(node, mo
             (data / name).write_text(str(len(linked) + 1))
         return await upload(self, directory, snapshot, **options)
 
-    monkeypatch.setattr(commands.Restic, "upload", after_a_write)
+    monkeypatch.setattr(commands.Restic, "save", after_a_write)
     [saved] = (await node.save("db")).snapshots
-    assert linked == [{"table", "photo"}, {"photo"}]
+    assert linked == [{"index", "table", "photo"}, {"photo"}]
     assert (await node.do(LIST)).snapshots == (saved,)
     await node.restore(back=saved)
     back = {one.name: one.read_bytes() for one in node.node.engine.volumes.path("back").iterdir()}

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from msgspec.structs import replace
 
 from common import restic
 from common.model.backups import Repository, Snapshot
@@ -46,10 +47,13 @@ class BackupNode:
         return path
 
     async def save(self, *volumes: str | TaskVolume) -> BackupResult:
-        """Back up the volumes, a day later than the last time."""
+        """Back up the volumes, a day later than the last time. The snapshots have their ids."""
         made_at, self._nights = FIRST_NIGHT + dt.timedelta(self._nights), self._nights + 1
         wanted = tuple(TaskVolume(name=v) if isinstance(v, str) else v for v in volumes)
-        return await self.do(backups.SAVE, volumes=wanted, made_at=made_at, pause_s=10.0)
+        result = await self.do(backups.SAVE, volumes=wanted, made_at=made_at, pause_s=10.0)
+        listed = (await self.do(backups.LIST)).snapshots if result.snapshots else ()
+        found = {replace(one, id=""): one for one in listed}
+        return replace(result, snapshots=tuple(found[replace(s, id="")] for s in result.snapshots))
 
     async def restore(self, **snapshots: Snapshot) -> None:
         wanted = (TaskVolume(name=k, stack="shop", snapshot=v) for k, v in snapshots.items())

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import tempfile
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -85,12 +86,10 @@ class Restic:
         pairs = [(listed, ours) for listed in found if (ours := snapshot_of(listed))]
         return sorted(pairs, key=lambda pair: pair[1].made_at)
 
-    async def save(self, directory: Path, snapshot: Snapshot) -> Snapshot:
-        """Back up `directory`, which must not change, and return `snapshot` with id and size."""
-        return (await self.find([await self.upload(directory, snapshot)]))[0]
-
-    async def upload(self, directory: Path, snapshot: Snapshot, *, unfinished: bool = False) -> str:
-        """Back up `directory` with the fields of `snapshot`, and return the beginning of its id."""
+    async def save(
+        self, directory: Path, snapshot: Snapshot, *, unfinished: bool = False
+    ) -> Snapshot:
+        """Back up `directory`, and return `snapshot` with its size and the beginning of its id."""
         size = await run_in_own_thread(partial(disk_usage, directory))
         path, summary = path_of(snapshot.name), _Message()
 
@@ -119,23 +118,19 @@ class Restic:
         self.sent_bytes += summary.data_added_packed or summary.data_added
         self._copied += size
         self._progress(self._copied)
-        return summary.snapshot_id
+        return msgspec.structs.replace(snapshot, id=summary.snapshot_id, size=size)
 
     async def finish(self, ids: Sequence[str]) -> None:
-        """Remove the tag of unfinished snapshots. They get new ids, which `find` follows."""
-        await self._run(Command(["tag", "--remove", UNFINISHED, *ids]))
-
-    async def find(self, ids: Sequence[str]) -> list[Snapshot]:
-        """Return the complete snapshots for the results of `upload`."""
-        known = {
-            listed.original or listed.id: ours
-            for listed, ours in await self._list()
-            if not listed.is_unfinished
-        }
-        found = [ours for id in ids for first, ours in known.items() if first.startswith(id)]
-        if len(found) != len(ids):
+        """Remove the tag of unfinished snapshots. That gives them new ids."""
+        output = await self._run(Command(["tag", "--remove", UNFINISHED, *ids]))
+        # restic also exits with 0 if it could not change a snapshot.
+        if re.search(rb"modified (tags on )?%d snapshot" % len(ids), output.data):
+            return
+        done = [
+            listed.original or "" for listed, _ in await self._list() if not listed.is_unfinished
+        ]
+        if not all(any(first.startswith(id) for first in done) for id in ids):
             raise NotFound(f"the repository {self.repository.address} lacks the new snapshot")
-        return found
 
     async def discard(self, ids: Sequence[str]) -> None:
         await self._run(Command(["forget", *ids]))

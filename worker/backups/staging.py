@@ -38,7 +38,6 @@ class Staged:
     def __init__(self, copy: Copy, paused_s: float) -> None:
         self._copy = copy
         self.directory = copy.tree
-        self.sizes = copy.sizes  # the bytes in each volume's files
         self.paused_s = paused_s
         self.has_links = copy.has_links
 
@@ -93,7 +92,7 @@ async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: Co
         live = [one for one in writers(engine, volumes) if one.live]
         await _in_thread(copy, lambda: work(files_in_use(engine.freezer.pids(live))))
 
-    await run(copy.check_room)
+    await run(copy.plan)
     if not pause_s:
         await run(copy.update)
         return 0.0

@@ -27,8 +27,11 @@ from worker.backups import staging_files as files
 from worker.backups.staging_tree import Directory, build, walk
 from worker.backups.staging_writers import InUse, file_key
 
-COLD_NS = 2 * 24 * 3600 * 10**9  # a file is cold if nobody has written to it for so long
+# A file is cold, and may be linked, if it is not expected to change while restic reads it. A
+# database changes its files in place, so there they must have been left alone for this long.
+COLD_NS = 2 * 24 * 3600 * 10**9
 COLD_BUDGET = 256 << 20  # so many bytes of cold files are copied, and the others are linked
+_SMALL = 1 << 20  # if not all cold files fit into the budget, it goes to those up to this size
 # A file that has changed so shortly before a pass can change again and keep its ctime: times
 # advance in ticks of up to a second, and are set when a write begins.
 SETTLED_NS = 2 * 10**9
@@ -71,7 +74,6 @@ class Copy:
         self, sources: Mapping[str, Path], directory: Path, also_copy: Collection[Path] = ()
     ) -> None:
         self.tree = directory / "tree"
-        self.sizes: dict[str, int] = {}  # the bytes of each volume's files in the last pass
         self.stop = threading.Event()
         self._sources = sources
         self._directory = directory
@@ -87,7 +89,8 @@ class Copy:
         self._linked: dict[int, _Linked] = {}
         self._changed: set[int] = set()  # keys of linked files
         self._updated: set[int] = set()  # keys of the unsure copies that this pass has made
-        self._budget = COLD_BUDGET
+        self._cold_ns = COLD_NS
+        self._budget = self._largest = COLD_BUDGET  # limits for the copies of cold files
         self._unchecked = 0  # bytes since the free space was read
         self._in_use = InUse(0, set(), set())
 
@@ -95,26 +98,33 @@ class Copy:
     def has_links(self) -> bool:
         return bool(self._linked)
 
-    def check_room(self, in_use: InUse) -> None:
-        """Raise ShoalError if the copy would not fit."""
-        self._in_use, needed, budget, seen = in_use, 0, self._budget, set()
+    def plan(self, in_use: InUse) -> None:
+        """Decide which files are linked, and raise ShoalError if the copy would not fit."""
+        self._in_use, needed, small, large, seen = in_use, 0, 0, 0, set()
+        # Programs that keep no file open, such as those that store uploads, write each file once.
+        if not self._also_copy and not in_use.has_files_on(self._device):
+            self._cold_ns = SETTLED_NS
 
         def count(_: int, path: str, name: str, info: os.stat_result) -> None:
-            nonlocal needed, budget
+            nonlocal needed, small, large
             self._step(0)
             if info.st_nlink > 1:
                 if file_key(info) in seen:
                     return
                 seen.add(file_key(info))
-            if self._may_link(path, name, info):
-                if _taken(info) > budget:
-                    return
-                budget -= _taken(info)
-            needed += 0 if self._shares_blocks(info) else _taken(info)
+            if not self._may_link(path, name, info):
+                needed += 0 if self._shares_blocks(info) else _taken(info)
+            elif _taken(info) <= _SMALL:
+                small += _taken(info)
+            else:
+                large += _taken(info)
 
         for volume, source in self._sources.items():
             for _ in walk(volume, source, count):
                 self._step(0)
+        if small + large > self._budget:
+            self._largest, large = _SMALL, 0
+        needed += 0 if self._has_reflinks else min(small + large, self._budget)
         self._need(needed, f"needs {size_text(needed)}")
 
     def update(self, in_use: InUse) -> None:
@@ -123,7 +133,6 @@ class Copy:
         If nothing writes to the volumes during the last pass, the copy is exact.
         """
         self._in_use, self._updated = in_use, set()
-        self.sizes = dict.fromkeys(self._sources, 0)
         with (self._directory / "listing").open("wb") as listing:
             for volume, source in self._sources.items():
                 for directory in walk(volume, source, self._visit):
@@ -174,8 +183,6 @@ class Copy:
                     self._copy(source, info)
             finally:
                 os.close(source)
-        if stat.S_ISREG(info.st_mode):
-            self.sizes[path.partition("/")[0]] += info.st_size
         return key
 
     def _may_link(self, path: str, name: str, info: os.stat_result) -> bool:
@@ -184,7 +191,7 @@ class Copy:
         return (
             stat.S_ISREG(info.st_mode)
             and info.st_dev == self._device
-            and info.st_mtime_ns < in_use.at_ns - COLD_NS
+            and info.st_mtime_ns < in_use.at_ns - self._cold_ns
             and key not in in_use.opened
             and key not in in_use.mapped
             and f"{path}/{name}" not in self._also_copy
@@ -197,7 +204,7 @@ class Copy:
             os.unlink(f"{self._links}/{key:x}")
         if key in self._copied or not self._may_link(path, name, info):
             return False
-        if _taken(info) <= self._budget:
+        if _taken(info) <= min(self._budget, self._largest):
             self._budget -= _taken(info)
             return False
         try:  # only with a `dir_fd` does Python call linkat, which follows the path in /proc

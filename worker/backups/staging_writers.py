@@ -16,9 +16,12 @@ class InUse(NamedTuple):
     opened: set[int]  # open for writing
     mapped: set[int]  # mapped shared and writable; such a file can change and keep its times
 
+    def has_files_on(self, device: int) -> bool:
+        return any(key >> 64 == device for key in self.opened | self.mapped)
+
 
 def file_key(info: os.stat_result) -> int:
-    """Return a number that is the same for all names of a file."""
+    """Return the device and inode as one number, which hard links share."""
     return info.st_dev << 64 | info.st_ino
 
 
@@ -48,5 +51,6 @@ def _add_opened(pid: int, keys: set[int]) -> None:
     for name in os.listdir(f"/proc/{pid}/fd"):
         path = f"/proc/{pid}/fd/{name}"
         with contextlib.suppress(OSError):  # the file was closed
-            if os.lstat(path).st_mode & stat.S_IWUSR:  # the link's mode tells how it was opened
-                keys.add(file_key(os.stat(path)))
+            is_writable = os.lstat(path).st_mode & stat.S_IWUSR  # the link's mode tells that
+            if is_writable and stat.S_ISREG((info := os.stat(path)).st_mode):
+                keys.add(file_key(info))

@@ -12,7 +12,7 @@ from worker.backups.restic import Restic
 from worker.backups.staging import staged
 from worker.volumes.volume_service import Volumes
 
-ATTEMPTS = 3
+ATTEMPTS = 4
 
 
 async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
@@ -31,7 +31,7 @@ async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
         async with staged(engine, [one.name for one in present], task.pause_s, to_copy) as copy:
             paused_s = max(paused_s, copy.paused_s)
             empty = await asyncio.to_thread(_without_data, copy.directory, present)
-            ids = []
+            saved = []
             for volume in (one for one in present if one.name not in empty):
                 snapshot = Snapshot(
                     id="",
@@ -44,13 +44,14 @@ async def save_volumes(restic: Restic, task: BackupTask) -> BackupResult:
                     plan_id=task.plan_id,
                 )
                 directory = copy.directory / volume.name
-                ids.append(await restic.upload(directory, snapshot, unfinished=copy.has_links))
+                saved.append(await restic.save(directory, snapshot, unfinished=copy.has_links))
+            ids = [one.id for one in saved]
             changed = await copy.changed() if ids and copy.has_links else set()
         if not changed:
             if ids and copy.has_links:
                 await restic.finish(ids)
             return BackupResult(
-                snapshots=tuple(await restic.find(ids)) if ids else (),
+                snapshots=tuple(saved),
                 refused=refused | empty,
                 sent_bytes=restic.sent_bytes,
                 paused_s=paused_s,

@@ -16,7 +16,7 @@ from common.errors import Invalid, ShoalError
 from tests.support.seeds import for_seeds
 from worker.backups import staging_copy
 from worker.backups.staging_copy import Copy
-from worker.backups.staging_writers import InUse, files_in_use
+from worker.backups.staging_writers import InUse, file_key, files_in_use
 
 OLD = (10**18, 10**18)
 OPERATIONS = (
@@ -103,6 +103,9 @@ def in_use() -> InUse:
     return files_in_use([os.getpid()])
 
 
+NOTHING_OPEN = InUse(0, set(), set())
+
+
 def new_copy(base: Path, name: str = "copy", also_copy: set[Path] = frozenset()) -> Copy:
     for directory in ("volume", name):
         (base / directory).mkdir(parents=True, exist_ok=True)
@@ -121,6 +124,8 @@ def test_the_copy_equals_the_volume_in_the_last_pass(
         monkeypatch.setattr(staging_copy, "COLD_BUDGET", rng.choice((0, 100_000)))
         copy, writer = new_copy(base), Writer(base / "volume", tmp_path / "outside", rng)
         writer.act(150)
+        if rng.random() < 0.5:
+            copy.plan(NOTHING_OPEN)
         with monkeypatch.context() as patch:
             patch.setattr(copy, "_step", lambda _: writer.act(rng.random() < 0.3))
             for _ in range(2):
@@ -187,6 +192,31 @@ def test_a_changed_link_is_copied_the_next_time(
     assert linked == ["kept"]
 
 
+@pytest.mark.parametrize(
+    ("budget", "is_database", "changed", "linked"),
+    [
+        (4 << 20, False, set(), {"old", "today"}),
+        (4 << 20, True, set(), set()),
+        (2 << 20, True, set(), {"old"}),
+        (2 << 20, False, {Path("v/small")}, {"old"}),
+        (7 << 20, False, set(), set()),
+    ],
+)
+def test_large_files_are_linked_if_they_are_not_expected_to_change(
+    tmp_path, monkeypatch, budget, is_database, changed, linked
+):
+    monkeypatch.setattr(staging_copy, "COLD_BUDGET", budget)
+    copy, volume, now = new_copy(tmp_path, also_copy=changed), tmp_path / "volume", time.time()
+    for name, size, age in (("old", 3, 1e7), ("today", 3, 60), ("new", 3, 0), ("small", 0, 60)):
+        (volume / name).write_bytes(b"x" * (size << 20))
+        os.utime(volume / name, (now - age,) * 2)
+    opened = {file_key((volume / "new").stat())} if is_database else set()
+    for step in (copy.plan, copy.update):
+        step(InUse(int(now * 1e9), opened, set()))
+    copy.finish()
+    assert {one.name for one in volume.iterdir() if one.stat().st_nlink > 1} == linked
+
+
 def test_room_is_needed_for_data_but_not_for_holes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,13 +225,13 @@ def test_room_is_needed_for_data_but_not_for_holes(
     copy, file = new_copy(tmp_path), tmp_path / "volume/file"
     file.write_text("data")
     os.truncate(file, 1 << 30)
-    copy.check_room(in_use())
+    copy.plan(in_use())
     copy.update(in_use())
     copy.finish()
     assert (copy.tree / "v/file").stat().st_blocks < 1000
     file.write_bytes(b"x" * 20 * 10**6)
     with pytest.raises(ShoalError, match="needs 20 MB: 105 MB are free, of which 100 MB must"):
-        new_copy(tmp_path, "early").check_room(in_use())
+        new_copy(tmp_path, "early").plan(in_use())
     with pytest.raises(ShoalError, match="has run out of room"):
         new_copy(tmp_path, "late").update(in_use())
 
