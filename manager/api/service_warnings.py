@@ -7,7 +7,14 @@ from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
 from manager.scheduler.nodeset import is_ready
-from manager.specs import constraint, defaults, extensions, local_volumes, unnamed_volumes
+from manager.specs import (
+    backup_labels,
+    constraint,
+    defaults,
+    extensions,
+    local_volumes,
+    unnamed_volumes,
+)
 from manager.specs.task_dirty import constraints, is_dirty
 from manager.store.view import View
 from manager.volume_rules import hazards, sharing
@@ -17,6 +24,7 @@ def warnings(view: View, service: Service) -> list[str]:
     """Return warnings for the user who has just created or changed `service`."""
     return [
         *_backup_warnings(view, service),
+        *backup_labels.warnings(service.spec),
         *_order_warnings(view, service),
         *_gap_warnings(view, service),
         *_start_first_warnings(view, service),

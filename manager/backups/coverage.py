@@ -17,7 +17,7 @@ from common.model.backups import (
 )
 from common.model.base import ZERO_TIME
 from common.model.service import Service
-from common.model.volume import CopyState, VolumeRecord
+from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from manager.backups import schedule
 from manager.backups.repository import plan_of
 from manager.specs import backup_labels, extensions, local_volumes
@@ -54,13 +54,15 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def is_left_out(view: View, volume: str) -> bool:
-    """Whether the label of a volume says that it needs no backup."""
-    return any(
-        backup_labels.is_left_out(mount)
+    """Whether all that write to a volume say that it needs no backup. Else its readers decide."""
+    mounts = [
+        mount
         for service in users.services_of(view, volume)
         for slot in [local_volumes.slot_with(service, volume) or 0]
         for mount in local_volumes.mounts_of(service, volume, slot)
-    )
+    ]
+    deciding = [mount for mount in mounts if not mount.read_only] or mounts
+    return bool(deciding) and all(map(backup_labels.is_left_out, deciding))
 
 
 def targets(view: View) -> list[Target]:
@@ -73,15 +75,21 @@ def target_of(view: View, volume: str) -> Target | None:
 
 
 def _target(view: View, record: VolumeRecord) -> Target | None:
-    home, services = record.on(record.home), users.services_of(view, record.id)
-    if record.is_path or home is None or home.state is not CopyState.USED:
-        return None
-    if (home.is_missing and not home.is_lost) or is_left_out(view, record.id):
+    home, services = _home_with_files(record), users.services_of(view, record.id)
+    if home is None or is_left_out(view, record.id):
         return None
     # The label that has left a volume out goes with its last service.
     if not services and (home.is_lost or view.get(BackupStatus, record.id) is None):
         return None
     return Target(record=record, stack=users.stack_with(view, record), services=tuple(services))
+
+
+def _home_with_files(record: VolumeRecord) -> VolumeCopy | None:
+    """Return the copy at the home, if tasks have used it. Its files may be lost by now."""
+    home = record.on(record.home)
+    if record.is_path or home is None or home.state is not CopyState.USED:
+        return None
+    return None if home.is_missing and not home.is_lost else home
 
 
 def may_return(view: View, volume: str) -> bool:
@@ -143,7 +151,7 @@ def named(view: View, name: str, volumes: Collection[str]) -> list[str]:
 
 
 def uncovered(view: View) -> list[Uncovered]:
-    """Return the places to which services write, and which enabled backups would not cover."""
+    """Return the places with data of services that enabled backups would not cover."""
     found: dict[str, Uncovered] = {}
     for service in view.all(Service):
         if service.pending_delete or users.is_visitor(service.spec):
@@ -157,6 +165,12 @@ def uncovered(view: View) -> list[Uncovered]:
                 reason=earlier.reason,
                 is_wanted=earlier.is_wanted or is_wanted or (has_job and name[0] != "/"),
             )
+    for record in records.every(view):
+        home = _home_with_files(record)
+        is_new = home and not home.is_lost and view.get(BackupStatus, record.id) is None
+        if is_new and not users.services_of(view, record.id):
+            reason = "no service uses it any more; mount it in one, or remove it"
+            found[record.id] = Uncovered(name=record.id, services=(), reason=reason)
     return [found[name] for name in sorted(found)]
 
 
@@ -170,14 +184,16 @@ def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
         if all(mount.read_only for mount in mounts) or volume.scope is Scope.TASK:
             continue
         away = [copy for copy in records.in_use(view, record) if copy.node_id != record.home]
-        if any(map(backup_labels.is_left_out, mounts)) or is_left_out(view, name):
+        is_each = sharing.of(view, service, record) is sharing.Sharing.EACH
+        if is_left_out(view, name) or (is_each and all(map(backup_labels.is_left_out, mounts))):
             yield name, "it has the label shoal.backup=off", True
         elif not volume.is_plain or records.is_elsewhere(record):
             yield name, "it has options or a driver", False
         elif record.home and away:
             yield name, f"only its home is backed up, not the files on {names_of(away)}", False
-        elif not record.home and sharing.of(view, service, record) is sharing.Sharing.EACH:
-            yield name, "it has no home: each node has files of its own", False
+        elif is_each:
+            first = "only its home is backed up" if record.home else "it has no home"
+            yield name, f"{first}: each node has files of its own", False
 
 
 def overview(view: View, now: dt.datetime) -> BackupOverview:

@@ -1,6 +1,5 @@
 """Reads the label shoal.backup of a volume, which a service has in its mount."""
 
-from common.errors import Invalid
 from common.model.extension_labels import BACKUP
 from common.model.mounts import Mount
 from common.model.service import ServiceSpec
@@ -18,12 +17,12 @@ def is_left_out(mount: Mount) -> bool:
     return _VALUES.get(_value(mount), False)
 
 
-def check(spec: ServiceSpec) -> None:
-    """Raise Invalid if a volume of `spec` has the label with an unknown value."""
+def warnings(spec: ServiceSpec) -> list[str]:
+    """Return a warning for each unknown value. It is no error, as release 0.3.0 accepted all."""
     container = spec.task_template.container_spec
-    for mount in container.mounts if container is not None else ():
-        if _value(mount) not in _VALUES:
-            raise Invalid(
-                f"label {BACKUP} = {_value(mount)[:80]!r} of volume {mount.source} is not known; "
-                "use on or off"
-            )
+    return [
+        f"label {BACKUP} = {_value(mount)[:80]!r} of volume {mount.source} has no effect; "
+        "use on or off"
+        for mount in (container.mounts if container is not None else ())
+        if _value(mount) not in _VALUES
+    ]

@@ -15,7 +15,7 @@ from common.docker import docker_values
 from common.errors import Invalid
 from common.model import extension_labels
 from common.model.service import ServiceSpec
-from manager.specs import api_socket, backup_labels, cron, route_label
+from manager.specs import api_socket, cron, route_label
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
 from manager.specs.cron import Cron
 
@@ -235,7 +235,6 @@ def check(spec: ServiceSpec) -> None:
 
 
 def _check_backup(spec: ServiceSpec, found: ServiceExtensions) -> None:
-    backup_labels.check(spec)
     if found.backup is not None and spec.mode.is_job:
         raise Invalid(
             f"label {extension_labels.BACKUP} is for services that run all the time, and this one "

@@ -67,6 +67,7 @@ def test_each_backup_starts_and_has_all_acknowledged_writes(
         acknowledged = databases.acknowledged(tmp_path)
         shoal("backup", "run", program)
         shoal("backup", "restore", "copy", f"--from={program}")
+        shoal("volume", "rm", "--all-nodes", "copy.before-restore")
         shoal("run", "--rm", "--volume=copy:/data", *flags, "busybox", "sh", "/out/examine")
         assert databases.writes_in_copy(database, tmp_path) >= acknowledged, f"backup {number}"
         assert databases.acknowledged(tmp_path) > acknowledged

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from common.errors import Conflict, Invalid, NotFound
+from common.errors import Conflict, NotFound
 from common.model.access import AccessRole, Caller
 from common.model.backups import CLUSTER, BackupPlan, BackupStatus, NewBackupPlan, version_of
 from common.model.base import to_json
@@ -16,6 +16,7 @@ from common.model.node import NodeState
 from common.model.task import ContainerSpec
 from common.protocol import backups as actions
 from manager.access.guard import AccessGuard
+from manager.api import service_warnings
 from manager.backups import coverage, runner
 from tests.unit.manager.backups.repository import KIT, error_of, nodes
 from tests.unit.manager.local_volumes.disks import disks, other
@@ -193,9 +194,31 @@ async def test_data_without_a_backup_is_named_unless_a_label_leaves_it_out(disks
     assert overview(nodes).note == "no backup of /srv/files; see: shoal backup ls"
     with pytest.raises(Conflict, match="bind mount"):
         await nodes.run("files")
-    unknown = VolumeOptions(labels={"shoal.backup": "of"})
-    with pytest.raises(Invalid, match="use on or off"):
-        await mounting(disks, "x", Mount(source="x", target="/x", volume_options=unknown))
+
+
+async def test_only_the_writers_leave_a_volume_out_and_only_with_off(disks, nodes):
+    off, unknown = (VolumeOptions(labels={"shoal.backup": value}) for value in ("off", "@daily"))
+    old = await mounting(disks, "old", Mount(source="data", target="/d", volume_options=unknown))
+    await mounting(
+        disks, "r", Mount(source="data", target="/d", read_only=True, volume_options=off)
+    )
+    assert "use on or off" in service_warnings.warnings(nodes.store.view(), old)[0]
+    await nodes.enable()
+    assert await nodes.run() == ""
+    assert (len(nodes.of("data")), overview(nodes).uncovered) == (1, ())
+
+
+async def test_files_beside_the_home_and_without_a_service_are_named(disks, nodes):
+    gone = await disks.create("gone", "orphan")
+    await disks.remove(gone)
+    db = await disks.create()
+    await nodes.enable()
+    assert await nodes.run() == ""
+    assert overview(nodes).note == "no backup of orphan; see: shoal backup ls"
+    with pytest.raises(Conflict, match="no service uses it any more"):
+        await nodes.run("orphan")
+    await disks.update(db, replicas=3, labels={"shoal.volumes": "per-node"})
+    assert [one.name for one in overview(nodes).uncovered] == ["data", "orphan"]
 
 
 async def test_a_repository_that_fails_or_is_foreign_enables_nothing(disks, nodes):
