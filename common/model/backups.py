@@ -59,7 +59,7 @@ class Snapshot(Model, frozen=True, kw_only=True):
 class Recovery(Model, frozen=True, kw_only=True):
     """What `node add --restore` has decided. With it, the same command continues and reports."""
 
-    snapshot: Snapshot  # of CLUSTER
+    snapshot: Snapshot  # the snapshot of the cluster state
     successors: dict[str, str] = {}  # id of a lost node -> id of the new one in its place
     volumes: dict[str, dt.datetime] = {}  # the version of each volume whose restore has begun
     notes: tuple[str, ...] = ()  # for the user

@@ -1,4 +1,4 @@
-"""Waits until the services of a restored cluster run, and tells the user how things stand."""
+"""Waits for a restored cluster's services to start, and prints a summary."""
 
 import asyncio
 import datetime as dt

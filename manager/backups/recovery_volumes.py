@@ -26,7 +26,7 @@ _NAMED_MAX = 20
 
 
 class Fate(enum.Enum):
-    """What becomes of a copy that is not restored. The value is the note, for a list of names."""
+    """Why a volume is not restored. Each value is a message template for the volume names."""
 
     LEFT_OUT = "these volumes start empty, because a label leaves them out of the backups: {}"
     PER_NODE = "each node had its own files in these volumes, and new nodes start without any: {}"
@@ -79,7 +79,7 @@ def check_wanted(snapshots: Sequence[Snapshot], wanted: Versions) -> None:
 
 
 def choose_state(snapshots: Sequence[Snapshot], wanted: Versions) -> Snapshot:
-    """Return the snapshot of the cluster that is to be restored. Raises NotFound and Conflict."""
+    """Pick the cluster snapshot to restore. Raises NotFound and Conflict."""
     own = sorted((s for s in snapshots if s.name == CLUSTER), key=lambda one: one.made_at)
     if not own:
         raise NotFound("the repository has no backup of a cluster; check the address in the kit")

@@ -183,8 +183,9 @@ class Backups:
 
     @contextlib.contextmanager
     def _counted(self) -> Iterator[None]:
-        if self._requests >= REQUESTS_MAX:
-            raise Unavailable(f"{REQUESTS_MAX} commands work on the backups; try again later")
+        # Half of the requests are kept for admins.
+        if self._requests >= (REQUESTS_MAX // 2 if restricted_caller() else REQUESTS_MAX):
+            raise Unavailable(f"{self._requests} commands work on the backups; try again later")
         self._requests += 1
         try:
             yield
@@ -198,7 +199,7 @@ class Backups:
         reports = ChangeLog()
 
         async def run() -> None:
-            with acting_as(None), self._counted():
+            with self._counted(), acting_as(None):
                 view = self._store.view()
                 do = self._steps(view, needed_plan(view), reports.add)
                 if self._turn.locked():

@@ -116,7 +116,7 @@ class Rivalry(enum.Enum):
 
 
 def are_twins(volume: str, one: Service, other: Service, task: Task | None = None) -> bool:
-    """Whether two services run the same program on the files of `volume`, as after a rename."""
+    """Whether two services run the same program on the same volume, as after a rename."""
     return rivalry(volume, one, other, task) is Rivalry.TWINS
 
 

@@ -17,7 +17,8 @@ from tests.support.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
 from worker.backups import staging_copy
 from worker.backups.pause import Disturbed, while_paused
-from worker.backups.staging import scratch_root, staged
+from worker.backups.scratch import scratch_root
+from worker.backups.staging import staged
 from worker.engine.engine import Engine
 from worker.runtime import cgroups
 

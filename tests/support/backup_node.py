@@ -20,7 +20,7 @@ from common.protocol import backups
 from common.protocol.backups import BackupResult, BackupTask, TaskVolume
 from tests.support.fake_node import EngineNode, engine_node
 from worker.backups.restic_container import IMAGE, ResticHost
-from worker.backups.staging import scratch_root
+from worker.backups.scratch import scratch_root
 from worker.backups.tasks import BackupTasks
 
 FIRST_NIGHT = dt.datetime(2026, 3, 1, 3, tzinfo=dt.UTC)

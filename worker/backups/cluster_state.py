@@ -1,18 +1,15 @@
 """Saves the directory with the cluster's state and shared images, and gets it back."""
 
 import contextlib
-import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Protocol
 
-from common.asyncio_tasks import run_in_thread_shielded
-from common.disk.remove_tree import remove_tree
 from common.errors import Invalid
 from common.model.backups import CLUSTER, Snapshot
 from common.protocol.backups import BackupResult, BackupTask
 from worker.backups.restic import Restic
-from worker.backups.staging import scratch_root
+from worker.backups.scratch import scratch_directory
 
 
 class Files(Protocol):
@@ -33,7 +30,7 @@ async def save_cluster(restic: Restic, task: BackupTask, files: Files) -> Backup
         cluster_id=task.cluster_id,
         plan_id=task.plan_id,
     )
-    async with _scratch(restic) as directory:
+    async with scratch_directory(restic.host.engine, "cluster-") as directory:
         notes = await files.write(directory)
         saved = await restic.save(directory, wanted)
     return BackupResult(snapshots=(saved,), sent_bytes=restic.sent_bytes, notes=notes)
@@ -49,20 +46,6 @@ async def check_cluster(restic: Restic, task: BackupTask, files: Files) -> Backu
 @contextlib.asynccontextmanager
 async def restored_cluster(restic: Restic, snapshot: Snapshot) -> AsyncIterator[Path]:
     """Yield a scratch directory with the files of `snapshot`."""
-    async with _scratch(restic) as directory:
+    async with scratch_directory(restic.host.engine, "cluster-") as directory:
         await restic.restore(snapshot, directory / "cluster")
         yield directory / "cluster"
-
-
-@contextlib.asynccontextmanager
-async def _scratch(restic: Restic) -> AsyncIterator[Path]:
-    def create() -> Path:
-        root = scratch_root(restic.host.engine)
-        root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return Path(tempfile.mkdtemp(prefix="cluster-", dir=root)).resolve()
-
-    directory = await run_in_thread_shielded(create)
-    try:
-        yield directory
-    finally:
-        await run_in_thread_shielded(remove_tree, directory)

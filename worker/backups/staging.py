@@ -9,16 +9,15 @@ room, but can still change: ask `Staged.changed` after reading them.
 
 import asyncio
 import contextlib
-import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
-from common.disk.remove_tree import remove_tree
 from common.errors import Conflict
 from worker.backups.pause import Disturbed, while_paused, writers
+from worker.backups.scratch import scratch_directory
 from worker.backups.staging_copy import Copy
 from worker.backups.staging_writers import InUse, files_in_use
 from worker.engine.engine import Engine
@@ -46,14 +45,6 @@ class Staged:
         return await _in_thread(self._copy, self._copy.changed)
 
 
-def scratch_root(engine: Engine) -> Path:
-    """Return the directory for temporary files on the volumes' file system. It may not exist yet.
-
-    Its name is that of a volume that is being removed, so each release deletes it when it starts.
-    """
-    return engine.volumes.root / ".0.removing"
-
-
 @contextlib.asynccontextmanager
 async def staged(
     engine: Engine, volumes: Sequence[str], pause_s: float, also_copy: Collection[Path] = ()
@@ -65,24 +56,15 @@ async def staged(
     """
     sources = {name: engine.volumes.path(name) for name in volumes}
     records = list(map(engine.volumes.record, volumes))
-    made: list[Path] = []
-
-    def begin() -> Copy:
-        scratch_root(engine).mkdir(0o700, exist_ok=True)
-        made.append(Path(tempfile.mkdtemp(prefix="staged-", dir=scratch_root(engine))))
-        return Copy(sources, made[0], also_copy)
-
-    try:
+    async with contextlib.AsyncExitStack() as stack:
         with disk_errors(f"copy {', '.join(volumes)} for a backup"):
-            copy = await run_in_thread_shielded(begin)
+            directory = await stack.enter_async_context(scratch_directory(engine, "staged-"))
+            copy = await run_in_thread_shielded(Copy, sources, directory, also_copy)
             paused_s = await _fill(engine, volumes, pause_s, copy)
             if records != list(map(engine.volumes.record, volumes)):
                 raise Conflict(f"{' or '.join(volumes)} was removed or replaced during its backup")
             await _in_thread(copy, copy.finish)
         yield Staged(copy, paused_s)
-    finally:
-        for directory in made:
-            await run_in_thread_shielded(remove_tree, directory)
 
 
 async def _fill(engine: Engine, volumes: Sequence[str], pause_s: float, copy: Copy) -> float:

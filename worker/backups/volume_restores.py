@@ -2,20 +2,17 @@
 
 import contextlib
 import datetime as dt
-import os
 import secrets
-import tempfile
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.disk import files, stored
-from common.disk.remove_tree import remove_tree
 from common.errors import Conflict, Invalid, ShoalError
 from common.model.extension_labels import STACK
 from common.protocol.backups import TaskVolume
 from worker.backups.restic import Restic, check_room
-from worker.backups.staging import scratch_root
+from worker.backups.scratch import scratch_directory
 from worker.volumes import incoming
 from worker.volumes.api_view import LOCAL, Volume
 from worker.volumes.directories import DATA, MOVED_BY, RECORD, incoming_directory
@@ -31,20 +28,12 @@ async def restored(restic: Restic, wanted: Sequence[TaskVolume]) -> AsyncIterato
         raise Invalid("each volume to restore needs one snapshot")
     for name in snapshots:
         check_new(name, LOCAL, {})
-    scratch = await run_in_thread_shielded(_new_scratch, scratch_root(restic.host.engine))
-    try:
+    async with scratch_directory(restic.host.engine, "restore-") as scratch:
         await check_room(scratch, list(snapshots.values()))
         for name, snapshot in snapshots.items():
             await run_in_thread_shielded((scratch / name).mkdir, 0o700)
             await restic.restore(snapshot, scratch / name / DATA)
         yield scratch
-    finally:
-        await run_in_thread_shielded(remove_tree, scratch)
-
-
-def _new_scratch(root: Path) -> Path:
-    root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return Path(os.path.realpath(tempfile.mkdtemp(prefix="restore-", dir=root)))
 
 
 async def restore_volumes(restic: Restic, wanted: Sequence[TaskVolume]) -> None:

@@ -324,7 +324,7 @@ class Reader:
         return -1
 
     def _leave(self) -> None:
-        # Forget the file first: after a failed `close`, its number may belong to another file.
+        # Clear the reference first: a failed close may still free the file descriptor.
         file, self._file = self._file, None
         if file is not None:
             file.close()

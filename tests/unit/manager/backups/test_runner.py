@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from common.asyncio_tasks import cancel_and_wait
 from common.errors import Conflict, NotFound
 from common.model.access import AccessRole, Caller
 from common.model.backups import CLUSTER, BackupPlan, BackupStatus, NewBackupPlan, version_of
@@ -178,6 +179,12 @@ async def test_a_role_reaches_only_its_stack_and_no_credentials(disks, nodes):
     assert "shop_data" in seen
     assert not any(text in seen for text in ("rival", "hunter2", KIT.state_key))
     assert [len(nodes.of(name)) for name in ("shop_data", "rival_data", CLUSTER)] == [2, 1, 1]
+    nodes.hangs = {actions.SAVE}
+    with acting_as(caller):
+        runs = [asyncio.get_running_loop().create_task(nodes.run()) for _ in range(20)]
+    await asyncio.sleep(60)
+    assert await nodes.backups.versions([])
+    await cancel_and_wait(*runs)
 
 
 async def test_data_without_a_backup_is_named_unless_a_label_leaves_it_out(disks, nodes):
