@@ -85,6 +85,7 @@ conda-programs: setup
 	@./tests/support/traefik.sh
 	@./tests/support/gitea.sh
 	@./tests/support/minio.sh
+	@./tests/support/newest_sshd.sh
 	@./tests/support/newest_docker.sh
 
 .PHONY: other-tests

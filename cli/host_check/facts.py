@@ -71,6 +71,7 @@ class Firewall(NamedTuple):
     # A configuration file that deletes the firewall rules of all programs when it is loaded.
     flushed_by: str = ""
     complete: bool = True  # whether `drops` could be read
+    listing: str = ""  # the output of `input_chains.SCRIPT`
 
 
 class Port(NamedTuple):
@@ -114,3 +115,4 @@ class Facts(NamedTuple):
     shoal_runs: bool
     haproxy: str  # version of the program for routes; "" if there is none
     has_restic: bool
+    has_iptables: bool = True

@@ -6,11 +6,13 @@ import json
 import os
 import platform
 import re
+import shutil
 import struct
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from cli.host_check import input_chains
 from cli.host_check.facts import (
     MODULES,
     Cgroups,
@@ -39,6 +41,7 @@ _ARGUMENTS = ("/boot/firmware/cmdline.txt", "/boot/cmdline.txt")  # files of Ras
 _TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
 _NFT_S = 5
 _HAPROXY_S = 10
+_SBIN = "/usr/sbin:/sbin"
 
 
 def read_facts(settings: Settings) -> Facts:
@@ -56,6 +59,7 @@ def read_facts(settings: Settings) -> Facts:
         shoal_runs="shoald" in programs.values(),
         haproxy=_haproxy(),
         has_restic=bool(restic.find()),
+        has_iptables=bool(shutil.which("iptables") or shutil.which("iptables", path=_SBIN)),
     )
 
 
@@ -150,7 +154,7 @@ def _firewall(programs: set[str], nftables: bool) -> Firewall:
     rules = _text("/etc/nftables.conf")
     enabled = Path("/etc/systemd/system/sysinit.target.wants/nftables.service").exists()
     flushes = enabled and re.search(r"^\s*flush ruleset", rules, re.MULTILINE)
-    listed = _nft("--json", "list", "chains") if nftables else ""
+    listed = _nft("--json", "list", "ruleset") if nftables else ""
     drops = (one._replace(rules=_nft("list", "chain", *one[:3])) for one in drop_chains(listed))
     return Firewall(
         firewalld=_zones() if "firewalld" in programs else None,
@@ -158,6 +162,7 @@ def _firewall(programs: set[str], nftables: bool) -> Firewall:
         drops=tuple(drops),
         flushed_by="/etc/nftables.conf" if flushes else "",
         complete=bool(listed) or not nftables,
+        listing=_output("sh", "-c", input_chains.SCRIPT, "sh", "yes" if nftables else ""),
     )
 
 
@@ -176,26 +181,39 @@ def _zones() -> str:
 
 
 def _nft(*words: str) -> str:
-    """Return the output of `nft`, or "" if it fails, for example without root."""
+    return _output("nft", *words)
+
+
+def _output(*command: str) -> str:
+    """Return the output of a command, or "" if it fails, for example without root."""
     try:
-        done = subprocess.run(["nft", *words], capture_output=True, timeout=_NFT_S, check=False)
+        done = subprocess.run(command, capture_output=True, timeout=_NFT_S, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return ""
     return done.stdout.decode(errors="replace")
 
 
 def drop_chains(listed: str) -> tuple[DropChain, ...]:
-    """Return the chains that drop forwarded packets by default. Does no I/O.
+    """Return the chains that drop forwarded packets by their policy or last rule. Does no I/O.
 
-    `listed` is the JSON of `nft list chains`.
+    `listed` is the JSON of `nft list ruleset`.
     """
     entries = json.loads(listed)["nftables"] if listed else []
     chains = [entry["chain"] for entry in entries if "chain" in entry]
+    rules = [entry["rule"] for entry in entries if "rule" in entry]
+    last = {(one["family"], one["table"], one["chain"]): one["expr"] for one in rules}
+
+    def refuses(chain: dict[str, str]) -> bool:
+        statements = last.get((chain["family"], chain["table"], chain["name"]), ())
+        kinds = {kind for one in statements for kind in one} - {"counter", "log"}
+        return chain.get("policy") == "drop" or kinds in ({"drop"}, {"reject"})
+
     return tuple(
         DropChain(chain["family"], chain["table"], chain["name"])
         for chain in chains
         if chain.get("hook") == "forward"
-        and chain.get("policy") == "drop"
+        and chain["table"] != "firewalld"
+        and refuses(chain)
         and chain["family"] in ("ip", "ip6", "inet")
     )
 

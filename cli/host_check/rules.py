@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
+from cli.host_check import input_chains
 from cli.host_check.facts import Disk, Facts, Firewall, Port
 from common import forwarding_rules, haproxy
 from common.disk import consumers
@@ -24,6 +25,8 @@ _FILES_MIN = 10_000
 _CONFIG = "/etc/shoal/shoald.toml"
 _RELOAD = "firewall-cmd --reload"
 _EACH_NODE = "add the rules for each other node, with its address as NODE"
+KEEPS_OUT = "other nodes cannot reach this one"
+AT_BOOT = "also add them to the file that loads the firewall at boot"
 
 
 class Finding(NamedTuple):
@@ -180,7 +183,16 @@ def _firewall(facts: Facts) -> Iterator[Problem]:
             list(found),
             (*map(ufw_allow, found), *(f"ufw delete allow {rule}" for rule in found.values())),
         )
+    for chain in input_chains.parse(firewall.listing):
+        if closed := [port for port in ports if chain.closes(port)]:
+            names = " and ".join(map(_name, closed))
+            text = f"{chain} keeps {names} closed: {KEEPS_OUT}; {_EACH_NODE}"
+            commands = tuple(line for port in closed for line in chain.allow(port, "NODE"))
+            yield "error", text if chain.file else f"{text}; {AT_BOOT}", commands
     yield from _dropping(firewall)
+    if not facts.has_iptables:
+        text = "iptables is missing: this machine will forward packets between all of its networks"
+        yield "warning", text, (_install(facts, "iptables"),)
     if firewall.flushed_by:
         yield (
             "warning",
@@ -241,7 +253,7 @@ def _closed(
     if rules:
         yield (
             "error",
-            f"{program} keeps {names} closed: other nodes cannot reach this one; {_EACH_NODE}",
+            f"{program} keeps {names} closed: {KEEPS_OUT}; {_EACH_NODE}",
             commands,
         )
     else:
@@ -297,9 +309,13 @@ def _ports(facts: Facts) -> Iterator[Problem]:
             )
 
 
+def _install(facts: Facts, package: str) -> str:
+    return f"{'dnf' if _is_redhat(facts) else 'apt'} install {package}"
+
+
 def _routes(facts: Facts) -> Iterator[Problem]:
     if not facts.haproxy:
-        install = f"{'dnf' if _is_redhat(facts) else 'apt'} install haproxy"
+        install = _install(facts, "haproxy")
         yield "warning", "haproxy is missing: this node cannot serve routes", (install,)
     elif _version(facts.haproxy) < haproxy.OLDEST:
         text = f"HAProxy {facts.haproxy} is too old for routes; install 2.6, or name an image"

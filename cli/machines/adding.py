@@ -3,19 +3,27 @@
 Nothing is remembered between runs: each step looks at what is there, so a second run goes on.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
+from cli.host_check.rules import AT_BOOT, KEEPS_OUT
 from cli.machines import addresses, cluster, package_file, prepare
 from cli.machines.login import Login
 from cli.machines.network import SshNetwork
-from cli.machines.refusals import cluster_refusals, refusals, restore_refusals
+from cli.machines.refusals import (
+    cluster_refusals,
+    name_refusals,
+    program_refusals,
+    refusals,
+    restore_refusals,
+)
 from cli.machines.restoring import Restoring
 from cli.machines.survey import Survey, examine
+from cli.output.backup_lists import try_overview
 from common.releases import release_of
 from common.version import VERSION
 
@@ -57,7 +65,8 @@ class Machine(NamedTuple):
         if found.node_id and found.is_manager != self.is_manager:
             steps = "is a node, becomes"
         place = f"{self.address} ({addresses.kind(found, self.address)})"
-        return f"{found.name}: {found.system}; {steps} {role} at {place}"
+        more = f"; gets {', '.join(found.lacks)}" if found.lacks and found.arch else ""
+        return f"{found.name}: {found.system}; {steps} {role} at {place}{more}"
 
 
 class Adding:
@@ -94,7 +103,10 @@ class Adding:
         releases += (one.release for one in self._packages.values())
         release = releases[0] if releases else VERSION
         reasons = cluster_refusals(surveys, own, is_new=self._wishes.new_cluster)
-        if reasons := reasons or refusals(surveys, self._nodes, release):
+        reasons = reasons or refusals(surveys, self._nodes, release) or name_refusals(surveys, own)
+        if not reasons and any(one.lacks and not one.arch for one in surveys):
+            reasons = program_refusals(surveys, has_backups=self._has_backups())
+        if reasons:
             raise CliError("\n".join(reasons))
         package_file.check(self._packages, {s.arch for s in surveys if not s.release}, release)
         chosen = self._addresses(surveys)
@@ -110,6 +122,11 @@ class Adding:
             self._machines.append(Machine(login, survey, chosen[number], advertise, is_manager))
             self._say(str(self._machines[-1]))
         _each(self._check_way, [one for one in self._machines if not one.survey.node_id])
+
+    def _has_backups(self) -> bool:
+        if self._wishes.restoring is not None:
+            return True
+        return bool(self._nodes and try_overview(self._manager).get("Address"))
 
     def _without_earlier(self, surveys: Sequence[Survey]) -> dict[str, Any]:
         """Return the cluster's nodes, but not those that it has from a backup. Raises CliError."""
@@ -149,8 +166,8 @@ class Adding:
     def _addresses(self, surveys: Sequence[Survey]) -> list[str]:
         managers = [listener.rpartition(":")[0] for listener in cluster.listeners(self._nodes)]
         new: list[str] = []
-        is_complete = all(one.node_id for one in surveys)
-        if self._wishes.new_cluster and not self._wishes.advertise and not is_complete:
+        is_own_choice = self._wishes.new_cluster and not self._wishes.advertise
+        if is_own_choice and not surveys[0].node_id:
             new = addresses.for_new_cluster(surveys, self._network)
 
         def choose(number: int) -> str:
@@ -159,8 +176,10 @@ class Adding:
                 return str(known)
             if self._wishes.advertise:
                 return addresses.given(one, self._wishes.advertise[number])
-            if new and (not managers or new[0] in managers):
+            if new:
                 return new[number]
+            if is_own_choice and surveys[0].ssh_address in managers:  # as the first run has chosen
+                return addresses.outside(one)
             if not managers:
                 raise CliError("no manager of the cluster works; see: shoal why")
             return addresses.towards(one, managers[0], self._network)
@@ -172,10 +191,10 @@ class Adding:
         given = {one.address for one in self._machines}
         for listener in cluster.listeners(self._nodes):
             host, _, port = listener.rpartition(":")
-            if host not in given and not self._network.connects(machine.survey, listener):
+            if host not in given and (why := self._network.obstacle(machine.survey, listener)):
                 raise CliError(
-                    f"{machine.login.name}: it cannot connect to the manager at {listener}; open "
-                    f"{port}/tcp there for {machine.address}"
+                    f"{machine.login.name}: it cannot connect to the manager at {listener} "
+                    f"({why}); open {port}/tcp there for {machine.address}"
                 )
 
     def carry_out(self) -> None:
@@ -184,7 +203,7 @@ class Adding:
         for arch in sorted({one.survey.arch for one in bare} - self._packages.keys()):
             self._say(f"building the package for {arch}")
             self._packages[arch] = package_file.build(arch)
-        _each(self._install, bare)
+        _each(self._install, self._machines)
         self._check([one for one in self._machines if not one.survey.node_id])
         ids = self._join()
         names = {id: cluster.hostname(node) for id, node in cluster.nodes(self._manager).items()}
@@ -211,9 +230,12 @@ class Adding:
             self._wishes.restoring.nodes(self._manager, ids, self._say)
 
     def _install(self, machine: Machine) -> None:
-        package = self._packages[machine.survey.arch]
-        self._say(f"{machine.login.name}: installing Shoal {package.release}")
-        prepare.install(machine.login, package.data)
+        found = machine.survey
+        package = None if found.release else self._packages[found.arch]
+        programs = found.lacks if found.arch else ()
+        if names := [*([f"Shoal {package.release}"] if package else []), *programs]:
+            self._say(f"{found.name}: installing {', '.join(names)}")
+            prepare.install(machine.login, package.data if package else b"", programs, self._say)
 
     def _check(self, machines: Sequence[Machine]) -> None:
         """Run `shoal check`. If the user agrees, open the machines' firewalls for the nodes."""
@@ -225,11 +247,10 @@ class Adding:
         for machine, found in zip(machines, results, strict=True):
             name = machine.login.name
             programs, peers = set(map(prepare.closes, found)), sorted(everybody - {machine.address})
-            rules = prepare.firewall_rules(programs, peers, port)
-            if self._open(machine.login, "keeps other nodes out", rules):
+            if self._open(machine.login, "keeps other nodes out", programs, peers, port):
                 found = prepare.check(machine.login)
             for finding in found:
-                if finding.level == "error" and (len(everybody) > 1 or not prepare.closes(finding)):
+                if finding.level == "error" and (peers or KEEPS_OUT not in finding.text):
                     errors.append(prepare.shown(name, finding))
                 else:
                     self._say(f"warning: {prepare.shown(name, finding)}")
@@ -238,15 +259,20 @@ class Adding:
         # `shoal check` is content with rules for the earlier nodes, so it cannot tell this.
         new = sorted(one.address for one in machines)
         for login in (one.login for one in self._machines if new and one.survey.node_id):
-            rules = prepare.firewall_rules(prepare.firewalls(login), new, port)
-            self._open(login, "may keep the new nodes out", rules)
+            self._open(login, "may keep the new nodes out", prepare.firewalls(login), new, port)
 
-    def _open(self, login: Login, why: str, rules: Sequence[str]) -> bool:
-        """Run the firewall commands `rules` if the user agrees. Return whether they were run."""
+    def _open(
+        self, login: Login, why: str, programs: Collection[str], peers: Sequence[str], port: int
+    ) -> bool:
+        """If the user agrees, admit `peers` in `programs` and in chains. Return whether it did."""
+        own, lasts = prepare.chain_rules(login, peers, port)
+        rules = [*prepare.firewall_rules(programs, peers, port), *own]
         question = "\n    # ".join([f"{login.name}: its firewall {why}", *rules])
         if not rules or not self._confirm(f"{question}\nRun these commands there?"):
             return False
         login.run(" && ".join(rules), deadline_s=600)
+        if not lasts:
+            self._say(f"warning: {login.name}: a reboot removes these rules; {AT_BOOT}")
         return True
 
     def _join(self) -> list[str]:

@@ -21,8 +21,8 @@ class Network(Protocol):
     def source(self, machine: Survey, address: str) -> str:
         """Return the address from which `machine` sends to `address`; "" without a route."""
 
-    def finds(self, machine: Survey, other: Survey, address: str) -> bool:
-        """Whether `machine` reaches `other` at `address`, and not a stranger with that address."""
+    def finds(self, machine: Survey, other: Survey, address: str) -> bool | None:
+        """Whether `machine` reaches `other` at `address`, or a stranger; None if nobody answers."""
 
 
 def is_private(address: str) -> bool:
@@ -39,23 +39,57 @@ def kind(machine: Survey, address: str) -> str:
 def for_new_cluster(machines: Sequence[Survey], network: Network) -> list[str]:
     """Return private addresses if the machines reach each other there, else those used for ssh.
 
-    Raises CliError.
+    Raises CliError, also if a probe without an answer would be the reason for public addresses.
     """
     first, *others = machines
     are_near = all(one.ssh_address in filter(is_private, one.addresses) for one in machines)
+    doubts: list[tuple[str, list[str]]] = []
     # For a single machine, nothing shows that later ones will be in its private network.
     for address in filter(is_private, first.addresses if others and not are_near else ()):
-        chosen = [address]
-        for one in others:
-            source = "" if address in one.addresses else network.source(one, address)
-            if not source or source in (*first.addresses, *chosen):
+        if not (chosen := _sources(machines, address, network)):
+            continue
+        there = [(one, first, address) for one in others]
+        back = [(first, one, source) for one, source in zip(others, chosen[1:], strict=True)]
+        for machine, other, target in (*there, *back):
+            found = network.finds(machine, other, target)
+            # A machine that sends from a public address has no way into that private network.
+            if found is None and all(map(is_private, chosen)):
+                doubts.append(
+                    (f"{machine.name} gets no answer from {other.name} at {target}", chosen)
+                )
+            if not found:
                 break
-            if not (network.finds(one, first, address) and network.finds(first, one, source)):
-                break
-            chosen.append(source)
         else:
             return chosen
-    return [_outside(one) for one in machines]
+    used = [outside(one) for one in machines]
+    if doubts and not all(map(is_private, used)):
+        raise _undecided(doubts, used)
+    return used
+
+
+def _sources(machines: Sequence[Survey], address: str, network: Network) -> list[str]:
+    """Return `address` of the first machine, and those from which the others send to it, or []."""
+    chosen = [address]
+    for one in machines[1:]:
+        source = "" if address in one.addresses else network.source(one, address)
+        if not source or source in (*machines[0].addresses, *chosen):
+            return []
+        chosen.append(source)
+    return chosen
+
+
+def _undecided(doubts: Sequence[tuple[str, list[str]]], public: Sequence[str]) -> CliError:
+    def flags(chosen: Sequence[str]) -> str:
+        return " ".join(f"--advertise-addr {address}" for address in chosen)
+
+    lines = ["cannot find out whether the machines share a private network:"]
+    for what, chosen in doubts:
+        lines.append(f"  {what}, neither at the port of sshd nor at 2377/tcp")
+        lines.append(f"  If they do, open 2377/tcp between them, or add: {flags(chosen)}")
+    lines.append(
+        f"  For the internet, where overlays are not encrypted by default: {flags(public)}"
+    )
+    return CliError("\n".join(lines))
 
 
 def towards(machine: Survey, manager: str, network: Network) -> str:
@@ -72,9 +106,9 @@ def towards(machine: Survey, manager: str, network: Network) -> str:
         return used if is_translated else source
     if not is_private(source):
         return source
-    if is_private(outside := _outside(machine)):
+    if is_private(public := outside(machine)):
         raise _unknown(machine)
-    return outside
+    return public
 
 
 def given(machine: Survey, text: str) -> str:
@@ -94,7 +128,7 @@ def given(machine: Survey, text: str) -> str:
     return text
 
 
-def _outside(machine: Survey) -> str:
+def outside(machine: Survey) -> str:
     """Return the address at which `machine` is reached from elsewhere."""
     if machine.ssh_address and not IPv4Address(machine.ssh_address).is_loopback:
         return machine.ssh_address

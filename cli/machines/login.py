@@ -1,6 +1,7 @@
 """Runs commands as root on a machine, and talks to its daemon, over one connection of `ssh`."""
 
 import contextlib
+import re
 import shlex
 import socket
 import subprocess
@@ -41,10 +42,13 @@ class Login:
     def open(self, ask_password: Callable[[str], str]) -> None:
         """Log in, and find the way to become root. ssh may ask questions. Raises CliError."""
         who = 'echo; echo "$(id -u) $(id -un) $SSH_CONNECTION"'
-        said = self._run(self._ssh(shlex.join(["sh", "-c", who]), may_ask=True), b"", _LOGIN_S)
-        words = said.splitlines()[-1].split() if said.strip() else []
-        if len(words) < 2 or not words[0].isdecimal():  # as from a key with a forced command
-            raise CliError(f"{self.name}: this user cannot run commands: {said.strip()[:200]}")
+        try:
+            said = self._run(self._ssh(shlex.join(["sh", "-c", who]), may_ask=True), b"", _LOGIN_S)
+            words = said.splitlines()[-1].split() if said.strip() else []
+            if len(words) < 2 or not words[0].isdecimal():  # as from a key with a forced command
+                raise CliError(f"{self.name}: this user cannot run commands: {said.strip()[:200]}")
+        except CliError as error:
+            raise CliError(f"{error}{advice(self.name, str(error))}") from error
         self.user, self.ssh_port = words[1], words[5] if len(words) > 5 else "22"
         if words[0] == "0":
             return
@@ -118,10 +122,23 @@ class Login:
                 raise CliError(f"cannot run ssh: {error.strerror}; install it") from error
             if done.returncode:
                 errors.seek(0)
-                lines = errors.read().decode(errors="replace").strip().splitlines()
+                # A forced command, such as cloud-init's for root, explains itself on stdout.
+                both = (done.stdout + b"\n" + errors.read()).decode(errors="replace")
+                lines = [line for line in both.splitlines() if line.strip()]
                 said = "\n  ".join(lines[-_ERROR_LINES:]) or f"exit code {done.returncode}"
                 raise CliError(f"{self.name}: {said}")
         return done.stdout.decode(errors="replace")
+
+
+def advice(name: str, said: str) -> str:
+    """Return a further line for the error `said` of a login to the machine `name`, or ""."""
+    if user := re.search(r'login as the user "([\w.-]+)"', said):
+        return f"\n  Write {user[1]}@{name.rpartition('@')[2]}, also in SHOAL_HOST."
+    if "Password change required" in said:
+        return "\n  Log in once with ssh, and set a new password."
+    if re.search("Connection (refused|reset|closed)|System is booting", said):
+        return "\n  If the machine has just started, or limits logins, try again in a minute."
+    return ""
 
 
 class _Connection(SshConnection):

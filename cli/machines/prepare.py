@@ -2,29 +2,57 @@
 
 import hashlib
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from cli.daemon.errors import CliError
+from cli.host_check import input_chains
 from cli.host_check.facts import Port
 from cli.host_check.rules import Finding, firewalld_allow, ufw_allow
+from cli.machines import survey
 from cli.machines.login import Login
 
 _INSTALL_S = 3600
+_QUIET_S, _WAIT_S = 5, 900  # how long to wait for apt before the user is told, and after that
+_BUSY = "apt is busy: "
+# Arguments: the seconds to wait, the checksum of the package or "", and other packages.
 # apt writes to a file and ignores the end of the connection, so that Ctrl-C cannot leave dpkg half
-# done. The next run waits for its lock. If `update` fails, `install` says what is missing.
-# The package recommends haproxy for routes and restic for backups; apt may be set to skip those.
-_INSTALL = """
+# done. At a first boot, cloud-init rewrites apt's sources, and other programs hold apt's locks. apt
+# can wait only for that of dpkg, not for those of its lists and downloads.
+# `update` also fails for one broken source of many, so only `install` decides. The other packages
+# are named, because apt silently skips a recommended one that it does not find. They come first,
+# because the daemon runs iptables when it starts.
+_INSTALL = f"""
+wait=$1 sum=$2; shift 2
 directory=$(mktemp -d) || exit
 trap 'rm -rf "$directory"' EXIT
 trap '' HUP PIPE
 chmod 755 "$directory" && cd "$directory" && cat >shoal.deb || exit
-echo "$1  shoal.deb" | sha256sum --check --quiet >&2 || exit
+[ -z "$sum" ] || echo "$sum  shoal.deb" | sha256sum --check --quiet >&2 || exit
+exec </dev/null
 export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
-{
-    apt-get update -q
-    apt-get install -q -y --no-remove --install-recommends -o DPkg::Lock::Timeout=900 \
--o Dpkg::Options::=--force-confold "$directory/shoal.deb" && timeout 600 systemctl start shoald
-} >log 2>&1 </dev/null || { tail -n 12 log >&2; echo "the installation failed" >&2; exit 1; }
+pause() {{
+    [ $((wait -= 1)) -ge 0 ] || {{ echo "{_BUSY}$1" >&2; exit 1; }}
+    sleep 1
+}}
+apt() {{
+    until apt-get "$@" >log 2>&1; do
+        holder=$(grep -m 1 -o 'Could not get lock.*' log) || return 1
+        pause "$holder"
+    done
+}}
+add() {{ apt install -q -y --no-remove -o Dpkg::Options::=--force-confold "$@"; }}
+fail() {{
+    grep -E '^(E|W):' updated | tail -n 4; tail -n 10 log; echo "the installation failed"; exit 1
+}} >&2
+for _ in $(seq 300); do  # a script of the user may keep cloud-init running for ever
+    cloud-init status 2>/dev/null | grep -q running || break
+    pause "cloud-init still runs"
+done
+apt update -q; mv log updated
+[ $# = 0 ] || add "$@" || fail
+[ -n "$sum" ] || exit 0
+add --install-recommends "$directory/shoal.deb" || fail
+timeout 600 systemctl start shoald >log 2>&1 || {{ journalctl -n 8 -o cat -u shoald >>log; fail; }}
 """
 _FIREWALLS = """
 grep -qsx ENABLED=yes /etc/ufw/ufw.conf && echo ufw
@@ -33,9 +61,27 @@ true
 """
 
 
-def install(login: Login, package: bytes) -> None:
-    """Install the package, and start the daemon. Safe to repeat. Raises CliError."""
-    login.run(_INSTALL, hashlib.sha256(package).hexdigest(), data=package, deadline_s=_INSTALL_S)
+def install(
+    login: Login, package: bytes, programs: Sequence[str], say: Callable[[str], object]
+) -> None:
+    """Install `programs`, and `package` unless it is empty. Safe to repeat. Raises CliError."""
+    checksum = hashlib.sha256(package).hexdigest() if package else ""
+
+    def attempt(wait_s: int) -> None:
+        login.run(_INSTALL, str(wait_s), checksum, *programs, data=package, deadline_s=_INSTALL_S)
+
+    try:
+        attempt(_QUIET_S)
+    except CliError as error:
+        if _BUSY not in str(error):
+            raise
+        say(f"{error}; waiting up to {_WAIT_S // 60} minutes")
+        attempt(_WAIT_S)
+    if programs and (left := " ".join(survey.lacks(login))):
+        raise CliError(
+            f"{login.name}: apt has ended, but {left} is still missing; run there: "
+            f"apt install --reinstall {left}"
+        )
 
 
 def check(login: Login) -> list[Finding]:
@@ -63,16 +109,35 @@ def firewalls(login: Login) -> list[str]:
 
 def firewall_rules(programs: Collection[str], peers: Sequence[str], data_port: int) -> list[str]:
     """Return the commands with which the firewalls `programs` admit `peers` to the nodes' ports."""
-    # The port after that of the overlays is for encrypted networks.
-    ports = Port(2377, "tcp", ""), Port(data_port, "udp", ""), Port(data_port + 1, "udp", "")
     commands = [
         allow(port).replace("NODE", peer)
         for program, allow in (("ufw", ufw_allow), ("firewalld", firewalld_allow))
         if program in programs
         for peer in peers
-        for port in ports
+        for port in _ports(data_port)
     ]
     return [*commands, "firewall-cmd --reload"] if "firewalld" in programs and peers else commands
+
+
+def chain_rules(login: Login, peers: Sequence[str], data_port: int) -> tuple[list[str], bool]:
+    """Return the commands with which hand-written chains admit `peers`, and whether that lasts.
+
+    Raises CliError.
+    """
+    closed = [
+        (chain, port, peer)
+        for chain in input_chains.parse(login.run(input_chains.SCRIPT, "yes"))
+        for peer in peers
+        for port in _ports(data_port)
+        if chain.closes(port, peer)
+    ]
+    commands = [line for chain, port, peer in closed for line in chain.allow(port, peer)]
+    return commands, all(chain.file for chain, _, _ in closed)
+
+
+def _ports(data_port: int) -> tuple[Port, ...]:
+    # The port after that of the overlays is for encrypted networks.
+    return Port(2377, "tcp", ""), Port(data_port, "udp", ""), Port(data_port + 1, "udp", "")
 
 
 def shown(name: str, finding: Finding) -> str:

@@ -24,6 +24,35 @@ def refusals(surveys: Sequence[Survey], node_ids: Collection[str], release: str)
     return found
 
 
+def name_refusals(surveys: Sequence[Survey], nodes: Mapping[str, Any]) -> list[str]:
+    """Return a line for each new machine with the host name of another one, or of a ready node."""
+    taken = {
+        node["Description"]["Hostname"]: "a node of the cluster"
+        for node in nodes.values()
+        if node["Status"]["State"] == "ready"
+    }
+    taken |= {one.hostname: one.name for one in surveys if one.node_id}
+    found = []
+    for one in (one for one in surveys if not one.node_id):
+        if (other := taken.setdefault(one.hostname, one.name)) != one.name:
+            restart = " && systemctl restart shoald" if one.release else ""
+            found.append(
+                f"{one.name}: it has the host name {one.hostname}, as {other} has; commands need "
+                f"one name for each node, so run there: hostnamectl set-hostname NAME{restart}"
+            )
+    return found
+
+
+def program_refusals(surveys: Sequence[Survey], *, has_backups: bool) -> list[str]:
+    """Return a line for each machine that lacks a needed program, and has no apt to install it."""
+    return [
+        f"{one.name}: it lacks {' and '.join(needed)}, and has no apt; install that there"
+        for one in surveys
+        if not one.arch
+        if (needed := [name for name in one.lacks if name != "restic" or has_backups])
+    ]
+
+
 def cluster_refusals(
     surveys: Sequence[Survey], nodes: Mapping[str, Any], *, is_new: bool
 ) -> list[str]:

@@ -15,6 +15,7 @@ _SCRIPT = """
 exec 2>/dev/null
 echo "system=$(. /etc/os-release && echo "$NAME $VERSION_ID")"
 echo "boot_id=$(cat /proc/sys/kernel/random/boot_id)"
+echo "hostname=$(uname -n)"
 echo "kernel=$(uname -r)"
 echo "arch=$(command -v apt-get >/dev/null && dpkg --print-architecture)"
 echo "systemd=$(systemctl show --property=Version)"
@@ -26,6 +27,8 @@ echo "command=$(command -v shoal)"
 echo "package=$(dpkg-query --show shoal | cut -f2)"
 echo "cluster_data=$(ls /var/lib/shoal/swarm/state.json)"
 echo "port_user=$(ss -Hltnp sport = :2377 | head -n 1)"
+PATH=/usr/local/sbin:/usr/local/bin:$PATH
+for name in haproxy iptables restic; do command -v $name >/dev/null || echo "lacks=$name"; done
 ip -o -4 address show up scope global | sed 's/^/address=/'
 """
 
@@ -36,6 +39,7 @@ class Survey(NamedTuple):
     name: str  # as the user wrote it
     system: str = ""
     boot_id: str = ""
+    hostname: str = ""  # the name that its node has, or will get
     kernel: str = ""
     arch: str = ""  # in Debian's words; "" without apt
     systemd: str = ""
@@ -45,6 +49,7 @@ class Survey(NamedTuple):
     package: str = ""  # release of the Debian package
     cluster_data: str = ""
     port_user: str = ""  # the program that listens at 2377/tcp
+    lacks: tuple[str, ...] = ()  # programs that a node runs; Debian's packages have these names
     interfaces: tuple[tuple[str, str], ...] = ()  # name and IPv4 address
     ssh_address: str = ""  # at which the user's computer reaches it
     release: str = ""  # of the daemon, if that answers
@@ -66,6 +71,7 @@ def parse(name: str, output: str) -> Survey:
         name=name,
         system=said.get("system", "").strip(),
         boot_id=said.get("boot_id", ""),
+        hostname=said.get("hostname", ""),
         kernel=said.get("kernel", ""),
         arch=said.get("arch", ""),
         systemd=said.get("systemd", ""),
@@ -75,6 +81,7 @@ def parse(name: str, output: str) -> Survey:
         package=said.get("package", ""),
         cluster_data=said.get("cluster_data", ""),
         port_user=program[1] if program else said.get("port_user", "") and "a program",
+        lacks=tuple(re.findall(r"^lacks=(\w+)$", output, re.MULTILINE)),
         interfaces=tuple(link for link in links if not link[0].startswith("shoal")),
     )
 
@@ -94,6 +101,11 @@ def _settled(login: Login) -> Any:
         return login.daemon.get("/info")
 
 
+def lacks(login: Login) -> tuple[str, ...]:
+    """Return `Survey.lacks` as it is now. Raises CliError."""
+    return parse(login.name, login.run(_SCRIPT)).lacks
+
+
 def examine(login: Login) -> Survey:
     """Return the survey of a machine. Raises CliError."""
     found = parse(login.name, login.run(_SCRIPT))._replace(ssh_address=login.address())
@@ -103,6 +115,7 @@ def examine(login: Login) -> Survey:
             swarm = info["Swarm"]
             found = found._replace(
                 release=release_of(info["ServerVersion"]),
+                hostname=info["Name"],
                 state=swarm["LocalNodeState"],
                 node_id=swarm["NodeID"],
                 is_manager=swarm["ControlAvailable"],

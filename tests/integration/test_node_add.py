@@ -18,6 +18,7 @@ from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from tests.support.ssh_lab import PASSWORD, Laptop, put_behind_nat, rent, small_package
+from tests.support.stock_images import limited_ssh, without_root
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
@@ -103,16 +104,29 @@ def test_a_private_network_is_taken_if_the_machines_meet_there(
 
     public("add")
     words = *NEW, "--dry-run", "root@203.0.113.2", "root@203.0.113.4"
-    near = laptop.shoal(*words)
-    rule = f"type filter hook input priority 0; ip saddr {M4} reject"
-    cluster.machine("m2").exec("nft", f"table ip apart {{ chain c {{ {rule}; }}; }}")
-    far = laptop.shoal(*words)
-    cluster.machine("m2").exec("nft", "delete table ip apart")
+    with limited_ssh(*places), dropping(cluster, "tcp dport 2377"):
+        by_ssh = [laptop.shoal(*words) for _ in range(4)]
+    with dropping(cluster, "tcp dport 22"):
+        by_cluster_port = laptop.shoal(*words)
+    with dropping(cluster, "tcp dport { 22, 2377 }"):
+        unknown = laptop.shoal(*words, code=1)
+    chosen = laptop.shoal(*words, *unknown.partition("by default: ")[2].split()[:4])
     public("del")
-    assert f"a manager at {M2} (private)" in near
-    assert f"a worker at {M4} (private)" in near
-    assert "a worker at 203.0.113.4 (public)" in far
+    for said in (*by_ssh, by_cluster_port):
+        assert f"a manager at {M2} (private)" in said
+        assert f"a worker at {M4} (private)" in said
+    assert f"root@203.0.113.4 gets no answer from root@203.0.113.2 at {M2}" in unknown
+    assert f"--advertise-addr {M2} --advertise-addr {M4}" in unknown
+    assert "a worker at 203.0.113.4 (public)" in chosen
+    assert all("drop connection" not in (m.directory / "sshd.log").read_text() for m in places)
     assert changed(cluster) == []
+
+
+def test_an_image_that_forbids_root_names_its_user(cluster: Cluster, laptop: Laptop) -> None:
+    with without_root(cluster.machine("m2")):
+        said = laptop.shoal(*NEW, f"root@{M2}", code=1)
+    assert 'Please login as the user "free"' in said
+    assert f"Write free@{M2}" in said
 
 
 def test_one_unfit_machine_keeps_all_from_being_changed(cluster: Cluster, laptop: Laptop) -> None:

@@ -2,6 +2,7 @@
 
 Lab machines share this computer's files. So each gets an /etc and a /run of its own, and stand-ins
 for apt-get and systemctl, which start the daemon of the checkout. `make vms` uses the real ones.
+sshd is that of newest_sshd.sh if it is installed. stock_images.py makes the machines stricter.
 """
 
 import os
@@ -21,6 +22,7 @@ PASSWORD = "open sesame"  # of the user `careful`; the user `free` needs none fo
 _HASH = (
     "$6$lab$I.0i8Ksc.lN9iVs/m3SmK/rBaLctOcxVSFdJpteYBvbhDjbBu2bI8xm1BMSPnLWqqnOzOivwtNbs5ux7crNka0"
 )
+_NEWEST_SSHD = PROJECT / ".venv/newest-sshd/bin/sshd"
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 _USERS = {"root": 0, "sshd": 100, "nobody": 65534, "free": 1001, "careful": 1002}
 
@@ -132,20 +134,21 @@ def rent(machine: Machine, laptop: Laptop) -> None:
     _write(home / "bin", {name: f"#!/bin/sh\n{text}\n" for name, text in programs.items()}, 0o755)
     _new_key(home / "host_key")
     settings = (
-        f"HostKey {home}/host_key\nAuthorizedKeysFile /run/key.pub\nStrictModes no\n"
+        f"HostKey {home}/host_key\nAuthorizedKeysFile /run/%u.pub /run/key.pub\nStrictModes no\n"
         f"PidFile {home}/sshd.pid\nPasswordAuthentication no\nSetEnv PATH={home}/bin:{_PATH}\n"
         "KexAlgorithms curve25519-sha256\n"
     )
     _write(home, {"sshd_config": settings, "work/.keep": ""})
+    sshd = _NEWEST_SSHD if _NEWEST_SSHD.exists() else "/usr/sbin/sshd"
     # The second mount keeps the real apt-get out of reach, whatever becomes of PATH.
     script = f"""
         mount -t overlay -o lowerdir=/etc,upperdir={home}/etc,workdir={home}/work overlay /etc
         mount --bind {home}/bin/apt-get /usr/bin/apt-get
         mount -t tmpfs -o mode=755 tmpfs /run
         [ ! -d /var/lib/shoal ] || mount -t tmpfs tmpfs /var/lib/shoal
-        mkdir /run/sshd
+        mkdir -p /run/sshd /var/empty
         install -m 644 {laptop.home}/key.pub /run/key.pub
-        /usr/sbin/sshd -f {home}/sshd_config -E {home}/sshd.log </dev/null >/dev/null 2>&1
+        {sshd} -f {home}/sshd_config -E {home}/sshd.log </dev/null >/dev/null 2>&1
     """
     machine.exec("sh", "-ec", script)
     wait_until((home / "sshd.pid").exists, f"sshd listens on {machine.name}", 60)
@@ -176,11 +179,15 @@ def put_behind_nat(cluster: Cluster, machine: Machine) -> None:
     machine.exec("sh", "-ec", f"ip -4 address flush dev eth0; {own}")
 
 
-def small_package(path: Path) -> None:
-    """Write a Debian package for this computer that has Shoal's name and release, but no files."""
+def small_package(path: Path, name: str = "shoal", program: str = "") -> None:
+    """Write a Debian package with Shoal's release. Its only file is `program` of this computer."""
     arch = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
-    control = f"Package: shoal\nVersion: {VERSION}\nArchitecture: {arch}\n"
+    control = f"Package: {name}\nVersion: {VERSION}\nArchitecture: {arch}\n"
     root = path.with_suffix(".root")
     _write(root, {"DEBIAN/control": f"{control}Maintainer: none\nDescription: a test\n"})
     (root / "DEBIAN").chmod(0o755)
-    subprocess.run(["dpkg-deb", "--build", root, path], check=True, capture_output=True)
+    if program:
+        copy = root / program.lstrip("/")
+        copy.parent.mkdir(parents=True)
+        shutil.copy(program, copy)
+    subprocess.run(["dpkg-deb", "-Znone", "--build", root, path], check=True, capture_output=True)

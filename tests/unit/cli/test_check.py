@@ -67,6 +67,9 @@ def test_a_good_machine_has_a_line_for_each_subject() -> None:
     [
         ({"kernel": KERNEL._replace(release="5.4.0-1")}, "error", "too old", "reboot"),
         ({"haproxy": ""}, "warning", "haproxy is missing", "apt install haproxy"),
+        ({"has_iptables": False}, "warning", "iptables is missing", "apt install iptables"),
+        ({"firewall": Firewall(listing="== iptables-nft\n-P INPUT ACCEPT\n-A INPUT -j REJECT")},
+         "error", "INPUT of iptables keeps 2377/tcp", "-I INPUT -s NODE -p udp --dport 4789"),
         ({"haproxy": "2.4"}, "warning", "too old for routes", ""),
         ({"ports": (Port(443, "tcp", "nginx"),)}, "warning", "443/tcp is used by nginx", ""),
         ({"kernel": KERNEL._replace(problem="this Python is")}, "error", "this Python is", ""),
@@ -189,9 +192,11 @@ def test_firewall_chains_that_drop_forwarded_packets_are_found() -> None:
         chain(hook="input", policy="drop"),
         chain(family="bridge", hook="forward", policy="drop"),
         chain(),
+        chain(hook="forward", name="d"),
+        {"rule": {"family": "inet", "table": "t", "chain": "d", "expr": [{"reject": None}]}},
     ]
     found = read_facts.drop_chains(json.dumps({"nftables": listed}))
-    assert found == (DropChain("inet", "t", "c"),)
+    assert found == (DropChain("inet", "t", "c"), DropChain("inet", "t", "d"))
     assert read_facts.drop_chains("") == ()
 
 

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from cli.daemon.errors import ApiError, CliError
 from cli.machines import addresses, cluster, package_file
 from cli.machines.adding import first_managers
-from cli.machines.refusals import cluster_refusals, refusals
+from cli.machines.refusals import cluster_refusals, name_refusals, program_refusals, refusals
 from cli.machines.survey import Survey
 from cli.main import shoal
 from common.version import VERSION
@@ -25,16 +25,20 @@ def machine(*own: str, ssh: str = "", name: str = "a", **more: Any) -> Survey:
 
 
 class Network:
-    """Each machine sends from its last address, and finds the others at the addresses `found`."""
+    """Each machine sends from its last address, and finds the others at the addresses `found`.
 
-    def __init__(self, *found: str) -> None:
+    At other addresses, a stranger answers, or with `is_silent` nobody.
+    """
+
+    def __init__(self, *found: str, is_silent: bool = False) -> None:
         self._found = found
+        self._is_silent = is_silent
 
     def source(self, machine: Survey, address: str) -> str:
         return machine.addresses[-1]
 
-    def finds(self, machine: Survey, other: Survey, address: str) -> bool:
-        return address in self._found
+    def finds(self, machine: Survey, other: Survey, address: str) -> bool | None:
+        return address in self._found or (None if self._is_silent else False)
 
 
 @pytest.mark.parametrize(
@@ -96,6 +100,37 @@ def test_private_addresses_must_lead_to_the_right_machine_in_both_directions() -
     assert addresses.for_new_cluster([pair[0], machine("10.0.0.1", ssh=public[1])], both) == public
     with pytest.raises(CliError, match="give --advertise-addr"):
         addresses.for_new_cluster([machine("10.0.2.15", "10.1.0.1", ssh="127.0.0.1")], both)
+
+
+def test_a_probe_without_an_answer_never_leads_to_public_addresses() -> None:
+    pair = [machine("10.0.0.1", ssh="192.0.2.1"), machine("10.0.0.2", ssh="192.0.2.2")]
+    for found in ((), ("10.0.0.1",)):
+        with pytest.raises(CliError, match=r"(?s)addr 10\.0\.0\.2\n.*addr 192\.0\.2\.2$"):
+            addresses.for_new_cluster(pair, Network(*found, is_silent=True))
+    no_private_network = [pair[0], machine("192.0.2.2", ssh="192.0.2.2")]
+    chosen = addresses.for_new_cluster(no_private_network, Network(is_silent=True))
+    assert chosen == ["192.0.2.1", "192.0.2.2"]
+    # The first private address is of the provider's own use, like DigitalOcean's anchor address.
+    pair[0] = machine("10.10.0.5", "10.0.0.1", ssh="192.0.2.1")
+    both = Network("10.0.0.1", "10.0.0.2", is_silent=True)
+    assert addresses.for_new_cluster(pair, both) == ["10.0.0.1", "10.0.0.2"]
+
+
+def test_a_new_machine_needs_a_host_name_of_its_own() -> None:
+    new, clone = machine(hostname="m"), machine(name="b", hostname="m")
+    [reason] = name_refusals([new, clone], {})
+    assert reason.startswith("b: it has the host name m, as a has")
+    assert "a node of the cluster" in name_refusals([new], {"1": node()})[0]
+    assert name_refusals([new], {"1": node() | {"Status": {"State": "down"}}}) == []
+    joined = [new._replace(node_id="1"), clone._replace(node_id="2")]
+    assert name_refusals(joined, {"1": node(), "2": node()}) == []
+
+
+def test_without_apt_a_missing_program_is_refused() -> None:
+    assert program_refusals([machine(lacks=("haproxy",))], has_backups=True) == []
+    other = [machine(arch="", lacks=("haproxy", "restic"))]
+    assert "it lacks haproxy, and" in program_refusals(other, has_backups=False)[0]
+    assert "it lacks haproxy and restic" in program_refusals(other, has_backups=True)[0]
 
 
 @pytest.mark.parametrize(
