@@ -14,12 +14,23 @@ CODE = f"{_HERE}/_lib" if os.path.isdir(f"{_HERE}/_lib") else os.path.dirname(_H
 
 def shoal() -> None:
     sys.path.insert(0, CODE)
-    from cli.start import main
+    try:
+        from cli.start import main
 
-    main()
+        main()
+    except ModuleNotFoundError as error:
+        if sys.platform != "win32":
+            raise
+        sys.exit(f"Error: Windows lacks {error.name}, which this command needs: run shoal in WSL")
+
+
+def _need_linux(program: str) -> None:
+    if sys.platform != "linux":
+        sys.exit(f"{program} needs Linux. From here, `shoal node add` installs it on machines.")
 
 
 def shoald() -> None:
+    _need_linux("shoald")
     sys.path.insert(0, CODE)
     from node.main import main
 
@@ -27,6 +38,7 @@ def shoald() -> None:
 
 
 def shoal_runtime() -> None:
+    _need_linux("shoal-runtime")
     sys.path.insert(0, CODE)
     from worker.runtime.oci.cli import main
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from cli.commands.linux import need_linux
 from cli.daemon.errors import CliError
 from cli.host_check.facts import Settings
 from cli.host_check.read_facts import read_facts
@@ -40,6 +41,7 @@ def check(config: Path | None, output: str) -> None:
 
     The exit code is 1 if something would fail. Warnings alone do not count.
     """
+    need_linux("check")
     found = findings(read_facts(settings_in(config)))
     for finding in found:
         click.echo(json.dumps(finding._asdict()) if output == "json" else _shown(finding))

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import sys
 import webbrowser
 
 import click
@@ -96,4 +97,5 @@ async def _serve(client: Client, port: int, open_it: bool) -> None:
 
 
 def _has_screen() -> bool:
-    return bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
+    is_mac = sys.platform == "darwin"
+    return is_mac or bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from cli.commands.linux import need_linux
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.flags.types import DURATION
@@ -147,6 +148,7 @@ def _connect(shoal: Client, socket: str) -> tuple[Client, dict[str, Any]]:
 @contextlib.contextmanager
 def _alone(shoal: Client, socket: str) -> Iterator[Client]:
     """Give a client for Docker, and keep other such commands on this machine from running."""
+    need_linux("migrate")
     if os.geteuid():
         raise CliError("this command reads Docker's files: run it as root")
     docker, info = _connect(shoal, socket)

@@ -17,6 +17,7 @@ from typing import Any
 import click
 
 from cli.commands.check import settings_in
+from cli.commands.linux import need_linux
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.host_check.read_facts import read_facts
@@ -145,6 +146,7 @@ def _asked(client: Client, path: str, fields: Iterable[str] = (), **query: objec
 
 def _checked() -> bytes:
     try:
+        need_linux("check")
         settings = settings_in(None)
     except CliError as error:
         return f"error: {error}\n".encode()

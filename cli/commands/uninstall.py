@@ -20,6 +20,7 @@ from pathlib import Path
 
 import click
 
+from cli.commands.linux import need_linux
 from cli.daemon.errors import CliError
 from common.config import DaemonConfig, load
 from common.disk.mount_table import read_mounts
@@ -60,6 +61,7 @@ def uninstall(
 
     With --keep-data, you can start shoald again later, and it continues with its old data.
     """
+    need_linux("uninstall")
     if os.geteuid() != 0:
         raise CliError("uninstall works on this machine, and needs root: run it with sudo")
     config = config or (_CONFIG if _CONFIG.exists() else None)

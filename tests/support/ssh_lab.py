@@ -16,6 +16,7 @@ from common.version import VERSION
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
+from tests.support.mac import as_mac
 
 PROJECT = Path(__file__).parents[2]
 PASSWORD = "open sesame"  # of the user `careful`; the user `free` needs none for sudo
@@ -56,7 +57,7 @@ def _new_key(path: Path) -> None:
 
 
 class Laptop:
-    """Runs `shoal` outside all machines, with an ssh configuration of its own."""
+    """Runs `shoal` outside all machines, as on a Mac, with an ssh configuration of its own."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.home = cluster.directory / "laptop"
@@ -74,7 +75,7 @@ class Laptop:
 
     def start(self, *words: str, change: str = "") -> subprocess.Popen[str]:
         """Start `shoal` in a process group of its own. The Python code `change` runs before it."""
-        program = f"{change}\nfrom cli.main import main; main()"
+        program = f"{as_mac()}\n{change}\nfrom cli.main import main; main()"
         command = ["env", "--default-signal=INT", sys.executable, "-u", "-c", program, *words]
         environment = {
             "PATH": f"{self.home}/bin:{os.environ['PATH']}",

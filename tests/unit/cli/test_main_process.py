@@ -43,13 +43,6 @@ def test_the_table_of_commands_agrees_with_the_commands() -> None:
     assert sorted(names - {"ls", "prune", *COMMANDS}) == list(SHORT_FORMS)
 
 
-def modules_after(code: str) -> set[str]:
-    code = f"import sys\n{code}\nprint(*sys.modules, file=sys.stderr)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return set(done.stderr.split())
-
-
 def modules_of(*words: str) -> set[str]:
     """Return the modules that `shoal WORDS` imports, in addition to those of Python's start."""
     run = (
@@ -114,29 +107,6 @@ def test_lists_import_no_slow_modules(words, others, tmp_path) -> None:
 class EmptyDaemon(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n[]")
-
-
-def test_all_commands_can_be_imported_without_what_only_linux_has() -> None:
-    loaded = modules_after(
-        """
-import os, select, signal, socket
-for name in ("uvloop", "pyroute2", "isal"):
-    sys.modules[name] = None
-for module, names in {
-    os: "O_PATH O_TMPFILE O_DIRECT O_NOATIME P_PIDFD pidfd_open memfd_create eventfd pipe2 splice "
-        "getxattr setxattr listxattr sched_getaffinity fdatasync posix_fallocate copy_file_range",
-    select: "epoll",
-    signal: "SIGPWR SIGRTMIN pidfd_send_signal",
-    socket: "AF_NETLINK AF_PACKET SOCK_CLOEXEC SOCK_NONBLOCK SO_PEERCRED TCP_KEEPIDLE TCP_INFO",
-}.items():
-    for name in names.split():
-        delattr(module, name)
-import importlib, pkgutil, cli
-for found in pkgutil.walk_packages(cli.__path__, "cli."):
-    importlib.import_module(found.name)
-"""
-    )
-    assert "cli.commands.stack" in loaded
 
 
 class Daemon(BaseHTTPRequestHandler):
