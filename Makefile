@@ -174,7 +174,7 @@ vm-service: package setup ## test the Debian package in a virtual machine: resta
 	$(BIN)/python -m lab.vm --debian $(DEBIAN) $(if $(ARCH),--arch $(ARCH)) --stock --reboots tests/vm/service.sh
 
 .PHONY: vms
-vms: package setup ## test the Debian package on three virtual machines: HTTPS, an update, a lost machine, reboots; counts failed requests
+vms: package setup ## test the Debian package on three virtual machines: HTTPS, deployments, a rollback, a lost machine, reboots; counts failed requests
 	@./tests/support/packages.sh vm
 	$(BIN)/python -m lab.vms --debian $(DEBIAN) play
 

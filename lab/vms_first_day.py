@@ -1,5 +1,7 @@
 """The way of docs/guides/first-day.md on virtual machines, with `examples/shop` as the project."""
 
+import contextlib
+import functools
 import json
 import os
 import shlex
@@ -7,6 +9,10 @@ import shutil
 import ssl
 import subprocess
 import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import click
@@ -18,12 +24,13 @@ from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.namespaces import LabError
 from lab.pebble import Pebble
+from lab.scenario import Answers, RunningLoad, total
 from lab.vm_image import PROJECT
 from lab.vm_machine import VirtualMachine
 
 HOST = "shop.test"
 _PORT = 8081  # the shop's usual port is that of the scenario's service
-_ORDER, _ITEM = "1", "herring"
+_PAUSE_S = 0.1  # time between two requests of a visitor
 
 
 class FirstDay:
@@ -32,6 +39,8 @@ class FirstDay:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._home = cluster.directory / "user"
+        self._shop = self._home / "shop"
+        self._orders: dict[str, str] = {}
         self.pebble = Pebble(cluster=cluster, directory=self._home, lifetime_s=90 * 86400)
 
     def add_nodes(self, package: Path) -> None:
@@ -48,6 +57,9 @@ class FirstDay:
         self._shoal("node", "add", "--new-cluster", "--package", str(package), *logins)
         self._cluster.boot(len(machines))  # waits until their sockets are forwarded to here
         self._cluster.wait_ready(len(machines))
+        programs = "haproxy -v && restic version && iptables --version"
+        self._cluster.each(lambda machine: machine.exec("sh", "-c", programs))
+        click.echo("Each machine has HAProxy, restic and iptables.")
 
     def prepare_shop(self) -> None:
         """Provide what the Internet would, and the shop's secrets. `pebble` must be running."""
@@ -59,41 +71,100 @@ class FirstDay:
             self._shoal("secret", "create", name, "-", given=os.urandom(16).hex())
 
     def deploy_shop(self) -> None:
-        """Build and deploy the shop, and place an order by HTTPS."""
+        """Build and deploy a copy of the shop, and place an order by HTTPS."""
+        shutil.copytree(PROJECT / "examples/shop", self._shop, dirs_exist_ok=True)
         times = {"start_interval": 0.5, "interval": 10, "timeout": 15, "start_period": 120}
         slow = {"healthcheck": {key: f"{s * patience():g}s" for key, s in times.items()}}
-        more = self._home / "more.yaml"
         services = dict.fromkeys(("web", "app", "db", "redis"), slow)
         networks = {"front": {"driver_opts": {"encrypted": ""}}}
-        more.write_text(json.dumps({"services": services, "networks": networks}))
-        files = "examples/shop/compose.yaml", "examples/shop/https.yaml", str(more)
-        options = "--resolve-image", "never", "--timeout", f"{120 * patience():g}s"
-        self._shoal("stack", "deploy", *options, *(f"-c{file}" for file in files), "shop")
+        more = {"services": services, "networks": networks}
+        (self._shop / "more.yaml").write_text(json.dumps(more))
+        self._deploy()
         first = self._cluster.machines[0]
         self._shoal("-H", f"ssh://root@{first.ip}", "route", "ls")
         for name in ("shop_front", NETWORK_NAME):
             if "encrypted" not in (first.api.get(f"/networks/{name}")["Options"] or {}):
                 raise LabError(f"the network {name} is not encrypted")
-        wait_until(lambda: self._ask(first, f"/{_ORDER}", _ITEM).status == 201, "an order", 60, 1)
-        self.wait_order_shown()
+        self._order("herring")
+        self.wait_orders_shown()
 
-    def wait_order_shown(self) -> None:
-        """Wait until each machine shows the order by HTTPS, with a certificate from `pebble`."""
+    def deploy_changed_shop(self) -> None:
+        """Deploy new code of the app, and place another order."""
+        code = self._shop / "app/shop.py"
+        code.write_text(code.read_text().replace('os.environ["SHOP_RELEASE"]', '"2"'))
+        self._deploy()
+        self._check_version("2")
+        self._order("mackerel")
 
-        def shows(machine: Machine) -> bool:
-            answer = self._ask(machine)
-            if answer.status != 200:
-                raise LabError(f"{machine.name}: {answer}")
-            return bool(json.loads(answer.text) == {_ORDER: _ITEM})
+    def roll_back_shop(self) -> None:
+        self._shoal("stack", "rollback", "--timeout", f"{120 * patience():g}s", "shop")
+        self._check_version("1")
 
-        machines = self._cluster.machines
-        wait_until(lambda: all(map(shows, machines)), "each machine shows the order", 120, 1)
-        click.echo(f"https://{HOST}/orders shows the order on each machine")
+    @contextlib.contextmanager
+    def visitor(self, machine: Machine) -> Iterator[RunningLoad]:
+        """Ask `machine` for the orders by HTTPS within this context, and repeat no request."""
+        load, stop = RunningLoad(), threading.Event()
 
-    def _ask(self, machine: Machine, path: str = "", put: str = "") -> routes.Answer:
-        trusting = ssl.create_default_context(cadata=self.pebble.root())
+        def visit() -> None:
+            while True:
+                began = time.monotonic()
+                answer = self._ask(machine, "/orders")
+                seconds = time.monotonic() - began
+                if answer.status == 200 and "herring" in answer.text:
+                    one = Answers(answers={"orders": 1}, slowest_s=seconds)
+                else:
+                    click.echo(f"A request to {machine.name} failed: {answer}")
+                    one = Answers(failures={str(answer): 1}, slowest_s=seconds)
+                load.answers = total((load.answers, one))
+                if stop.wait(_PAUSE_S * patience()):
+                    return
+
+        with ThreadPoolExecutor(1) as thread:
+            visiting = thread.submit(visit)
+            try:
+                yield load
+            finally:
+                stop.set()
+            visiting.result()
+
+    def wait_orders_shown(self) -> None:
+        """Wait until each machine shows all orders by HTTPS, with a certificate from `pebble`."""
+
+        def shown() -> bool:
+            return all(self._get(one, "/orders") == self._orders for one in self._cluster.machines)
+
+        wait_until(shown, "each machine shows the orders", 120, 1)
+        click.echo(f"https://{HOST}/orders shows on each machine: {json.dumps(self._orders)}")
+
+    def _deploy(self) -> None:
+        files = (f"-c{self._shop}/{name}.yaml" for name in ("compose", "https", "more"))
+        options = "--resolve-image", "never", "--timeout", f"{120 * patience():g}s"
+        self._shoal("stack", "deploy", *options, *files, "shop")
+
+    def _order(self, item: str) -> None:
+        first, number = self._cluster.machines[0], str(len(self._orders) + 1)
+        path = f"/orders/{number}"
+        wait_until(lambda: self._ask(first, path, item).status == 201, "an order", 60, 1)
+        self._orders[number] = item
+
+    def _check_version(self, version: str) -> None:
+        for machine in self._cluster.machines:
+            if (found := self._get(machine, "/")) != {"release": version}:
+                raise LabError(f"{machine.name} answers {found}, not with version {version}")
+
+    def _get(self, machine: Machine, path: str) -> object:
+        answer = self._ask(machine, path)
+        if answer.status != 200:
+            raise LabError(f"{machine.name}: {answer}")
+        return json.loads(answer.text)
+
+    def _ask(self, machine: Machine, path: str, put: str = "") -> routes.Answer:
         client = routes.Client(self._cluster, machine.ip)
-        return client.get(f"{HOST}/orders{path}", tls=trusting, put=put)
+        return client.get(f"{HOST}{path}", tls=self._trusting, put=put)
+
+    @functools.cached_property
+    def _trusting(self) -> ssl.SSLContext:
+        return ssl.create_default_context(cadata=self.pebble.root())
 
     def _shoal(self, *words: str, given: str = "") -> None:
         click.echo(f"$ shoal {shlex.join(words)}")

@@ -2,7 +2,8 @@
 
 import contextlib
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import click
@@ -12,7 +13,7 @@ from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.load import TIMEOUT_S
 from lab.machine import Machine
-from lab.scenario import PORT, REPLICAS, SERVICE, Scenario, total
+from lab.scenario import PORT, REPLICAS, SERVICE, RunningLoad, Scenario, total
 from lab.vms_first_day import FirstDay
 
 _PAUSE_S = 0.05  # time between two requests to the same machine
@@ -60,9 +61,18 @@ class _Story:
                 self._first_day.prepare_shop()
             with self._step("the shop is built, and answers by HTTPS"):
                 self._first_day.deploy_shop()
+            self._deploy_and_roll_back()
             self._operate()
-            with self._step("the shop still has its order"):
-                self._first_day.wait_order_shown()
+            with self._step("the shop still has its orders"):
+                self._first_day.wait_orders_shown()
+
+    def _deploy_and_roll_back(self) -> None:
+        machines, visitor = self._cluster.machines, self._first_day.visitor
+        with self._step("new code of the shop is deployed", machines, visitor):
+            self._first_day.deploy_changed_shop()
+        with self._step("the shop is rolled back", machines, visitor):
+            self._first_day.roll_back_shop()
+            self._first_day.wait_orders_shown()
 
     def _operate(self) -> None:
         self._scenario.load_images()
@@ -116,28 +126,21 @@ class _Story:
 
     @contextlib.contextmanager
     def _step(
-        self, what: str, asked: Iterable[Machine] = (), *, lost: bool = False
+        self,
+        what: str,
+        asked: Iterable[Machine] = (),
+        visitor: Callable[[Machine], AbstractContextManager[RunningLoad]] | None = None,
+        *,
+        lost: bool = False,
     ) -> Iterator[None]:
         """Send requests to the machines in `asked` within this context, and print the measurements.
 
-        With `lost`, a machine loses its power in this step, so failures do not count.
+        They go to the scenario's service, unless a `visitor` sends them. With `lost`, a machine
+        loses its power in this step, so failures do not count.
         """
         click.echo(f"\n== {what}")
-        options = "--pause", str(_PAUSE_S)
-        outside = self._cluster.switch
         with contextlib.ExitStack() as stack:
-            loads = [
-                stack.enter_context(
-                    self._scenario.load(
-                        outside,
-                        f"http://{machine.ip}:{PORT}/",
-                        workers=1,
-                        options=options,
-                        timeout_s=TIMEOUT_S * patience(),
-                    )
-                )
-                for machine in asked
-            ]
+            loads = [stack.enter_context((visitor or self._load)(machine)) for machine in asked]
             began = time.monotonic()
             yield
             seconds = time.monotonic() - began
@@ -149,8 +152,17 @@ class _Story:
             self.failed += 0 if lost else answers.failed
         click.echo(row)
         self.figures.append(row)
-        if loads:
+        if loads and not visitor:
             click.echo(f"Replicas on each machine: {self._scenario.spread()}")
+
+    def _load(self, machine: Machine) -> AbstractContextManager[RunningLoad]:
+        return self._scenario.load(
+            self._cluster.switch,
+            f"http://{machine.ip}:{PORT}/",
+            workers=1,
+            options=("--pause", str(_PAUSE_S)),
+            timeout_s=TIMEOUT_S * patience(),
+        )
 
     def _shoal(self, *arguments: str) -> None:
         self._scenario.shoal(self._scenario.manager, *arguments)
