@@ -32,7 +32,11 @@ def certificate() -> None:
     metavar="FILE",
     help="PEM file with the root certificate of that URL (default: the roots of the managers).",
 )
-@click.option("--email", metavar="ADDRESS", help="Where the authority may write to; '': nowhere.")
+@click.option(
+    "--email",
+    metavar="ADDRESS",
+    help="A contact for the authority; '': none. Let's Encrypt sends no warnings to it.",
+)
 @click.option(
     "--probe/--no-probe",
     default=None,
@@ -109,5 +113,6 @@ def renew(client: Client, detach: bool, host: str) -> None:
     found = wait_settled(client, lambda one: is_it(one) and one["State"] == "ordering", is_it)
     text = f"{host}: {described(found[0]) if found else 'its route was removed'}"
     if not found or found[0]["State"] != "valid":
-        raise CliError(text)
+        remedy = found[0].get("Remedy") if found else ""
+        raise CliError(f"{text}; {remedy}" if remedy else text)
     click.echo(text)

@@ -246,7 +246,7 @@ def _deploy_at_once(client: Client, spec: dict[str, Any], how: Waiting, *, prune
             if any(map(_has_routes, spec["Services"])):
                 routes = wait_answering(client, spec["Name"], timeout_s or WAIT_S)
                 if not quiet:
-                    show_routes(routes, after_deployment(client, services.values()))
+                    show_routes(routes, after_deployment(client, spec["Name"], services.values()))
         except CliError as caught:
             error = caught
     if how.as_json:

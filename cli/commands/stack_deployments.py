@@ -161,7 +161,7 @@ def _show_end(
     try:
         show_homes(client, names, news=names if verbose else news)
         if routes := answers(client, stack):
-            show_routes(routes, after_deployment(client, names))
+            show_routes(routes, after_deployment(client, stack, names))
     except (CliError, OSError, HttpError) as error:
         click.echo(f"WARNING: the routes and volumes cannot be shown: {error}", err=True)
     back = f" with the specs of {deployment['RollbackTo']}" if deployment["RollbackTo"] else ""

@@ -16,6 +16,7 @@ POLL_S = 0.5
 # A deployment waits so long for an order, and so long for a new proxy to answer the probe.
 ORDER_S = 60.0
 PROBE_S = 15.0
+SPREAD_S = 2.0  # a new certificate changes what visitors get once the proxies have it
 
 Shown = dict[str, Any]
 
@@ -33,29 +34,43 @@ def accepts_terms(directory: str) -> bool:
     return click.confirm("Do you accept its terms of service?", err=True)
 
 
-def after_deployment(client: Client, services: Collection[str]) -> dict[str, str]:
+def after_deployment(client: Client, stack: str, services: Collection[str]) -> dict[str, str]:
     """Describe the certificates for the routes of `services`, by host. Offer to get the first.
 
-    A missing certificate is only a warning: the services run, and DNS records may come later.
+    A missing certificate, or a CDN that fails, is only a warning: the services run, and DNS records
+    may come later.
     """
 
     def is_ours(one: Shown) -> bool:
         return not set(services).isdisjoint(one["Services"])
 
-    if any(one["State"] == "off" for one in filter(is_ours, client.get("/shoal/certificates"))):
-        if client.get("/shoal/acme")["State"] == "off":
-            return {}
-        if accepts_terms(LETS_ENCRYPT):
+    before = [*filter(is_ours, client.get("/shoal/certificates"))]
+    is_declined = False
+    if any(one["State"] == "off" for one in before):
+        is_declined = client.get("/shoal/acme")["State"] == "off"
+        if not is_declined and accepts_terms(LETS_ENCRYPT):
             client.post("/shoal/acme/enable", {"Directory": LETS_ENCRYPT, "AcceptTerms": True})
+    after = wait_settled(client, lambda one: is_ours(one) and not one["NotAfter"], is_ours)
+    if sum(bool(one["NotAfter"]) for one in after) > sum(bool(one["NotAfter"]) for one in before):
+        time.sleep(SPREAD_S)
     usable = {}
-    for one in wait_settled(client, lambda one: is_ours(one) and not one["NotAfter"], is_ours):
-        if one["State"] in ("valid", "own") or (one["State"] == "ordering" and one["NotAfter"]):
-            usable[one["Host"]] = described(one)
-        else:
-            hint = "run: shoal certificate enable" if one["State"] == "off" else "see: shoal why"
-            text = f"WARNING: certificate of {one['Host']}: {described(one)}; {hint}"
-            click.echo(fmt.printable(text), err=True)
+    for one in filter(is_ours, client.get("/shoal/certificates", visit=stack)):
+        host, state = one["Host"], one["State"]
+        if state in ("valid", "own") or (state == "ordering" and one["NotAfter"]):
+            usable[host] = described(one)
+        elif state != "off":
+            _warn(f"certificate of {host}: {described(one)}", one.get("Remedy") or "see: shoal why")
+        elif not is_declined:
+            _warn(f"certificate of {host}: {described(one)}", "run: shoal certificate enable")
+        if trouble := one.get("Trouble"):
+            _warn(f"visitors cannot open https://{host}: {trouble['Reason']}", trouble["Remedy"])
+            if host in usable:
+                usable[host] += "; but visitors cannot open it"
     return usable
+
+
+def _warn(text: str, remedy: str) -> None:
+    click.echo(fmt.printable(f"WARNING: {text}; {remedy}"), err=True)
 
 
 def wait_settled(

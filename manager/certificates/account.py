@@ -12,7 +12,9 @@ from common.errors import Conflict, Invalid, NotFound, Unavailable
 from common.model.base import ZERO_TIME, Model
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.cluster import Cluster
+from common.model.extension_labels import ROUTE_CERT
 from common.model.node import Node
+from common.model.routes import WILDCARD
 from manager.certificates import schedule
 from manager.certificates.authority import Authority, Failure
 from manager.certificates.hosts import routed_hosts
@@ -90,6 +92,8 @@ async def renew(store: Store, clock: Clock, host: str) -> None:
 
     def write(tx: Tx) -> None:
         routed = next((each for each in routed_hosts(tx) if each.host == name), None)
+        if routed is None and name.startswith(WILDCARD):
+            raise Conflict(f"Shoal orders no certificate for a wildcard; name one in {ROUTE_CERT}")
         if routed is None:
             raise NotFound(f"no route has the host name {host[:253]!r}; see: shoal certificate ls")
         if routed.secret:

@@ -27,8 +27,8 @@ class AcmeClient:
     async def register(self, account: AcmeAccount) -> Registered | Failure:
         return await _result(run_in_process(_register, account, self._proxy(account)))
 
-    async def place(self, account: AcmeAccount, host: str) -> Placed | Failure:
-        return await _result(run_in_process(_place, account, self._proxy(account), host))
+    async def place(self, account: AcmeAccount, host: str, replaced: str) -> Placed | Failure:
+        return await _result(run_in_process(_place, account, self._proxy(account), host, replaced))
 
     async def pursue(
         self, account: AcmeAccount, host: str, order: Order
@@ -55,10 +55,10 @@ def _register(account: AcmeAccount, proxy: str) -> Registered | Failure:
     return Session(account=account, proxy=proxy).run(Session.register)
 
 
-def _place(account: AcmeAccount, proxy: str, host: str) -> Placed | Failure:
+def _place(account: AcmeAccount, proxy: str, host: str, replaced: str) -> Placed | Failure:
     from manager.certificates.acme_session import Session
 
-    return Session(account=account, proxy=proxy).run(Session.place, host)
+    return Session(account=account, proxy=proxy).run(Session.place, host, replaced)
 
 
 def _pursue(

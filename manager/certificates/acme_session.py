@@ -16,6 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from josepy.b64 import b64encode
+from josepy.json_util import field
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 
@@ -36,12 +37,32 @@ POLL_PAUSE_S = 0.5
 # and release 0.3.0 stored orders before it answered.
 VALIDATION_MAX = dt.timedelta(minutes=2)
 USUAL_PAUSE_S = 3600  # after a 429 without Retry-After
-TEXT_MAX = 400
+NONCE_TRIES = 3  # in each of them, the library tries twice
+TEXT_MAX = 1000  # the link below has about 400 characters
 CHAIN_MAX = 64 << 10
+# Let's Encrypt pauses a name after many failures. No waiting ends that 429, but only this link,
+# whose token allows nothing else.
+_UNPAUSE = re.compile(r"https://[\w.-]+/sfe/v\d+/unpause\?jwt=[\w.-]+$", re.ASCII)
 
 
 class _Refused(Exception):
     """The conversation cannot go on. The text is for users."""
+
+
+class _NewOrder(messages.NewOrder):
+    replaces: str | None = field("replaces", omitempty=True)
+
+
+class _Network(client.ClientNetwork):
+    def post(self, *args: Any, **named: Any) -> requests.Response:
+        """Let's Encrypt refuses a nonce if the request reaches another of its data centres."""
+        for _ in range(NONCE_TRIES - 1):
+            try:
+                return super().post(*args, **named)
+            except messages.Error as error:
+                if error.code != "badNonce":
+                    raise
+        return super().post(*args, **named)
 
 
 class Session:
@@ -54,9 +75,7 @@ class Session:
         self._pem = account.key or _new_key()
         self._key = JWKEC(key=_private(self._pem))
         self._last: requests.Response | None = None  # the library's errors lack status and headers
-        self._net = client.ClientNetwork(
-            self._key, alg=ES256, user_agent=f"shoal/{VERSION}", timeout=REQUEST_S
-        )
+        self._net = _Network(self._key, alg=ES256, user_agent=f"shoal/{VERSION}", timeout=REQUEST_S)
         self._net.session.trust_env = False  # the daemon has chosen the proxy; no .netrc either
         self._net.session.proxies = {"https": proxy} if proxy else {}
         self._net.session.hooks["response"].append(self._note)
@@ -94,26 +113,26 @@ class Session:
             self._client.update_registration(found, messages.Registration(contact=contact))
         return Registered(self._pem, b64encode(self._key.thumbprint()).decode())
 
-    def place(self, host: str) -> Placed:
+    def place(self, host: str, replaced: str = "") -> Placed:
         """Create an order, and answer its challenge.
 
         Let's Encrypt shows a challenge as pending during its validation, so nobody can see later
         whether it was answered. Because it is done here, it is done for each stored order.
         """
         self._log_in()
-        key = _new_key()
-        order = self._client.new_order(_request(key, host))
-        for url in order.body.authorizations:
+        order = self._new_order(host, replaced)
+        for url in messages.Order.from_json(order.json()).authorizations:
             if challenge := self._open_challenge(url):
                 self._answer(challenge, url)
-        return Placed(order.uri, key)
+        return Placed(order.headers["Location"], _new_key())
 
     def pursue(self, host: str, order: Order) -> Issued | Pending:
         self._log_in()
         end = time.monotonic() + POLLING_S
         is_overdue = dt.datetime.now(dt.UTC) - order.placed_at > VALIDATION_MAX
         while True:
-            body = messages.Order.from_json(self._fetch(order.url).json())
+            response = self._fetch(order.url)
+            body = messages.Order.from_json(response.json())
             if body.status == messages.STATUS_VALID:
                 return _checked(self._fetch(body.certificate).text, host, order.key)
             if body.status == messages.STATUS_READY:
@@ -126,9 +145,10 @@ class Session:
                 if body.status != messages.STATUS_PENDING:
                     why = _said(body.error) if body.error else f"it is {body.status.name}"
                     raise _Refused(f"the authority has given up the order: {why}")
-            if time.monotonic() > end:
-                return Pending()
-            time.sleep(POLL_PAUSE_S)
+            wanted_s = _retry_after(response)
+            if time.monotonic() + wanted_s > end:
+                return Pending(wanted_s)
+            time.sleep(max(POLL_PAUSE_S, wanted_s))
 
     def advise(self, chain: str) -> Advised:
         return Advised(self._client.renewal_time(chain.encode())[0])
@@ -144,6 +164,20 @@ class Session:
             found = messages.RegistrationResource(uri=known.location, body=messages.Registration())
             self._net.account = found
             return found
+
+    def _new_order(self, host: str, replaced: str) -> requests.Response:
+        """Name the certificate that is replaced, which exempts a renewal from limits (RFC 9773)."""
+        names = [messages.Identifier(typ=messages.IDENTIFIER_FQDN, value=host)]
+        url = self._client.directory["newOrder"]
+        if "renewalInfo" in self._client.directory.to_partial_json() and (id := _id_of(replaced)):
+            try:
+                return self._post(url, _NewOrder(identifiers=names, replaces=id))
+            except (messages.Error, errors.ConflictError):
+                # It may be replaced already, by an order that a leader could not store, or since
+                # the backup from which the cluster was restored. That must not stop renewals.
+                if self._last is not None and self._last.status_code in (429, 503):
+                    raise
+        return self._post(url, _NewOrder(identifiers=names))
 
     def _answer(self, challenge: messages.ChallengeBody, authorization: str) -> None:
         """Tell the authority to validate `challenge`, which has the URL `authorization`."""
@@ -175,6 +209,8 @@ class Session:
     def _finalize(self, body: messages.Order, request: bytes) -> None:
         try:
             self._client.begin_finalization(messages.OrderResource(body=body, csr_pem=request))
+        except requests.ReadTimeout:
+            pass  # it may be signing still; the order will tell
         except messages.Error as error:
             # An earlier request has arrived meanwhile, and its certificate must not be lost.
             if error.code != "orderNotReady":
@@ -182,8 +218,10 @@ class Session:
 
     def _fetch(self, url: str) -> requests.Response:
         """POST-as-GET (RFC 8555, 6.3), for which the library has no public method."""
-        nothing: Any = None
-        return self._net.post(url, nothing, new_nonce_url=self._client.directory["newNonce"])
+        return self._post(url, None)
+
+    def _post(self, url: str, body: _NewOrder | None) -> requests.Response:
+        return self._net.post(url, body, new_nonce_url=self._client.directory["newNonce"])
 
     def _note(self, response: requests.Response, **_: object) -> None:
         self._last = response
@@ -196,7 +234,7 @@ class Session:
         said = _said(error) if isinstance(error, messages.Error) else f"HTTP status {status}"
         code = error.code if isinstance(error, messages.Error) else None
         pause_s = _retry_after(self._last) if self._last is not None and status >= 400 else 0
-        if status == 429 or code == "rateLimited":
+        if (status == 429 or code == "rateLimited") and not _UNPAUSE.search(said):
             text = f"the authority's rate limit is reached: {said}"
             return Failure(_line(text), pause_s=pause_s or USUAL_PAUSE_S)
         if status >= 400:
@@ -219,6 +257,17 @@ def _private(pem: str) -> ec.EllipticCurvePrivateKey:
 
 def _request(key: str, host: str) -> bytes:
     return crypto_util.make_csr(key.encode(), [host])
+
+
+def _id_of(chain: str) -> str:
+    """Return the identifier of a certificate (RFC 9773, 4.1), or "" if it has none."""
+    with contextlib.suppress(ValueError, x509.ExtensionNotFound):
+        own = x509.load_pem_x509_certificate(chain.encode())
+        issuer = own.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+        serial = own.serial_number.to_bytes(own.serial_number.bit_length() // 8 + 1, signed=True)
+        if issuer.key_identifier:
+            return f"{b64encode(issuer.key_identifier).decode()}.{b64encode(serial).decode()}"
+    return ""
 
 
 def _checked(chain: str, host: str, key: str) -> Issued:
@@ -260,9 +309,15 @@ def _unreachable(error: requests.RequestException) -> str:
 
 
 def _said(error: messages.Error | None) -> str:
-    return str(error.detail or error.description or error.typ) if error else "no reason given"
+    if error is None:
+        return "no reason given"
+    text = str(error.detail or error.description or error.typ)
+    parts = (each.detail for each in error.subproblems or () if each.detail)
+    return "; ".join([text, *(part for part in parts if part not in text)])
 
 
 def _line(text: object) -> str:
     """Return a text that the authority has written a part of as one short line."""
-    return "".join(c if c.isprintable() else " " for c in printable(text)[:TEXT_MAX])
+    link = _UNPAUSE.search(whole := str(text))
+    line = printable(whole[: link.start()]) + link[0] if link else printable(whole)
+    return "".join(c if c.isprintable() else " " for c in line[:TEXT_MAX])

@@ -29,6 +29,8 @@ class Placed(msgspec.Struct, frozen=True, tag=True):
 class Pending(msgspec.Struct, frozen=True, tag=True):
     """The authority still works on the order."""
 
+    pause_s: float = 0  # it wants to be asked again after this time
+
 
 class Issued(msgspec.Struct, frozen=True, tag=True):
     chain: str
@@ -49,8 +51,11 @@ class Authority(Protocol):
         """Create or update the account. If it has no key, create one."""
         ...
 
-    async def place(self, account: AcmeAccount, host: str) -> Placed | Failure:
-        """Create an order, and ask for the validation of `host`."""
+    async def place(self, account: AcmeAccount, host: str, replaced: str) -> Placed | Failure:
+        """Create an order, and ask for the validation of `host`.
+
+        `replaced` is the present chain if this authority has issued it, and otherwise "".
+        """
         ...
 
     async def pursue(

@@ -15,6 +15,8 @@ from common.model.routes import WILDCARD
 from common.model.secret import Secret
 from common.model.service import Service
 from manager.certificates import schedule
+from manager.certificates.remedies import remedy
+from manager.certificates.visits import Trouble
 from manager.routes.listing import all_routes, own_secret
 from manager.store.view import View
 
@@ -32,7 +34,7 @@ class ShownCertificate(Model, frozen=True, kw_only=True):
 
         valid      it is issued, and no renewal is due
         ordering   the first one, or a renewal, is being ordered
-        failing    the last attempt has failed; `reason` says why
+        failing    the last attempt has failed; `reason` says why, and `remedy` what to do
         off        nobody has accepted an authority's terms, or orders were switched off
         own        it is in `secret`
     """
@@ -42,10 +44,12 @@ class ShownCertificate(Model, frozen=True, kw_only=True):
     services: tuple[str, ...]
     state: str
     reason: str
+    remedy: str
     secret: str
     not_before: dt.datetime | None
     not_after: dt.datetime | None  # None: there is no certificate
     next_order: dt.datetime | None  # None: as soon as possible, or never
+    trouble: Trouble | None = None  # only if the name was visited
 
 
 def routed_hosts(view: View) -> Iterator[RoutedHost]:
@@ -78,6 +82,7 @@ def shown(view: View, routed: RoutedHost, now: dt.datetime) -> ShownCertificate:
         services=tuple(service.spec.name for service in routed.services),
         state=state,
         reason=found.status if state == "failing" else "",
+        remedy=remedy(routed.host, found.status) if state == "failing" else "",
         secret=routed.secret,
         not_before=found.not_before if has_one else None,
         not_after=found.not_after if has_one else None,

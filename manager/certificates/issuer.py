@@ -105,8 +105,11 @@ class Issuer:
     async def _step(self, host: str) -> None:
         if (due := self._due(host, self._store.view())) is None:
             return
-        account, _, step = due
-        if step is Step.PLACE and account.probes and not await self._is_reached(account, host):
+        account, certificate, step = due
+        probes = step is Step.PLACE and schedule.needs_probe(
+            certificate, account, self._clock.now()
+        )
+        if probes and not await self._is_reached(account, host):
             return
         async with self._turn:
             # Unlike a view, a transaction sees writes that are under way.
@@ -123,7 +126,8 @@ class Issuer:
                 result = await self._authority.pursue(account, host, order)
             else:
                 await self._change(host, lambda old, now: schedule.counted(old, account, now))
-                result = await self._authority.place(account, host)
+                replaced = certificate.chain if certificate.directory == account.directory else ""
+                result = await self._authority.place(account, host, replaced)
             await self._store.update(partial(self._record, account, host, result))
         if isinstance(result, Failure):
             log.warning("no certificate for %s: %s", host, result.text)

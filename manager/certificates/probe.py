@@ -1,60 +1,72 @@
-"""Checks that a host name leads to this cluster, in the way that the authority will."""
+"""Checks that a host name leads to this cluster, in the way that the authority will.
+
+`manager/certificates/remedies.py` recognizes the texts of this module.
+"""
 
 import asyncio
-import socket
 from collections.abc import Mapping
 
-import aiohttp
+from yarl import URL
 
-from common.errors import describe
 from common.model.certificates import PROBE_PATH
+from common.printable import printable
+from manager.certificates.lookup import NoAddress, addresses_of
+from manager.certificates.redirects import CDN_NO_TLS, CDN_UNREACHED, Reply, follow
 
 DEADLINE_S = 5.0
 ADDRESSES_MAX = 16
+_REFUSALS = (401, 403, 429)
 
 
-async def probe(host: str, answer: str, port: int = 80) -> str:
+async def probe(host: str, answer: str) -> str:
     """Return why an order for `host` would fail, or "" if the name gives this cluster's answer."""
     try:
-        async with asyncio.timeout(DEADLINE_S):
-            loop = asyncio.get_running_loop()
-            found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except OSError as error:
-        return f"the name has no address in DNS ({error.strerror or describe(error)})"
-    addresses = sorted({str(each[4][0]) for each in found})[:ADDRESSES_MAX]
-    async with aiohttp.ClientSession(auto_decompress=False) as session:
-        asked = (_is_ours(session, address, port, host, answer) for address in addresses)
-        return verdict(dict(zip(addresses, await asyncio.gather(*asked), strict=True)))
+        addresses = (await addresses_of(host))[:ADDRESSES_MAX]
+    except NoAddress as error:
+        return f"the name has no address in DNS ({error})"
+    url = URL.build(scheme="http", host=host, path=PROBE_PATH)
+    # Each proxy answers the challenge for any name, so a redirect may lead to another one.
+    asked = (follow("GET", url, address, DEADLINE_S, lambda _: True) for address in addresses)
+    return verdict(dict(zip(addresses, await asyncio.gather(*asked), strict=True)), answer)
 
 
-def verdict(is_ours: Mapping[str, bool | None]) -> str:
-    """Judge the answers of a name's addresses. None means that there was none.
+def verdict(replies: Mapping[str, Reply], answer: str) -> str:
+    """Judge the replies of a name's addresses.
 
     The authority may choose any address, so a stranger among them is a fault. A silent one is not:
     a node that is down, or a leader without IPv6, must not stop renewals.
     """
-    if others := [address for address, ours in is_ours.items() if ours is False]:
-        return f"the name leads to {', '.join(others)}, which is not this cluster"
-    if not any(is_ours.values()):
-        return f"the name leads to {', '.join(is_ours)}, where nothing answers on port 80"
-    return ""
+    wrong = {
+        address: reply
+        for address, reply in replies.items()
+        if (reply.status, reply.body.rstrip()) != (200, answer.encode())
+    }
+    loud = {at: reply for at, reply in wrong.items() if reply.status not in (0, *CDN_UNREACHED)}
+    if not loud and len(wrong) < len(replies):
+        return ""
+    causes = {address: _cause(reply) for address, reply in (loud or wrong).items()}
+    first = next(iter(causes.values()))
+    return f"the name leads to {', '.join(at for at in causes if causes[at] == first)}, {first}"
 
 
-async def _is_ours(
-    session: aiohttp.ClientSession, address: str, port: int, host: str, answer: str
-) -> bool | None:
-    url = f"http://{f'[{address}]' if ':' in address else address}:{port}{PROBE_PATH}"
-    try:
-        async with (
-            asyncio.timeout(DEADLINE_S),
-            session.get(url, headers={"Host": host}, allow_redirects=False) as response,
-        ):
-            try:
-                body = await response.content.readexactly(len(answer) + 16)
-            except asyncio.IncompleteReadError as whole:
-                body = whole.partial
-            return response.status == 200 and body.strip() == answer.encode()
-    except aiohttp.ClientResponseError:  # it does not speak HTTP
-        return False
-    except (aiohttp.ClientError, OSError):
-        return None
+def _cause(reply: Reply) -> str:
+    if reply.status in CDN_NO_TLS:
+        return (
+            "a CDN that passes the challenge on by HTTPS, and wants a valid certificate for that "
+            f"(status {reply.status})"
+        )
+    if reply.status in CDN_UNREACHED:
+        return f"a CDN that cannot reach the cluster (status {reply.status})"
+    if reply.status in _REFUSALS:
+        return f"which refuses the challenge (status {reply.status})"
+    if reply.is_endless:
+        return "which redirects the challenge endlessly"
+    if reply.location is not None:
+        end = "" if reply.status else ", where nothing answers"
+        return f"which redirects the challenge to {_shown(reply.location)}{end}"
+    return "which is not this cluster" if reply.status else "where nothing answers on port 80"
+
+
+def _shown(url: URL) -> str:
+    # A query may differ each time, and each new text would be a write to the store.
+    return printable(url.with_query(None))[:200]

@@ -25,6 +25,7 @@ LONGEST_LIMIT_S = 7 * 86400  # the longest window of Let's Encrypt; more counts 
 # Most limits count for one name, so a 429 stops the other names only for this time.
 OTHERS_PAUSE = 60 * SECOND
 ORDER_LIFETIME = dt.timedelta(hours=1)
+POLL_PAUSE_MAX_S = 600
 ASK_EVERY = dt.timedelta(hours=6)
 
 
@@ -59,6 +60,17 @@ def next_step(certificate: Certificate, account: AcmeAccount) -> tuple[dt.dateti
     if certificate.ask_at < certificate.renew_at:
         return max(free_at, certificate.ask_at), Step.ASK
     return max(free_at, certificate.renew_at), Step.PLACE
+
+
+def is_urgent(start: dt.datetime, end: dt.datetime, now: dt.datetime) -> bool:
+    """Whether less than a sixth of a certificate's lifetime is left."""
+    return end - now < (end - start) / 6
+
+
+def needs_probe(certificate: Certificate, account: AcmeAccount, now: dt.datetime) -> bool:
+    """The probe can fail where the authority would not, so it must not let a certificate end."""
+    start, end = certificate.not_before, certificate.not_after
+    return account.probes and not (now < end and is_urgent(start, end, now))
 
 
 def kept_until(certificate: Certificate) -> dt.datetime:
@@ -96,7 +108,8 @@ def after(
         return certificate
     if isinstance(result, Pending):
         if (age := now - order.placed_at) < ORDER_LIFETIME:
-            return replace(certificate, attempts=replace(attempts, retry_at=now + SECOND + age / 4))
+            pause = max(SECOND + age / 4, min(result.pause_s, POLL_PAUSE_MAX_S) * SECOND)
+            return replace(certificate, attempts=replace(attempts, retry_at=now + pause))
         text = "the authority has not finished the order in an hour"
     elif result.not_after > now:
         # Authorities date certificates back, so a short one could be due as soon as it arrives.
@@ -133,7 +146,8 @@ def paused(account: AcmeAccount, failure: Failure, now: dt.datetime) -> AcmeAcco
 def _failed(
     certificate: Certificate, attempts: Attempts, failure: Failure, now: dt.datetime
 ) -> Certificate:
-    if failure.is_final:
+    is_old = attempts.order is not None and now - attempts.order.placed_at > ORDER_LIFETIME
+    if failure.is_final or is_old:
         attempts = replace(attempts, order=None)
     elif attempts.order is not None:  # its certificate may be issued already, so keep it
         attempts = replace(attempts, count=attempts.count + 1)

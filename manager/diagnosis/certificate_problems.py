@@ -1,12 +1,16 @@
-"""Finds host names of routes that have no certificate, or whose certificate is not renewed."""
+"""Finds host names of routes whose certificate is missing or not renewed, or whose CDN fails."""
 
 import datetime as dt
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from common.model.certificates import ACCOUNT_ID, AcmeAccount
-from manager.certificates.hosts import ShownCertificate, routed_hosts, shown
+from common.model.service import Service
+from manager.certificates import schedule
+from manager.certificates.hosts import routed_hosts, shown
+from manager.certificates.visits import troubles
 from manager.diagnosis.advice import command
 from manager.diagnosis.problems import Problem
+from manager.routes.listing import routes_of
 from manager.store.view import View
 
 _ENABLE = "shoal certificate enable"
@@ -21,12 +25,12 @@ def certificate_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
     for routed in routed_hosts(view):
         one = shown(view, routed, now)
         end, start = one.not_after, one.not_before
-        is_urgent = end is None or start is None or end - now < (end - start) / 6
+        is_urgent = end is None or start is None or schedule.is_urgent(start, end, now)
         text = f"{one.host} has no certificate"
         if end is not None:
             text = f"the certificate of {one.host} {'ends' if now < end else 'ended'} on {_at(end)}"
         if one.state == "failing":
-            reason, remedy = one.reason, _remedy(one)
+            reason, remedy = one.reason, one.remedy
         elif one.state == "own" and end is not None and is_urgent:
             reason = f"it is in secret {one.secret}, which the cluster does not renew"
             remedy = f"store a new one: {command('secret', 'update', one.secret)} FILE"
@@ -50,15 +54,23 @@ def certificate_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
             )
 
 
-def _remedy(one: ShownCertificate) -> str:
-    if one.reason.startswith("the name "):  # from the probe
-        return (
-            f"let all A and AAAA records of {one.host} name nodes of this cluster, and open "
-            f"their port 80; or, if only the cluster cannot reach its address: {_ENABLE} --no-probe"
+async def visit_problems(whole: View, services: Sequence[Service]) -> list[Problem]:
+    """Visit the host names of `services`. Return a problem for each service of one that fails."""
+    found = await troubles(whole, {service.spec.name for service in services})
+    return [
+        Problem(
+            severity="error",
+            kind="service",
+            id=service.id,
+            name=service.spec.name,
+            text=f"visitors cannot open https://{host}",
+            reasons=(trouble.reason,),
+            remedy=trouble.remedy,
         )
-    if "rate limit" in one.reason:
-        return "wait for the next attempt"
-    return f"mend the cause, then: {command('certificate', 'renew', one.host)}"
+        for service in services
+        for host in sorted({route.host for route in routes_of(service)})
+        if (trouble := found.get(host))
+    ]
 
 
 def _at(moment: dt.datetime) -> str:

@@ -1,5 +1,6 @@
 """Collects the problems from all parts of the diagnosis, for `shoal why` and for alerts."""
 
+import asyncio
 import datetime as dt
 from collections.abc import Iterator, Sequence
 
@@ -11,7 +12,7 @@ from common.model.task import Task
 from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.advice import command
 from manager.diagnosis.backup_problems import backup_problems
-from manager.diagnosis.certificate_problems import certificate_problems
+from manager.diagnosis.certificate_problems import certificate_problems, visit_problems
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.diagnosis.problems import Problem, all_problems
 from manager.diagnosis.route_problems import tried_routes
@@ -38,7 +39,11 @@ async def every_problem(
         view.count(Task) * view.count(Node), lambda: all_problems(view, managers, history, only)
     )
     found += other_problems(view, now)
-    found += await tried_routes(whole, [only] if only else view.find(Service, routed=True), own_id)
+    routed = [only] if only else view.find(Service, routed=True)
+    inside, outside = await asyncio.gather(
+        tried_routes(whole, routed, own_id), visit_problems(whole, routed)
+    )
+    found += inside + outside
     return sorted(found, key=lambda problem: problem.severity)
 
 

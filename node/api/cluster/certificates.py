@@ -1,7 +1,9 @@
 """The API for the certificates of routes. Not in Docker's API. No answer contains a key."""
 
 from aiohttp import web
+from msgspec.structs import replace
 
+from common.model.caller import acting_as
 from node.api.cluster.services import leading_manager
 from node.api.server import params
 from node.api.server.backend import Backend
@@ -24,10 +26,21 @@ class CertificateRoutes:
         ]
 
     async def index(self, request: web.Request) -> web.StreamResponse:
+        """List all host names. Those of the stack `visit` are requested from outside."""
         from manager.certificates.hosts import all_shown
+        from manager.certificates.visits import troubles
+        from manager.routes.listing import all_routes
 
-        view = leading_manager(self._daemon).store.view()
-        return json_response(all_shown(view, self._daemon.clock.now()))
+        store = leading_manager(self._daemon).store
+        found = all_shown(store.view(), self._daemon.clock.now())
+        if stack := request.query.get("visit"):
+            own = (route for route in all_routes(store.view()) if route.stack == stack)
+            names = {route.service.spec.name for route in own}
+            with acting_as(None):  # the proxy belongs to no stack
+                whole = store.view()
+            failing = await troubles(whole, names)
+            found = [replace(one, trouble=failing.get(one.host)) for one in found]
+        return json_response(found)
 
     async def renew(self, request: web.Request) -> web.StreamResponse:
         from manager.certificates.account import renew

@@ -40,8 +40,9 @@ def test_a_deployment_accepts_only_after_a_yes(monkeypatch, state, is_terminal, 
     for name, stream in ("stdin", io.StringIO(answer)), ("stderr", io.StringIO()):
         stream.isatty = lambda: is_terminal
         monkeypatch.setattr(f"sys.{name}", stream)
+    monkeypatch.setattr(certificates, "SPREAD_S", 0)
     daemon = Daemon(state)
-    certificates.after_deployment(daemon, ["web"])
+    certificates.after_deployment(daemon, "shop", ["web"])
     assert daemon.sent == [{"Directory": LETS_ENCRYPT, "AcceptTerms": True}] * accepts
 
 

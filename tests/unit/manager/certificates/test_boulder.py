@@ -6,16 +6,19 @@ import ssl
 from types import SimpleNamespace
 
 import pytest
+import requests
+from msgspec.structs import replace
 
+from common.errors import Conflict
 from common.model.certificates import ACCOUNT_ID, AcmeAccount, Order
-from manager.certificates import acme_session
+from manager.certificates import account, acme_session
 from manager.certificates.acme_session import Session
 from manager.certificates.authority import Issued, Pending
+from tests.support.boulder import UNPAUSE, Boulder, id_of
 from tests.support.certificates import Authority
+from tests.support.internet import serving
 from tests.support.memory_proposer import LoopClock
-from tests.unit.manager.certificates.boulder import Boulder
 from tests.unit.manager.certificates.test_issuer import APP, World
-from tests.unit.manager.certificates.test_network import serving
 
 CAA = "CAA record for app.test prevents issuance"
 
@@ -36,8 +39,11 @@ class RealClient(World):
     async def register(self, account):
         return await self._ask(account, Session.register)
 
-    async def place(self, account, host):
-        return await self._ask(account, Session.place, host)
+    async def place(self, account, host, replaced=""):
+        return await self._ask(account, Session.place, host, replaced)
+
+    async def advise(self, account, chain):
+        return await self._ask(account, Session.advise, chain)
 
     async def pursue(self, account, host, order):
         return await self._ask(account, Session.pursue, host, order)
@@ -66,6 +72,8 @@ async def world(boulder, tmp_path, monkeypatch):
     with serving(boulder.answer, context) as port:
         boulder.base = f"https://127.0.0.1:{port}"
         made = RealClient()
+        start, loop = dt.datetime.now(dt.UTC), asyncio.get_running_loop()
+        boulder.now = lambda: start + dt.timedelta(seconds=loop.time())
         await made.route(APP)
         await made.enable(f"{boulder.base}/dir", directory_ca=(tmp_path / "ca.pem").read_text())
         yield made
@@ -104,7 +112,7 @@ async def test_a_leader_that_dies_before_it_has_stored_the_order_causes_no_failu
 
 
 async def test_an_order_whose_challenge_was_never_answered_goes_on(world, boulder):
-    boulder.states.append("pending")
+    boulder._neworder("", {"identifiers": [{"value": APP}]})
     placed_at = dt.datetime.now(dt.UTC) - acme_session.VALIDATION_MAX
     order = Order(url=f"{boulder.base}/order/0", key=world.account.key, placed_at=placed_at)
     for conflicts in (0, 1):
@@ -116,7 +124,92 @@ async def test_a_repeated_finalization_loses_no_certificate(world, boulder):
     placed = await world.place(world.account, APP)
     order = Order(url=placed.url, key=placed.key, placed_at=dt.datetime.now(dt.UTC))
     boulder.end_validation()
+    assert await world.pursue(world.account, APP, order) == Pending(3)
     issued = await world.pursue(world.account, APP, order)
     assert isinstance(issued, Issued)
     boulder.is_stale = True
     assert await world.pursue(world.account, APP, order) == issued
+
+
+async def issue(world, boulder):
+    await world.lead(8)
+    boulder.end_validation()
+    await world.lead(15)
+    return id_of(boulder.orders[-1].certificate)
+
+
+async def renew(world):
+    await account.renew(world.store, world.clock, APP)
+    await world.lead(15)
+
+
+async def test_refused_nonces_cause_no_failure(world, boulder):
+    boulder.bad_nonces = 5
+    await world.lead(8)
+    assert (boulder.validations, world.stored().status) == ([0], "")
+
+
+async def test_a_valid_authorization_is_used_again_until_the_limit_is_reached(world, boulder):
+    await issue(world, boulder)
+    for _ in range(5):
+        await renew(world)
+    assert (boulder.states, boulder.validations) == (["valid"] * 5, [0])
+    [problem] = world.problems()
+    assert 'too many certificates (5) for "app.test"' in problem.reasons[0]
+    assert world.stored().attempts.retry_at - world.clock.now() > dt.timedelta(days=6)
+    with pytest.raises(Conflict, match="too many certificates"):
+        await renew(world)
+
+
+async def test_a_renewal_in_its_time_is_exempt_from_limits(world, boulder, monkeypatch):
+    old = await issue(world, boulder)
+    monkeypatch.setattr(boulder, "_check_limits", lambda _: 1 / 0)
+    await asyncio.sleep(59 * 86400)
+    await world.lead(86400)
+    assert [order.replaces for order in boulder.orders][:2] == ["", old]
+
+
+async def test_a_revoked_certificate_is_replaced_within_hours(world, boulder):
+    boulder.revoked.add(old := await issue(world, boulder))
+    await world.lead(7 * 3600)
+    assert [order.replaces for order in boulder.orders] == ["", old]
+    assert (boulder.states, world.problems()) == (["valid"] * 2, [])
+
+
+@pytest.mark.parametrize("refusal", ["it is replaced", "an order replaces it", "it is unknown"])
+async def test_no_refusal_of_replaces_stops_a_renewal(world, boulder, refusal):
+    await issue(world, boulder)
+    old = world.stored()
+    if refusal == "it is replaced":  # and then the cluster is restored from a backup
+        await renew(world)
+        await world.store.update(lambda tx: tx.put(replace(old, version=world.stored().version)))
+    elif refusal == "an order replaces it":  # which its leader did not store
+        await world.place(world.account, APP, old.chain)
+    else:
+        boulder.orders.clear()
+    await renew(world)
+    assert (world.states(), set(boulder.states)) == ({APP: "valid"}, {"valid"})
+    assert world.stored().chain != old.chain
+
+
+async def test_a_paused_account_shows_the_whole_link_and_can_go_on_at_once(world, boulder):
+    boulder.is_paused = True
+    await world.lead(8)
+    [problem] = world.problems()
+    assert problem.reasons[0].endswith(UNPAUSE)
+    assert problem.remedy.endswith(f"shoal certificate renew {APP}")
+    boulder.is_paused = False
+    await renew(world)
+    assert boulder.validations == [0]
+
+
+async def test_a_finalization_that_is_answered_too_late_is_no_failure(world, boulder, monkeypatch):
+    finalize = acme_session.client.ClientV2.begin_finalization
+
+    def late(*arguments):
+        finalize(*arguments)
+        raise requests.ReadTimeout
+
+    monkeypatch.setattr(acme_session.client.ClientV2, "begin_finalization", late)
+    await issue(world, boulder)
+    assert (world.states(), boulder.states) == ({APP: "valid"}, ["valid"])

@@ -45,7 +45,7 @@ class World:
     async def register(self, account):
         return self.refusals.get(("register", "")) or Registered(account.key or "KEY", "thumb")
 
-    async def place(self, account, host):
+    async def place(self, account, host, replaced):
         await asyncio.sleep(0.5)
         self.placed.append((host, self.clock.now()))
         number = len(self.placed)
@@ -164,6 +164,22 @@ async def test_a_name_that_leads_elsewhere_is_not_ordered_and_harms_no_other(wor
     assert world.states()[APP] == "valid"
 
 
+async def test_the_probe_delays_a_renewal_but_lets_no_certificate_end(world):
+    async with world.leader():
+        await asyncio.sleep(60)
+        world.dns[APP] = WRONG_DNS
+        await asyncio.sleep(24 * HOUR)
+        assert (len(world.placed), world.states()) == (1, {APP: "failing"})
+        await asyncio.sleep(HOUR)
+    assert (len(world.placed), world.states()) == (2, {APP: "valid"})
+
+
+async def test_an_order_that_cannot_be_read_is_not_kept_forever(world):
+    world.refusals["pursue", APP] = Failure("does not answer as ACME asks")
+    await world.lead(12 * HOUR)
+    assert len(world.placed) == 2
+
+
 async def test_the_probe_can_be_switched_off(world):
     world.dns[APP] = WRONG_DNS
     async with world.leader():
@@ -270,6 +286,16 @@ async def test_a_name_with_its_own_certificate_is_not_ordered(world):
         await account.renew(world.store, world.clock, API)
     with pytest.raises(NotFound):
         await account.renew(world.store, world.clock, "unknown.test")
+
+
+async def test_redirected_names_are_ordered_but_wildcards_never(world):
+    await world.route(API, redirect="www.api.test")
+    await world.route("*.wild.test")
+    await world.lead(60)
+    assert sorted(host for host, _ in world.placed) == [API, APP, "www.api.test"]
+    assert world.problems() == []
+    with pytest.raises(Conflict, match="no certificate for a wildcard"):
+        await account.renew(world.store, world.clock, "*.wild.test")
 
 
 async def test_no_key_is_shown_at_any_moment(world):

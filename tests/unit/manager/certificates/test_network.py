@@ -1,88 +1,22 @@
-"""Tries the probe and the ACME client on servers on loopback that misbehave.
+"""Tries the ACME client on servers on loopback that misbehave.
 
 `tests/integration/test_certificates.py` has the orders that succeed.
 """
 
-import contextlib
 import datetime as dt
 import email.utils
-import http.server
-import json
 import ssl
-import threading
 
 import pytest
 from msgspec.structs import replace
 
 from common.crypto import der
-from common.model.certificates import ACCOUNT_ID, PROBE_PATH, AcmeAccount, Order
+from common.model.certificates import ACCOUNT_ID, AcmeAccount, Order
 from manager.certificates import acme_session
 from manager.certificates.acme_session import Session
 from manager.certificates.authority import Advised, Failure
-from manager.certificates.probe import probe, verdict
 from tests.support.certificates import Authority
-
-
-@contextlib.contextmanager
-def serving(answer, context=None):
-    """Serve HTTP. `answer` returns status, body and headers for a path and a body."""
-
-    class Handler(http.server.BaseHTTPRequestHandler):
-        def respond(self):
-            sent = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            status, body, headers = answer(self.path, sent)
-            data = (body if isinstance(body, str) else json.dumps(body)).encode()
-            self.send_response_only(status)
-            for name, value in {"Content-Length": len(data), **headers}.items():
-                self.send_header(name, value)
-            self.end_headers()
-            with contextlib.suppress(OSError):  # the client need not read it all
-                self.wfile.write(b"" if self.command == "HEAD" else data)
-
-        do_GET = do_HEAD = do_POST = respond
-
-    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
-        if context is not None:
-            server.socket = context.wrap_socket(server.socket, server_side=True)
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            yield server.server_port
-        finally:
-            server.shutdown()
-            thread.join()
-
-
-@pytest.mark.real_time
-@pytest.mark.parametrize(
-    ("status", "body", "is_ours"),
-    [
-        (200, "answer", True),
-        (200, "answer\r\n", True),
-        (200, "another cluster's answer", False),
-        (200, "answer" + "x" * 100_000, False),
-        (404, "answer", False),
-        (301, "", False),
-    ],
-    ids=range(6),
-)
-async def test_the_probe_takes_only_this_clusters_answer(status, body, is_ours):
-    asked = []
-
-    def answer(path, _):
-        asked.append(path)
-        return status, body, {"Location": "/elsewhere"}
-
-    with serving(answer) as port:
-        found = await probe("127.0.0.1", "answer", port)
-    assert found == ("" if is_ours else "the name leads to 127.0.0.1, which is not this cluster")
-    assert asked == [PROBE_PATH]
-
-
-def test_a_silent_address_does_not_stop_an_order_but_a_stranger_does():
-    assert verdict({"a": True, "b": None}) == ""
-    assert "leads to b, which is not" in verdict({"a": True, "b": False})
-    assert "leads to a, b, where nothing answers" in verdict({"a": None, "b": None})
+from tests.support.internet import serving
 
 
 @pytest.fixture
@@ -93,7 +27,8 @@ def converse(tmp_path):
     context.load_cert_chain(tmp_path / "cert.pem", tmp_path / "key.pem")
     answers = {}
 
-    def answer(path, _):
+    def answer(request):
+        path = request.path
         names = {name: f"{base}/{name}" for name in ("newNonce", "newAccount", "newOrder")}
         usual = 200, names if path == "/dir" else {}, {}
         status, body, headers = answers.get(path, usual)

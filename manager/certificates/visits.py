@@ -1,0 +1,95 @@
+"""Requests host names by HTTPS as a visitor does, to find what a CDN before the cluster breaks.
+
+A certificate can be valid and each proxy can answer, while all visitors get an error.
+"""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Container
+
+from yarl import URL
+
+from common.model import extension_labels, routes
+from common.model.base import Model
+from manager.certificates.lookup import NoAddress, addresses_of
+from manager.certificates.redirects import CDN_NO_TLS, CDN_UNREACHED, Reply, follow
+from manager.certificates.remedies import ORIGIN
+from manager.routes.listing import ServiceRoute, all_routes
+from manager.routes.status import proxy_nodes
+from manager.store.view import View
+
+VISITS_S = 4.0  # for all together
+_AT_ONCE = 16
+_STRICT = 'set the CDN\'s encryption mode to "Full (strict)"'
+
+
+class Trouble(Model, frozen=True):
+    """Why visitors cannot use a host name."""
+
+    reason: str
+    remedy: str
+
+
+async def troubles(whole: View, services: Container[str]) -> dict[str, Trouble]:
+    """Visit the host names of the services with these names. Return the troubles by host name."""
+    if not proxy_nodes(whole):
+        return {}
+    every = all_routes(whole)
+    hosts = {route.host for route in every}
+    # The shortest path of each host name, in random order so that repeated calls reach them all
+    wanted = {one.host: one for one in reversed(every) if one.service.spec.name in services}
+    waiting = iter(random.sample([*wanted.values()], len(wanted)))
+    found: dict[str, Trouble] = {}
+
+    async def work() -> None:
+        for route in waiting:
+            if trouble := await _visit(route, hosts):
+                found[route.host] = trouble
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(VISITS_S):
+            await asyncio.gather(*(work() for _ in range(_AT_ONCE)))
+    return found
+
+
+async def _visit(route: ServiceRoute, hosts: Container[str]) -> Trouble | None:
+    host = route.host.replace("*", "shoal-probe")  # one of the names of a wildcard
+    try:
+        address = (await addresses_of(host))[0]
+    except NoAddress:
+        return None
+    url = URL.build(scheme="https", host=host, path=route.path or "/")
+    return judged(await follow("HEAD", url, address, VISITS_S, hosts.__contains__))
+
+
+def judged(reply: Reply) -> Trouble | None:
+    """No answer is no trouble: many routers do not let a cluster reach its own address."""
+    if reply.status in CDN_NO_TLS:
+        return Trouble(
+            f"its CDN gets no certificate from the cluster that it accepts (status {reply.status})",
+            "the name needs a valid one from a public authority, or one of the CDN with "
+            f"{extension_labels.ROUTE_CERT}; see: shoal certificate ls",
+        )
+    if reply.status in CDN_UNREACHED:
+        return Trouble(f"its CDN cannot reach the cluster (status {reply.status})", ORIGIN)
+    if not reply.is_endless or reply.location is None:
+        return None
+    if reply.location.origin() != reply.url.origin():
+        ends = sorted(str(url.origin()) for url in (reply.url, reply.location))
+        return Trouble(
+            f"{' and '.join(ends)} redirect to each other endlessly",
+            "remove one of the redirects, from the CDN's rules, the labels or the program",
+        )
+    if reply.status == 308:  # as the proxy redirects
+        return Trouble(
+            "it redirects to itself endlessly: a CDN or load balancer passes HTTPS requests on to "
+            'port 80 ("Flexible" at Cloudflare), where the proxy redirects them to HTTPS',
+            f"{_STRICT}; or name its addresses: shoal service update --label-add "
+            f"{extension_labels.ROUTE_TRUSTED}=RANGES {routes.PROXY}",
+        )
+    return Trouble(
+        f"it redirects to itself endlessly (status {reply.status}), as a program does that takes "
+        "the request for plain HTTP",
+        f"let the program trust the header X-Forwarded-Proto; behind a CDN, also {_STRICT}",
+    )
