@@ -12,6 +12,7 @@ from cli.daemon.errors import CliError
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.tasks import slot
+from common.model import port_wait
 from common.patience import (
     ATTEMPTS,
     BLOCKED_S,
@@ -87,7 +88,8 @@ class Setbacks:
         if self._moved_at is None or not is_hopeless:
             self._moved_at = now
         container = service["Spec"]["TaskTemplate"].get("ContainerSpec") or {}
-        limit_s = BLOCKED_S + container.get("StopGracePeriod", _GRACE_NS) / fmt.SECOND_NS
+        periods = 2 if port_wait.ports(service["Spec"].get("Labels") or {}) else 1
+        limit_s = BLOCKED_S + periods * container.get("StopGracePeriod", _GRACE_NS) / fmt.SECOND_NS
         self.blocked_s = now - self._moved_at
         if self.blocked_s >= limit_s:
             return TasksFailed(f"a task could not start for {limit_s:g} s: {fmt.printable(reason)}")
@@ -133,6 +135,8 @@ class Setbacks:
             return Activity.IDLE, ""
         if state in ("new", "pending") and reason:
             return _waiting(task, reason)
+        if task["Status"].get("Message") == port_wait.OVERDUE:
+            return Activity.BLOCKED, reason
         if reason or place(task) in self._failures:
             return Activity.TRYING, ""
         return (Activity.PULLING if state == "preparing" else Activity.STARTING), ""

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from common import patience
+from common.model import port_wait
 from common.model.deployment import Step
 from common.model.service import Service
 from common.model.task import Task, TaskState
@@ -66,7 +67,7 @@ class Setbacks:
                 return Failure(text, task)
         if not reason:
             self._moved_at = now
-        limit = patience.BLOCKED_S + defaults.stop_grace(service.spec.task_template).total_seconds()
+        limit = patience.BLOCKED_S + defaults.stop_time(service.spec.task_template).total_seconds()
         if (now - self._moved_at).total_seconds() < limit or not reason:
             return None
         return Failure(f"{service.spec.name}: a task could not start for {limit:g} s: {reason}")
@@ -119,6 +120,8 @@ class Setbacks:
                 continue
             if not state.has_node and reason:
                 yield patience.of_waiting(reason, has_cluster_volume=bool(mounts(task.spec)))
+            elif task.status.message == port_wait.OVERDUE:
+                yield Activity.BLOCKED, reason
             elif reason or (service.id, key_of(task)) in self._failures:
                 yield Activity.TRYING, ""
             else:

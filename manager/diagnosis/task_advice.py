@@ -9,6 +9,7 @@ from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 
 from common import volume_wait
+from common.model import extension_labels, port_wait
 from common.model.network import Network
 from common.model.node import Node, NodeState
 from common.model.service import Service
@@ -36,6 +37,10 @@ from manager.volume_rules.nodes import name_of
 
 CHAIN_MAX = 50  # maximum number of services through which dependencies are followed
 LONG_DELAY = dt.timedelta(seconds=30)  # a shorter restart delay is not worth a command
+_LISTEN = (
+    f"let the program listen at 0.0.0.0, and name its port in the label {extension_labels.ROUTE}",
+    "if it needs more time to start, give the service a health check",
+)
 
 
 def waits(task: Task) -> bool:
@@ -68,6 +73,9 @@ def _causes(survey: Survey, service: Service, tasks: Sequence[Task]) -> Iterator
     yield from _on_lost_nodes(view, service, tasks)
     if (ended := last_ended(view, service, tasks)) is not None:
         yield after_end(view, service, tasks, ended)
+    if closed := [task for task in waiting if task.status.message == port_wait.OVERDUE]:
+        said = f"{closed[0].status.err} ({counted(len(closed), 'task')})"
+        yield Advice((said,), _LISTEN)
     coming = [task for task in waiting if task.status.state.has_node or not task.status.err]
     if coming:
         steps = Counter(_step(view, task) for task in coming)
@@ -241,6 +249,9 @@ def _step(view: View, task: Task) -> str:
         return f"{where}: {task.status.err}"
     if state is TaskState.PREPARING:
         return f"preparing {where}: the image is pulled, and the container created"
+    if task.status.message == port_wait.WAITING:
+        ports = listed(map(str, sorted(port_wait.ports(task.service_annotations.labels))))
+        return f"starting {where}: it counts as running when its program listens at port {ports}"
     if state is TaskState.STARTING:
         return f"starting {where}: it counts as running when its health check has passed"
     for old in view.find(Task, slot=(task.service_id, key_of(task))):

@@ -7,6 +7,7 @@ from functools import cache, partial
 
 import msgspec
 
+from common.model import routes
 from common.model.service import Service
 from common.model.task import Task
 from common.protocol.dispatcher import (
@@ -111,7 +112,10 @@ class AssignmentSender:
         for (topics, proxies, drain_s), tasks in alike.items():
             polled = proxies.service_id if proxies.networks else ""
             wait_s = partial(self._notice_or, drain_s, proxies)
-            self._shared.barrier.begin(tasks, unconfirmed(topics), loop_time(), wait_s, polled)
+            is_routed = routes.NETWORK_ID in topics
+            self._shared.barrier.begin(
+                tasks, unconfirmed(topics), loop_time(), wait_s, polled, is_routed=is_routed
+            )
             self._shared.timers.set()
         for node_id in self._shared.leaving.new():
             waits = unconfirmed(self._shared.assignments.topics(node_id))
@@ -184,6 +188,8 @@ class AssignmentSender:
     def on_heartbeat(self, connection: Connection, beat: Heartbeat) -> None:
         connection.answer_heartbeat()
         node_id = connection.node_id
+        if not beat.proxy_lags and self._shared.barrier.caught_up(node_id, loop_time()):
+            self._shared.timers.set()
         if beat.digest and beat.sequence == self.numbers.last(node_id):
             expected = self._shared.assignments.digest(node_id)
             if expected and beat.digest != expected:
@@ -202,6 +208,10 @@ class AssignmentSender:
             is_last = sequence == self.numbers.last(node_id)
             if is_last and self._shared.pace.applied(node_id, loop_time()) and self._is_waiting:
                 self._shared.dirty.set()
+            if applied.proxy_lags:
+                self._shared.barrier.lags(node_id, loop_time())
+            else:
+                self._shared.barrier.caught_up(node_id, loop_time())
             self._shared.barrier.applied(node_id, sequence, loop_time())
             self._shared.timers.set()
 

@@ -12,6 +12,9 @@ A node that sees its tasks' connections does the drain itself (`worker/agent/dra
 Does no I/O. Nodes are identified by id, and times are in seconds. A node's sequence numbers
 continue in its next session, so each confirmation covers all earlier assignments, too.
 
+A node whose HAProxy is slow to take a change confirms all the same, so that its own tasks are not
+held up, and says that its proxy lags. Tasks with routes then wait until it has caught up.
+
 A proxy that polls the API for the tasks of a service confirms nothing. But the leader answers its
 polls, and so knows from when on the proxy can know of a stop.
 """
@@ -29,6 +32,7 @@ DEADLINE_S = 10.0
 NOTICE_S = 2.0
 # A proxy that has not polled for this many seconds counts as gone. Traefik's default period is 15.
 POLL_S = 20.0
+LAG_S = 60.0  # a node's HAProxy that has lagged for this many seconds holds up no stop any more
 
 
 class _Batch:
@@ -41,6 +45,7 @@ class _Batch:
         self.drain_s = drain_s
         self.nodes = dict.fromkeys(nodes)
         self.proxies: set[str] = set()  # those that have not polled since the stop began
+        self.is_routed = False
         self.draining = False
 
 
@@ -55,6 +60,8 @@ class StopBarrier:
         self._polls: dict[str, dict[str, list[_Batch]]] = {}
         # (service id, proxy) -> time of the last poll, the oldest first
         self._polled_at: OrderedDict[tuple[str, str], float] = OrderedDict()
+        self._lagging: dict[str, float] = {}  # node id -> end of the wait for its HAProxy
+        self._held: dict[_Batch, None] = {}  # those that wait only for such nodes
         # When to stop waiting for a batch of tasks: a heap of (time, counter, draining, batch).
         # `draining`: no confirmation is awaited any more, and the tasks complete their last
         # requests. The counter keeps the order of equal times.
@@ -71,14 +78,18 @@ class StopBarrier:
         now: float,
         drain_s: Callable[[], float],
         service_id: str = "",
+        *,
+        is_routed: bool = False,
     ) -> None:
         """Delay the stop of `tasks`: wait for the confirmations, then `drain_s()` seconds more.
 
         `drain_s` is called only then, because the confirmations tell whether proxies need time.
         `sequences` maps the id of each node to the number of the assignment that it must confirm.
         With `service_id`, also wait for the next poll of each proxy that polls this service.
+        With `is_routed`, also wait while the HAProxy of a node lags.
         """
         batch = _Batch(tasks, sequences, drain_s)
+        batch.is_routed = is_routed
         for node_id, sequence in sequences.items():
             self._waiting.setdefault(node_id, deque()).append((sequence, batch))
         for proxy, batches in self._polls.get(service_id, {}).items():
@@ -102,8 +113,21 @@ class StopBarrier:
         if not waiting:
             self._waiting.pop(node_id, None)
 
+    def lags(self, node_id: str, now: float) -> None:
+        """Record that the node's HAProxy may still send requests to tasks that are to stop."""
+        self._lagging.setdefault(node_id, now + LAG_S)
+
+    def caught_up(self, node_id: str, now: float) -> bool:
+        """Record that the node's HAProxy does not lag. Return whether it did."""
+        if self._lagging.pop(node_id, None) is None:
+            return False
+        for batch in list(self._held):
+            self._drain_if_ready(batch, now)
+        return True
+
     def forget(self, node_id: str, now: float) -> None:
         """Stop waiting for a node that is down or was removed."""
+        self.caught_up(node_id, now)
         for _, batch in self._waiting.pop(node_id, ()):
             self._satisfied(batch, node_id, now)
 
@@ -150,7 +174,13 @@ class StopBarrier:
         self._drain_if_ready(batch, now)
 
     def _drain_if_ready(self, batch: _Batch, now: float) -> None:
-        if not (batch.nodes or batch.proxies or batch.draining):
+        if batch.nodes or batch.proxies or batch.draining:
+            return
+        if batch.is_routed and (until := max(self._lagging.values(), default=now)) > now:
+            self._held[batch] = None
+            self._push(until, batch)
+        else:
+            self._held.pop(batch, None)
             batch.draining = True
             self._push(now + batch.drain_s(), batch)
 

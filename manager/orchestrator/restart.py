@@ -138,7 +138,7 @@ def start_delayed(context: ServiceContext, task_plan: TaskPlan, *, start_first: 
 
 def stop_limit(task: Task) -> dt.timedelta:
     """Return the maximum time for which a new task waits until the old `task` has stopped."""
-    return max(STOP_LIMIT, defaults.stop_grace(task.spec) + STOP_MARGIN)
+    return max(STOP_LIMIT, defaults.stop_time(task.spec) + STOP_MARGIN)
 
 
 def _is_over(task: Task) -> bool:

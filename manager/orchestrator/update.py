@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec.structs import replace
 
 from common.errors import ShoalError
+from common.model import port_wait
 from common.model.network import ON_EVERY_NODE, Network
 from common.model.service import Service, ServiceSpec, UpdateStatus
 from common.model.task import Task, TaskState
@@ -415,7 +416,7 @@ def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
         and task.status.state < TaskState.RUNNING
         and not task.waits_for
         and _took_place(slot, task)
-        and _overdue_at(task) <= context.now
+        and (_overdue_at(task) <= context.now or task.status.message == port_wait.OVERDUE)
     )
 
 
@@ -438,6 +439,8 @@ def _reason(task: Task) -> str:
     """Return why the update failed. If `task` has ended, the text begins with Docker's words."""
     if has_exited(task):
         text = f"failure or early termination of task {task.id}"
+    elif task.status.message == port_wait.OVERDUE:
+        text = f"task {task.id}"
     else:
         minutes = _progress_limit(task) // dt.timedelta(minutes=1)
         text = f"task {task.id}, which did not run within {minutes} minutes"

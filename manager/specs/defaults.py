@@ -12,7 +12,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from common.model import extension_labels
+from common.model import extension_labels, routes
 from common.model.service import EndpointSpec, Service, ServiceSpec, UpdateConfig
 from common.model.task import (
     SECOND,
@@ -110,12 +110,14 @@ def update_rules(config: UpdateConfig | None) -> UpdateRules:
     )
 
 
-def stop_grace(spec: TaskSpec) -> dt.timedelta:
-    """Return how long a task of `spec` may take to end after its stop signal."""
-    container = spec.container_spec
-    if container is None or container.stop_grace_period is None:
-        return duration(STOP_GRACE_NS)
-    return duration(container.stop_grace_period)
+def stop_time(spec: TaskSpec) -> dt.timedelta:
+    """Return how long a node may take to stop a task of `spec`.
+
+    With a route, requests in flight get one grace period before the stop signal, too.
+    """
+    grace = spec.container_spec.stop_grace_period if spec.container_spec is not None else None
+    periods = 2 if any(wish.target == routes.NETWORK_ID for wish in spec.networks) else 1
+    return duration(periods * (STOP_GRACE_NS if grace is None else grace))
 
 
 def replicas(spec: ServiceSpec) -> int:

@@ -11,11 +11,12 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.docker.privileges import non_default_fields
+from common.model import port_wait
 from common.model.base import Model
 from common.model.mounts import Mount
 from common.model.node import Node
 from common.model.service import Service
-from common.model.task import PortConfig, Task, TaskSpec
+from common.model.task import PortConfig, Task, TaskSpec, TaskState
 from manager.specs import constraint, defaults, revisions
 
 M = TypeVar("M", bound=Model)
@@ -33,6 +34,8 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
         return False
     if _ports(task.ports) != _ports(defaults.host_ports(service.spec)):
         return True
+    if task.status.state < TaskState.RUNNING and _awaits_other_port(service, task):
+        return True
     wanted = service.spec.task_template
     if _image(task.spec) != _image(wanted):  # fast path: most updates change the image
         return True
@@ -48,6 +51,13 @@ def is_dirty(service: Service, task: Task, node: Node | None) -> bool:
 def constraints(spec: TaskSpec) -> tuple[str, ...]:
     """Return the placement constraints of `spec`."""
     return spec.placement.constraints if spec.placement is not None else ()
+
+
+def _awaits_other_port(service: Service, task: Task) -> bool:
+    """Whether `task` would wait for a port to which no route leads any more."""
+    return bool(
+        port_wait.ports(task.service_annotations.labels) - port_wait.ports(service.spec.labels)
+    )
 
 
 def _image(spec: TaskSpec) -> str:

@@ -59,6 +59,7 @@ class FakeEngine:
         self.cpus = 0.0  # CPUs that each container uses
         self.memory = 0
         self.health = ""  # health of containers that have just started
+        self.closed_port = ""  # why proxies cannot reach the tasks
 
     def tasks(self) -> list[str]:
         return list(self._containers)
@@ -132,6 +133,9 @@ class FakeEngine:
             health=self.health,
             node_address=address,
         )
+
+    async def open_routes(self, task: Task) -> str:
+        return self.closed_port
 
     async def stop(self, task: Task) -> None:
         seen = self._containers.get(task.id)

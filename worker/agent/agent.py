@@ -407,6 +407,9 @@ class Agent:
     def listed(self) -> tuple[str, ...] | None:
         return self._networks.listed()
 
+    def proxy_lags(self) -> bool:
+        return self._proxy is not None and self._proxy.lags
+
     def log_sender(
         self, request: LogRequest, send: Callable[[LogChunk | LogEnd], Awaitable[None]]
     ) -> LogSender:

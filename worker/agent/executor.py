@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import functools
 import logging
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -18,14 +19,14 @@ import msgspec
 
 from common.config import ResourceAccess
 from common.errors import Conflict, NotFound
-from common.model import routes
+from common.model import port_wait, routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import ExecRequest
 from common.protocol.task_usage import TaskUsage
-from worker.agent import container_config
+from worker.agent import container_config, routed_ports
 from worker.agent.api_sockets import TARGET, ApiSockets
 from worker.agent.drain import drain
 from worker.agent.exec_clients import RunClients
@@ -56,6 +57,8 @@ log = logging.getLogger(__name__)
 
 _PATHS_MAX, _PATH_MAX = 32, 512  # of an image's volumes, because each status is stored with them
 _PROVEN_MAX = 1000  # services whose last good spec is remembered
+# Runtimes whose sockets the node can see, unlike those of gVisor. "" is the built-in one.
+_KERNEL_SOCKETS = ("", "runc", "crun")
 
 
 class Executor(Protocol):
@@ -102,10 +105,15 @@ class Executor(Protocol):
         """Start the task's container, and wait until its process runs."""
         ...
 
+    async def open_routes(self, task: Task) -> str:
+        """Let proxies reach the routed ports of the running task. Return why they cannot, or ""."""
+        ...
+
     async def stop(self, task: Task) -> None:
         """Stop the task's container: send the stop signal, and SIGKILL after the grace period.
 
-        Returns when the container has ended.
+        Before the signal, requests from proxies get up to one grace period, too. Returns when the
+        container has ended.
         """
         ...
 
@@ -294,12 +302,23 @@ class EngineExecutor:
             await self._engine.files.link(container, SOCKET, TARGET)
         return container
 
+    async def open_routes(self, task: Task) -> str:
+        container, own = self._find(task.id), routed_ports.route_address(task)
+        ports = port_wait.ports(task.service_annotations.labels)
+        if not (ports and own and container and container.sandbox):
+            return ""
+        runtime = self._engine.runtimes.path(container.host_config.runtime)
+        if os.path.basename(runtime) not in _KERNEL_SOCKETS:
+            return ""
+        netns = container.sandbox.netns
+        return await asyncio.to_thread(routed_ports.open_ports, container.pid, netns, own.ip, ports)
+
     async def stop(self, task: Task) -> None:
         container = self._find(task.id)
+        grace_s = container_config.stop_grace_s(task, self._stop_grace_s)
         is_balanced = task.networks_attachments or self._is_backend(task.id)
         if is_balanced and not task.desired_state.to_run and container and container.pid:
-            await drain(container.pid)
-        grace_s = container_config.stop_grace_s(task, self._stop_grace_s)
+            await drain(container.pid, routed_ports.route_address(task), grace_s)
         await self._engine.stop(self._must_find(task.id), timeout_s=grace_s)
 
     async def remove(self, task_id: str) -> None:

@@ -20,6 +20,7 @@ from common.asyncio_tasks import race
 from common.backoff import Backoff
 from common.clock import Clock
 from common.errors import PortTaken, ShoalError, Unavailable, describe
+from common.model import port_wait
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from worker.agent.executor import Executor
 from worker.agent.task_states import ObservedContainer, Step, ending, moved, next_step
@@ -35,6 +36,8 @@ RETRY_S = 0.5  # wait after the first failed try, in seconds; later waits may be
 TURN_S = 30.0
 HANGS_S = 300.0  # a container has failed if it is not created or started within this many seconds
 VOLUME_CHECK_S = 0.1  # seconds between two checks whether the volumes of a waiting task are free
+# Seconds between two checks of routed ports: a tenth of the wait so far, within these limits
+PORT_CHECK_MIN_S, PORT_CHECK_MAX_S = 0.02, 1.0
 STOP_RETRY_MAX_S = 30.0  # longest wait between two tries to remove a container, in seconds
 _STEPS_TO_START = (Step.PREPARE, Step.REPORT_READY, Step.START)
 
@@ -81,6 +84,7 @@ class TaskManager:
         # again.
         self._revive = revive or status.boot_id not in ("", boot_id)
         self._removed = False
+        self._listen_since: float | None = None  # when the wait for the routed ports has begun
         self._news = asyncio.Event()  # set when `run` has to look at the task again
         self._stopping = asyncio.Event()
         self._started = asyncio.Event()
@@ -150,7 +154,8 @@ class TaskManager:
             case Step.START:
                 await self._start(seen)
             case Step.REPORT_RUNNING:
-                self._set_state(TaskState.RUNNING, "started", seen)
+                assert seen is not None
+                await self._report_running(seen)
             case Step.WATCH | Step.WAIT if seen is not None:
                 if self.status.state is TaskState.READY:
                     self._report_wait(self.task.waits_for, seen)  # the leader holds the task back
@@ -216,6 +221,28 @@ class TaskManager:
             with self._fence.starting(task.id):
                 await self._executor.start(task)
             self._revive = False
+
+    async def _report_running(self, seen: ObservedContainer) -> None:
+        """Report that the task runs, unless it has to wait until its program listens.
+
+        A health check replaces that wait. A task that has run before waits only after a reboot, and
+        at most `port_wait.LIMIT_S`. It reports nothing meanwhile, as that would bring it requests.
+        """
+        reason = await self._executor.open_routes(self.task)
+        now = asyncio.get_running_loop().time()
+        self._listen_since = now if self._listen_since is None else self._listen_since
+        waited_s = now - self._listen_since
+        is_overdue = waited_s >= port_wait.LIMIT_S or self.status.message == port_wait.OVERDUE
+        is_new = self.status.state is TaskState.STARTING
+        is_revived = self.status.boot_id not in ("", self._boot_id)
+        if not reason or seen.health or not (is_new or (is_revived and not is_overdue)):
+            self._set_state(TaskState.RUNNING, "started", seen)
+            return
+        message, err = (port_wait.OVERDUE, reason) if is_overdue else (port_wait.WAITING, "")
+        if is_new and (message, err) != (self.status.message, self.status.err):
+            self._set_state(TaskState.STARTING, message, seen, err)
+        pause_s = min(max(waited_s / 10, PORT_CHECK_MIN_S), PORT_CHECK_MAX_S)
+        await self._unless(self._news, asyncio.sleep(pause_s))
 
     def _report_wait(self, reason: str, seen: ObservedContainer | None) -> None:
         if reason and reason != self.status.err:

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -32,6 +33,7 @@ SETTLE_S = 5.0  # longest delay of an assignment's confirmation
 LOAD_S = 60.0  # longest time in which a new worker has to read its files
 CHECK_S = 30.0  # time between two checks whether the program was updated
 _POLL_S = 0.02
+_RELOADS = re.compile(r"(?m)^\d+ +master +(\d+)")  # in the answer to `show proc`
 
 
 class _Worker(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +50,7 @@ class NodeProxy:
 
     def __init__(self, directory: Path) -> None:
         self.control = Control(directory)
+        self.lags = False  # whether HAProxy may be running with an older table
         self._saved = directory / "state"
         self._table = RouteTable()
         self._checked = Checked()
@@ -62,6 +65,7 @@ class NodeProxy:
         """Apply `change`, and wait until HAProxy has it, but at most `SETTLE_S` seconds."""
         self._table.apply(change)
         self._is_known.set()
+        self.lags = True
         self._settled.clear()
         self._changed.set()
         with contextlib.suppress(TimeoutError):
@@ -106,9 +110,9 @@ class NodeProxy:
                 async with self._lock:
                     await self._update()
                 backoff.reset()
-                pause_s = CHECK_S
+                pause_s, self.lags = CHECK_S, self._changed.is_set()
             except NotRunning:
-                self._worker, pause_s = None, CHECK_S
+                self._worker, pause_s, self.lags = None, CHECK_S, False
             except (Unavailable, OSError) as error:
                 log.warning("cannot give the routes to the proxy: %s", error)
                 pause_s = backoff.next_s()
@@ -144,12 +148,47 @@ class NodeProxy:
         for server in sorted(draining):
             if "deleted" in await self.control.ask(f"del server {server}"):
                 draining -= {server}
+        # Most commands have an empty answer, which a worker that has just ended gives, too.
+        if (await self.control.info()).get("description") != worker.token:
+            raise Unavailable("HAProxy has changed its worker")
         await self._set_worker(replace(worker, state=state, draining=draining))
 
     async def _reload(self) -> None:
-        # Depending on its version, HAProxy closes the connection, or answers only when it is done.
-        with contextlib.suppress(Unavailable):
-            await self.control.ask("reload", "master")
+        """Ask for a reload until the master has counted it. Raises Unavailable.
+
+        The master restarts itself after each reload, and loses a command that comes meanwhile. One
+        reload too many would do harm, too: it would undo the changes that follow the first.
+        """
+        try:
+            async with asyncio.timeout(LOAD_S):
+                before = await self._reloads()
+                while True:
+                    # HAProxy 2.6 closes the connection; later versions answer when they are done.
+                    with contextlib.suppress(Unavailable):
+                        await self.control.ask("reload", "master")
+                    if await self._reloads() != before:
+                        return
+                    await asyncio.sleep(_POLL_S)
+        except TimeoutError:
+            raise Unavailable(f"HAProxy does not reload: shoal service logs {PROXY}") from None
+
+    async def _reloads(self) -> int:
+        """Wait until the master answers, and return how often it has reloaded.
+
+        Raises NotRunning if HAProxy has ended.
+        """
+        now = asyncio.get_running_loop().time
+        start = now()
+        while True:
+            try:
+                if found := _RELOADS.search(await self.control.ask("show proc", "master")):
+                    return int(found[1])
+            except NotRunning:
+                if now() > start + SETTLE_S:
+                    raise
+            except Unavailable:
+                pass
+            await asyncio.sleep(_POLL_S)
 
     async def _load(
         self,

@@ -25,7 +25,9 @@ SPARE_MIN = {PLAIN: 200, SPECIAL: 50}
 OPTION_MAPS = ("wildcard", "redirect", "prefix", "timeout", "secret")
 PASSWORDS = "passwords"  # the map from the id of a secret to its digest; no `State` has it
 STAND_IN = "stand-in"  # the `digest` of a certificate that only lets the authority in
-SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 5s"  # servers from the socket lack the defaults
+# Servers from the socket lack the defaults. Unused connections are closed soon, because a task that
+# is to stop takes each one for a request in flight (`worker/agent/drain.py`).
+SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 100ms"
 
 
 class Pem(NamedTuple):

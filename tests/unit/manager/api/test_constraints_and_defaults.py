@@ -182,9 +182,9 @@ def test_restart_policy_and_grace_period_have_defaults() -> None:
     assert defaults.restart_rules(TaskSpec(restart_policy=RestartPolicy(delay=0))).delay == (
         dt.timedelta()
     )
-    assert defaults.stop_grace(TaskSpec()) == dt.timedelta(seconds=10)
+    assert defaults.stop_time(TaskSpec()) == dt.timedelta(seconds=10)
     longer = TaskSpec(container_spec=ContainerSpec(stop_grace_period=2**63 - 1))
-    assert defaults.stop_grace(longer) > dt.timedelta(days=30_000)
+    assert defaults.stop_time(longer) > dt.timedelta(days=30_000)
 
 
 def test_shown_defaults_do_not_change_the_stored_spec() -> None:

@@ -1,6 +1,6 @@
 """Tests which nodes must confirm before a task gets its stop signal."""
 
-from manager.dispatcher.stop_barrier import POLL_S, StopBarrier
+from manager.dispatcher.stop_barrier import LAG_S, POLL_S, StopBarrier
 
 
 def test_a_stop_is_released_after_all_nodes_confirm_and_the_drain_time() -> None:
@@ -86,3 +86,21 @@ def test_a_proxy_that_has_ended_delays_stops_once_and_is_forgotten() -> None:
     assert barrier.wake_at is None
     barrier.begin(["u"], {}, now=30, drain_s=lambda: 2, service_id="web")
     assert barrier.due(32) == ["u"]
+
+
+def test_a_lagging_haproxy_holds_up_only_tasks_with_routes_and_not_for_ever() -> None:
+    barrier = StopBarrier(deadline_s=2)
+    barrier.begin(["routed"], {"a": 1}, now=0, drain_s=lambda: 0, is_routed=True)
+    barrier.begin(["other"], {"a": 1}, now=0, drain_s=lambda: 0)
+    barrier.lags("a", now=1)
+    barrier.applied("a", 1, now=1)
+    assert barrier.due(20) == ["other"]
+    barrier.caught_up("a", now=21)
+    assert barrier.due(21) == ["routed"]
+    barrier.lags("a", now=30)
+    barrier.begin(["next"], {}, now=40, drain_s=lambda: 0, is_routed=True)
+    barrier.lags("a", now=50)
+    assert barrier.due(29 + LAG_S) == []
+    assert barrier.due(30 + LAG_S) == ["next"]
+    barrier.begin(["last"], {}, now=200, drain_s=lambda: 0, is_routed=True)
+    assert barrier.due(200) == ["last"]

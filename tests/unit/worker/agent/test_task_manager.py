@@ -7,9 +7,11 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
 from msgspec.structs import replace
 
 from common.errors import Unavailable
+from common.model import port_wait
 from common.model.task import Task, TaskState, TaskStatus
 from tests.support import build
 from tests.support.fake_engine import FakeEngine
@@ -43,7 +45,9 @@ class FailingEngine(FakeEngine):
 
 
 @asynccontextmanager
-async def run_task(engine: FailingEngine, statuses: list[TaskStatus]) -> AsyncIterator[TaskManager]:
+async def run_task(
+    engine: FailingEngine, statuses: list[TaskStatus], until: TaskState = TaskState.RUNNING
+) -> AsyncIterator[TaskManager]:
     """Start a task, and check at the end that nothing of it remains."""
     may_start = asyncio.Event()
     may_start.set()
@@ -60,7 +64,7 @@ async def run_task(engine: FailingEngine, statuses: list[TaskStatus]) -> AsyncIt
     async with asyncio.TaskGroup() as group:
         group.create_task(task_manager.run())
         await asyncio.sleep(1)
-        assert statuses[-1].state is TaskState.RUNNING
+        assert statuses[-1].state is until
         yield task_manager
         task_manager.remove()
     assert engine.observe(TASK.id) is None
@@ -132,3 +136,32 @@ async def test_a_failed_health_check_is_reported_with_its_output() -> None:
         await asyncio.sleep(1)
         assert statuses[-1].state is TaskState.FAILED
         assert statuses[-1].err == "task: unhealthy container: connection refused"
+
+
+@pytest.mark.parametrize(("wait_s", "message"), [(90, port_wait.WAITING), (900, port_wait.OVERDUE)])
+async def test_a_task_runs_once_its_routed_port_is_open_however_late(wait_s, message) -> None:
+    engine, statuses = FailingEngine(), list[TaskStatus]()
+    engine.closed_port = "closed"
+    async with run_task(engine, statuses, until=TaskState.STARTING):
+        await asyncio.sleep(wait_s)
+        assert (statuses[-1].state, statuses[-1].message) == (TaskState.STARTING, message)
+        assert len(statuses) < 10
+        engine.closed_port = ""
+        await asyncio.sleep(2)
+        assert (statuses[-1].state, statuses[-1].err, engine.stopped) == (TaskState.RUNNING, "", [])
+
+
+async def test_a_health_check_replaces_the_wait_for_the_port() -> None:
+    engine = FailingEngine()
+    engine.closed_port, engine.health = "closed", "healthy"
+    async with run_task(engine, [], until=TaskState.RUNNING):
+        pass
+
+
+async def test_a_task_that_runs_reports_a_new_address_even_with_a_closed_port() -> None:
+    engine, statuses = FailingEngine(), list[TaskStatus]()
+    async with run_task(engine, statuses):
+        engine.closed_port = "closed"
+        engine.change(TASK.id, node_address="10.192.0.99")
+        await asyncio.sleep(1)
+        assert (statuses[-1].state, statuses[-1].node_address) == (TaskState.RUNNING, "10.192.0.99")

@@ -1,0 +1,195 @@
+"""Updates ordinary programs behind routes, which have no health check and end at SIGTERM."""
+
+import contextlib
+import http.client
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from common.model.routes import PROXY
+from lab import routes
+from lab.api import wait_until
+from lab.cluster import Cluster
+from lab.routes import Client
+from worker.proxy.node_proxy import SETTLE_S
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
+
+# Arguments: the seconds before it listens at each of two ports, and the address. A PUT lasts until
+# the client sends its body.
+PROGRAM = """
+import os, signal, socket, sys, threading, time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = b"version " + os.environb[b"VERSION"]
+        self.send_response_only(200)
+        self.send_header("Content-Length", len(body))
+        self.end_headers()
+        self.wfile.write(body)
+    do_HEAD = do_PUT = do_GET
+signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+ThreadingHTTPServer.request_queue_size = 512
+for port in 8000, 8001:
+    time.sleep(float(sys.argv[1]))
+    host = socket.gethostname() if sys.argv[2] == "name" else sys.argv[2]
+    threading.Thread(target=ThreadingHTTPServer((host, port), Handler).serve_forever).start()
+signal.pause()
+"""
+
+
+def app(name: str, version: int = 1, *, late_s: float = 0, at: str = "0.0.0.0") -> dict[str, Any]:
+    made = routes.service(f"{name}.test:8000,{name}.test/second:8001", version=version)
+    del made["healthcheck"]
+    return made | {
+        "entrypoint": [os.path.realpath(sys.executable), "-I", "-S", "-c", PROGRAM],
+        "command": [str(late_s), at],
+        "stop_grace_period": "1h",  # a test hangs if a task waits without a request
+    }
+
+
+def shoal(lab: Cluster, *words: str, given: str = "") -> str:
+    command = [sys.executable, "-m", "cli.main", *words]
+    environment = lab.machines[0].shell_environment()
+    done = subprocess.run(command, input=given, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def deploy(lab: Cluster, stack: str, *flags: str, **file: Any) -> None:
+    words = "stack", "deploy", *flags, "--resolve-image", "never", "-f", "-", stack
+    shoal(lab, *words, given=json.dumps(file))
+
+
+def clients(lab: Cluster) -> list[Client]:
+    return [Client(lab, machine.ip) for machine in lab.machines]
+
+
+def answers(lab: Cluster, name: str, text: str) -> None:
+    wait_until(lambda: all(one.get(name).text == text for one in clients(lab)), text, 60)
+
+
+def running(lab: Cluster, service: str) -> int:
+    """Return the number of the service's running containers."""
+    found = (one for machine in lab.machines for one in machine.api.get("/containers/json"))
+    return sum(one["Names"][0].startswith(f"/{service}.") for one in found)
+
+
+def label_proxy(lab: Cluster, labels: dict[str, str]) -> None:
+    found = lab.machines[0].api.get(f"/services/{PROXY}")
+    spec, version = found["Spec"] | {"Labels": labels}, found["Version"]["Index"]
+    lab.machines[0].api.post(f"/services/{PROXY}/update", spec, version=version)
+
+
+@contextlib.contextmanager
+def slow_request(client: Client, host: str) -> Iterator[Callable[[], bytes]]:
+    """Begin a request. Yield a function that completes it, and returns the answer."""
+    with client.connect(host) as connection:
+        lines = "PUT / HTTP/1.1", f"Host: {host}", "Content-Length: 1", "Expect: 100-continue"
+        connection.sendall("\r\n".join((*lines, "\r\n")).encode())
+        assert connection.recv(100).startswith(b"HTTP/1.1 100")
+
+        def complete() -> bytes:
+            connection.sendall(b"x")
+            with http.client.HTTPResponse(connection) as response:
+                response.begin()
+                return response.read()
+
+        yield complete
+
+
+@pytest.fixture(scope="module")
+def lab(cluster: Cluster) -> Cluster:
+    cluster.up(2, 1)
+    routes.load_image(cluster)
+    deploy(cluster, "app", services={"web": app("app")})
+    answers(cluster, "app.test", "version 1")
+    return cluster
+
+
+def test_a_program_that_listens_late_gets_no_request_before(lab: Cluster) -> None:
+    first, second = clients(lab)
+    with first.load("app.test") as early, second.load("app.test/second") as late:
+        wait_until(lambda: early["1"] and late["1"], "the first version answers", 60)
+        deploy(lab, "app", services={"web": app("app", 2, late_s=2)})
+        wait_until(lambda: early["2"] and late["2"], "the second version answers", 60)
+    assert set(early) == set(late) == {"1", "2"}
+
+
+def test_requests_in_flight_outlast_an_update_a_reload_and_a_removal(lab: Cluster) -> None:
+    deploy(lab, "slow", services={"web": app("slow")})
+    answers(lab, "slow.test", "version 1")
+    first, second = clients(lab)
+    with slow_request(first, "slow.test") as one, slow_request(second, "slow.test") as other:
+        label_proxy(lab, {"shoal.route.trusted": "192.0.2.1"})
+        deploy(lab, "slow", "--detach", services={"web": app("slow", 2)})
+        answers(lab, "slow.test", "version 2")
+        time.sleep(1)  # for a stop signal that comes too early
+        assert [one(), other()] == [b"version 1"] * 2
+        # The clients keep their connections.
+        wait_until(lambda: running(lab, "slow_web") == 1, "the old task has stopped", 60)
+    with slow_request(second, "slow.test") as last:
+        lab.machines[0].api.delete("/services/slow_web")
+        wait_until(lambda: second.get("slow.test").status == 404, "the route is gone", 60)
+        time.sleep(1)
+        assert last() == b"version 2"
+    wait_until(lambda: not running(lab, "slow_web"), "the last task has stopped", 60)
+
+
+def test_a_program_that_listens_at_its_host_name_is_reached(lab: Cluster) -> None:
+    web = app("next", at="name") | {"networks": ["front", "back"]}
+    deploy(lab, "next", services={"web": web}, networks={"front": {}, "back": {}})
+    answers(lab, "next.test/second", "version 1")
+    # A service without a network of its own has the node's bridge instead.
+    bare = app("bare", at="name")
+    flags = ["--label", "shoal.route=bare.test:8000", "--env", "VERSION=1", "--no-resolve-image"]
+    for source, target, _ in (one.split(":") for one in bare["volumes"]):
+        flags += "--mount", f"type=bind,src={source},dst={target},readonly"
+    program, *arguments = (*bare["entrypoint"], *bare["command"])
+    flags += "--detach", "--name", "bare", "--entrypoint", program, "--publish", "8000"
+    shoal(lab, "service", "create", *flags, routes.IMAGE, *arguments)
+    answers(lab, "bare.test", "version 1")
+
+
+def test_a_task_that_waits_for_a_wrong_port_follows_the_corrected_label(lab: Cluster) -> None:
+    web = app("typo")
+    web["deploy"]["labels"] = {"shoal.route": "typo.test:9"}
+    deploy(lab, "typo", "--detach", services={"web": web})
+
+    def is_explained() -> bool:
+        found = lab.machines[0].api.get("/shoal/problems", service="typo_web")
+        return "when its program listens at port 9" in str(found)
+
+    wait_until(is_explained, "the wait is explained", 60)
+    deploy(lab, "typo", services={"web": app("typo")})
+    answers(lab, "typo.test", "version 1")
+
+
+def test_reloads_in_a_row_and_one_that_hangs_lose_no_request(lab: Cluster) -> None:
+    machine, client = lab.machines[1], clients(lab)[1]
+    [proxy] = [one for one in machine.api.get("/containers/json") if PROXY in one["Names"][0]]
+    master = str(machine.api.get(f"/containers/{proxy['Id']}/json")["State"]["Pid"])
+    with client.load("app.test") as counts:
+        for labels in ({}, {"shoal.route.trusted": "192.0.2.1"}) * 5:
+            label_proxy(lab, labels)
+            time.sleep(0.05)
+        deploy(lab, "app", services={"web": app("app", 3)})
+        wait_until(lambda: counts["3"], "the third version answers", 30)
+        machine.exec("kill", "-STOP", master)
+        try:
+            label_proxy(lab, {})
+            deploy(lab, "app", "--detach", services={"web": app("app", 4)})
+            time.sleep(3 * SETTLE_S)  # the node has confirmed all its assignments by then
+        finally:
+            machine.exec("kill", "-CONT", master)
+        wait_until(lambda: counts["4"], "the fourth version answers", 30)
+        wait_until(lambda: running(lab, "app_web") == 1, "the old task has stopped", 30)
+    assert set(counts) <= {"1", "2", "3", "4"}

@@ -1,0 +1,55 @@
+"""Finds out whether proxies can connect to the routed ports of a task.
+
+The kernel's list of sockets tells that, so the program sees no connection without a request.
+"""
+
+from collections.abc import Collection, Iterable
+from ipaddress import IPv4Address, IPv4Interface
+from pathlib import Path
+
+from common.model import port_wait, routes
+from common.model.task import Task
+from worker.agent import sockets
+from worker.agent.sockets import Socket
+from worker.network.sandbox.route_redirect import redirect
+from worker.network.sandbox.rules import RESOLVER
+
+
+def route_address(task: Task) -> IPv4Interface | None:
+    """Return the task's address on the network of the proxies, or None."""
+    found = (one for one in task.networks_attachments if one.network_id == routes.NETWORK_ID)
+    return next((IPv4Interface(one.addresses[0]) for one in found if one.addresses), None)
+
+
+def ways(servers: Iterable[Socket], own: IPv4Address) -> dict[int, IPv4Address]:
+    """Return for each port that proxies can use the address at which its server listens.
+
+    That is `own` for a server that listens at all addresses.
+    """
+    found: dict[int, IPv4Address] = {}
+    for address, port in ((one.address, one.port) for one in servers):
+        if address.is_unspecified or address == own:
+            found[port] = own
+        elif isinstance(address, IPv4Address) and not address.is_loopback:
+            found.setdefault(port, address)
+    return found
+
+
+def open_ports(pid: int, netns: str, own: IPv4Address, ports: Collection[int]) -> str:
+    """Make `ports` of a container reachable at `own`. Return why one is not, or "".
+
+    `pid` is the container's process, and `netns` the path of its network namespace. This function
+    blocks.
+    """
+    try:
+        servers = sockets.servers(Path(f"/proc/{pid}/net"))
+        found = ways(servers, own)
+        elsewhere = {port: address for port, address in found.items() if address != own}
+        if elsewhere.keys() & ports:
+            redirect(netns, own, elsewhere)
+    except OSError as error:
+        return f"the node cannot open the routed ports: {error}"
+    if closed := [port for port in ports if port not in found]:
+        others = {str(one) for one in servers if str(one.address) != RESOLVER}
+        return port_wait.reason(min(closed), others)
+    return ""
