@@ -19,6 +19,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from common.ids import Ids
+from common.model import port_wait
 from common.model.base import ZERO_TIME
 from common.model.cluster import Cluster
 from common.model.node import Node
@@ -329,7 +330,8 @@ class Orchestrator:
         old = event.old
         if isinstance(old, Task) and event.action == "update":
             state, before = task.status.state, old.status.state
-            if task.leaving and not old.leaving:
+            is_overdue = task.status.message == port_wait.OVERDUE != old.status.message
+            if is_overdue or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)
             frees = _lets_old_stop(old, task)

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.ids import Ids
-from common.model import extension_labels
+from common.model import extension_labels, port_wait
 from common.model.cluster import ClusterSpec, TaskDefaults
 from common.model.network import Network
 from common.model.node import NodeState
@@ -435,6 +435,25 @@ async def test_an_update_is_paused_if_its_new_task_finds_no_node_in_10_minutes(
     assert paused.update_status is not None
     assert "did not run within 10 minutes" in paused.update_status.message
     assert world.images(web) == ["web:1"] * 2
+
+
+@pytest.mark.parametrize("replicas", [2, 300])
+async def test_an_update_is_rolled_back_if_a_routed_port_stays_closed(
+    world: World, replicas: int
+) -> None:
+    config = replace(FAST, failure_action="rollback", order="start-first")
+    web = await create_running(world, replicas, config)
+    world.agents.starts_s = 3600
+    await world.update(web, image="deaf")
+    await asyncio.sleep(port_wait.LIMIT_S)
+    [task] = [one for one in world.tasks(web.id) if one.status.state < TaskState.RUNNING]
+    for message, err in ((port_wait.WAITING, ""), (port_wait.OVERDUE, "port 8000 is closed")):
+        status = replace(task.status, state=TaskState.STARTING, message=message, err=err)
+        await world.put(replace(world.store.view().get(Task, task.id), status=status))
+        await asyncio.sleep(1)
+    after = world.store.view().get(Service, web.id)
+    assert after.update_status.state.startswith("rollback")
+    assert world.images(web) == ["web:1"] * replicas
 
 
 async def test_an_update_waits_only_a_minute_until_an_old_task_stops(world: World) -> None:
