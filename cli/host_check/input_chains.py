@@ -26,7 +26,8 @@ true
 """
 # ufw and firewalld decide in these chains. They have checks and commands of their own.
 _FRONT_ENDS = ("ufw-before-input", "INPUT_ZONES")
-_LOCAL_LINKS = re.compile(r"lo$|docker|br-|virbr|veth|shoal")
+_LOCAL_LINKS = re.compile(r"lo$|docker|br-([0-9a-f]{12}|[+*])|virbr|veth|shoal")
+_NUMBERS = {"tcp": "6", "udp": "17"}  # as programs show them without /etc/protocols
 _OPTIONS = {
     "-p": "protocol",
     "-s": "saddr",
@@ -53,7 +54,7 @@ class Condition(NamedTuple):
         values = self.values
         try:
             if self.field in ("protocol", "l4proto"):
-                found = port.protocol in values
+                found = port.protocol in values or _NUMBERS[port.protocol] in values
             elif self.field == "dport":
                 ranges = (value.split("-") for value in values)
                 found = any(int(ends[0]) <= port.number <= int(ends[-1]) for ends in ranges)
@@ -191,7 +192,8 @@ def _nft_rules(
 ) -> Iterator[Rule]:
     """Yield what one rule of nftables means. A map of verdicts gives a rule for each key."""
     for statement in statements:
-        [(kind, body)] = statement.items()
+        # nft prints a statement as text if it has no JSON for it.
+        [(kind, body)] = (statement if isinstance(statement, dict) else {"": {}}).items()
         if kind == "match" and body["op"] in ("==", "!=", "in"):
             conditions += _nft_conditions(body["left"], body["right"], body["op"] == "!=", sets)
         elif kind == "vmap" and isinstance(body["data"], dict):

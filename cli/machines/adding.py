@@ -228,6 +228,13 @@ class Adding:
             self._say(f"{machine.login.name}: is the {role} {names[id]}{reach}")
         if self._wishes.restoring is not None:
             self._wishes.restoring.nodes(self._manager, ids, self._say)
+            return
+        for id, name in names.items():
+            if id not in ids and name in map(names.get, ids):
+                self._say(
+                    f"warning: another node is called {name}, too; if its machine is gone, "
+                    f"remove it: shoal node rm {id}"
+                )
 
     def _install(self, machine: Machine) -> None:
         found = machine.survey

@@ -26,10 +26,12 @@ def refusals(surveys: Sequence[Survey], node_ids: Collection[str], release: str)
 
 def name_refusals(surveys: Sequence[Survey], nodes: Mapping[str, Any]) -> list[str]:
     """Return a line for each new machine with the host name of another one, or of a ready node."""
+    # The node of a machine that has just left counts as ready for some seconds.
+    own = {address for one in surveys for address in (one.ssh_address, *one.addresses)}
     taken = {
         node["Description"]["Hostname"]: "a node of the cluster"
         for node in nodes.values()
-        if node["Status"]["State"] == "ready"
+        if node["Status"]["State"] == "ready" and node["Status"].get("Addr") not in own
     }
     taken |= {one.hostname: one.name for one in surveys if one.node_id}
     found = []

@@ -1,6 +1,7 @@
 """Types the commands of docs/guides/first-day.md on a lab with sshd, HAProxy and pebble.
 
-All machines limit logins. m1 and m2 have hand-written firewalls. m3 is in its first boot.
+All machines limit logins. m1 and m2 have hand-written firewalls. m1 and m3 are in their first
+boot.
 """
 
 import contextlib
@@ -58,7 +59,7 @@ def test_six_steps_lead_from_a_compose_file_to_https(cluster, tmp_path):
         stock_images.add_firewall(cluster.machine(name), *firewall)
     with pebble.running(), contextlib.ExitStack() as limit:
         with stock_images.limited_ssh(*cluster.machines):
-            _the_first_boot_is_waited_for(laptop, add, apt)
+            _the_first_boot_is_waited_for(cluster.machines[0], laptop, add, apt)
             _only_a_run_with_haproxy_succeeds(cluster, laptop, add, apt)
         limit.enter_context(stock_images.limited_ssh(*cluster.machines))
         cluster.load(images.busybox(cluster.directory / "busybox.tar"))  # a lab has no registry
@@ -88,15 +89,21 @@ def test_six_steps_lead_from_a_compose_file_to_https(cluster, tmp_path):
     _restore_brings_the_certificate_back(cluster, tmp_path)
 
 
-def _the_first_boot_is_waited_for(laptop, add, apt):
+def _the_first_boot_is_waited_for(first, laptop, add, apt):
     """The run then ends at the firewalls, because nobody agrees to open them."""
+    cloud_init = first.directory / "bin/cloud-init"
+    cloud_init.write_text("#!/bin/sh\necho status: running\n")
+    cloud_init.chmod(0o755)
     with apt.lock("/var/lib/dpkg/lock-frontend"):
         with apt.lock("/var/lib/apt/lists/lock"):
             process, said = laptop.start(*add), ""
             process.stdin.close()
-            while "waiting" not in said and (line := process.stdout.readline()):
+            while said.count("waiting") < 2 and (line := process.stdout.readline()):
                 said += line
             assert "apt is busy: Could not get lock /var/lib/apt/lists/lock" in said
+            assert "cloud-init still runs" in said
+            assert not (first.directory / "apt.log").exists()
+            cloud_init.unlink()
         wait_until(lambda: apt.installations() > 1, "apt is tried again", 120)
     with process:
         said += process.stdout.read()

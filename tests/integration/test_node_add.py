@@ -244,6 +244,17 @@ def test_a_firewall_is_opened_only_after_a_yes(cluster: Cluster, laptop: Laptop)
     assert set(opened) == {(port, ip) for port in ("2377", "4789", "4790") for ip in (M1, M2, M3)}
 
 
+def test_a_machine_that_comes_back_is_told_of_its_old_node(
+    cluster: Cluster, laptop: Laptop
+) -> None:
+    machine = cluster.machine("m4")
+    old = machine.api.get("/info")["Swarm"]["NodeID"]
+    machine.api.post("/swarm/leave")
+    said = laptop.shoal(*REMOTE, *ADD, f"root@{M4}")
+    assert f"called m4, too; if its machine is gone, remove it: shoal node rm {old}" in said
+    laptop.shoal(*REMOTE, "node", "rm", "--force", old)
+
+
 def test_a_closed_port_is_named_with_its_direction(cluster: Cluster, laptop: Laptop) -> None:
     def names_direction() -> bool:  # for some seconds, m4 remembers that it has heard m2
         found = cluster.machines[0].api.post("/shoal/network/probe", {"Nodes": ["m4"]})

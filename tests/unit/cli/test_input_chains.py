@@ -28,6 +28,7 @@ def chain(*rules: str, file: str = "") -> input_chains.InputChain:
         (['-A INPUT -p udp -m comment --comment "no \\" -j ACCEPT" -j ACCEPT'], True),
         (["-A INPUT -m set --match-set nodes src -j ACCEPT"], False),
         (["-A INPUT -i docker0 -j ACCEPT"], True),
+        (["-A INPUT -i br-lan -p 6 -j ACCEPT"], False),
         (["-A INPUT -i wg0 -j ACCEPT"], False),
         (["-N ufw-before-input", "-A INPUT -j ufw-before-input"], True),  # ufw is switched off
         (["-N ufw-before-input", "-A INPUT -j ufw-before-input", "-A ufw-before-input -j DROP"],

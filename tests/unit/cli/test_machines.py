@@ -122,6 +122,7 @@ def test_a_new_machine_needs_a_host_name_of_its_own() -> None:
     assert reason.startswith("b: it has the host name m, as a has")
     assert "a node of the cluster" in name_refusals([new], {"1": node()})[0]
     assert name_refusals([new], {"1": node() | {"Status": {"State": "down"}}}) == []
+    assert name_refusals([new._replace(ssh_address="192.0.2.1")], {"1": node()}) == []
     joined = [new._replace(node_id="1"), clone._replace(node_id="2")]
     assert name_refusals(joined, {"1": node(), "2": node()}) == []
 
