@@ -6,6 +6,7 @@ from cli.daemon.client import Client
 from cli.output import format as fmt
 from cli.output.certificates import described
 from cli.output.command import output_option, pass_client, quiet_option
+from cli.output.routes import options
 
 
 @click.group()
@@ -25,7 +26,16 @@ def list_routes(client: Client, quiet: bool, output: str) -> None:
     found = client.get("/shoal/routes")
     texts = {one["Host"]: described(one) for one in client.get("/shoal/certificates")}
     found = [one | {"Certificate": texts.get(one["Host"], "")} for one in found]
-    fields = ("Name", "Service", "Port", "Tasks", "Certificate")
-    rows = [[one[field] for field in fields] for one in found]
-    headings = ("ROUTE", "SERVICE", "PORT", "TASKS", "CERTIFICATE")
+    rows = [
+        [
+            one["Name"],
+            one["Service"],
+            one["Port"] or "",
+            one["Tasks"],
+            one["Certificate"],
+            options(one),
+        ]
+        for one in found
+    ]
+    headings = ("ROUTE", "SERVICE", "PORT", "TASKS", "CERTIFICATE", "OPTIONS")
     fmt.show(headings, rows, found, quiet=quiet, output=output, whole=True)

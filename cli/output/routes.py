@@ -81,12 +81,27 @@ def _reason(route: Shown) -> str:
     )
 
 
+def options(route: Shown) -> str:
+    """Describe what the proxy does with the requests of `route`, besides passing them on."""
+    forms = {
+        "Redirect": "redirect to {}",
+        "Strips": "strip",
+        "PasswordSecret": "password in {}",
+        "TimeoutSeconds": "timeout {}s",
+    }
+    return ", ".join(form.format(route[key]) for key, form in forms.items() if route.get(key))
+
+
 def show_routes(routes: list[Shown], certificates: Mapping[str, str]) -> None:
     """Print a line for each route. `certificates` describes the usable ones, by host."""
     for route in routes:
         certificate = certificates.get(route["Host"])
         scheme = "https" if certificate else route["Answer"]
         text = f"{scheme}://{route['Name']} answers"
+        if route.get("Redirect"):
+            text = f"{scheme}://{route['Name']} redirects to {route['Redirect']}"
+        elif route.get("PasswordSecret"):
+            text += " with its password"
         if route["Answer"] not in _SCHEMES:
             state = "gave no answer in time" if route["Tasks"] else "has no tasks"
             text = f"{route['Name']} {state}"

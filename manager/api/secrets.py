@@ -178,8 +178,9 @@ class SecretsAndConfigs(Generic[K, S]):
                 new, number = replace(item, spec=spec, needed_by=()), item.data_version
         if old is None:
             tx.put(new)
-            return Renewed(id=new.id, data_version=number)
-        users = secret_versions.succeed(tx, old, new, self._clock.now(), spared)
+        users = secret_versions.succeed(tx, old, new, self._clock.now(), spared) if old else ()
+        if isinstance(new, Secret):
+            route_checks.check_new_secret(tx, new)
         return Renewed(id=new.id, data_version=number, services=tuple(user.id for user in users))
 
     def versions(self, ref: str) -> Sequence[FileVersion]:

@@ -155,8 +155,9 @@ def _follow_claims(
 
 def _addresses(spec: ServiceSpec) -> set[str]:
     ports = (port for port in defaults.endpoint_ports(spec) if port.published_port)
+    found = extensions.parse_stored(spec)
     return {f"port {port.published_port}/{port.protocol}" for port in ports} | {
-        f"route {route.host}{route.path}" for route in extensions.parse_stored(spec).routes
+        f"route {name}" for name in (*(route.name for route in found.routes), *found.redirect)
     }
 
 

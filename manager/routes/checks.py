@@ -103,18 +103,34 @@ def _check_options(view: View, service: Service) -> None:
         if route.name in found.redirect:
             raise Invalid(f"{what}: {route.name} is in {extension_labels.ROUTE} too; name it once")
     if found.password:
-        what = f"label {extension_labels.ROUTE_PASSWORD} of {name}"
         secret = named_secret(view, service, found.password)
         if secret is None:
             # The value is not shown, because it may be a password instead of a secret's name.
             raise Invalid(
-                f"{what}: the secret is not found; create it with: echo USER:PASSWORD | shoal "
-                "secret create NAME -, and give the label that NAME"
+                f"label {extension_labels.ROUTE_PASSWORD} of {name}: the secret is not found; "
+                "create it with: echo USER:PASSWORD | shoal secret create NAME -, and give the "
+                "label that NAME"
             )
-        try:
-            route_password.credentials(secret)
-        except Invalid as error:
-            raise Invalid(f"{what}: secret {secret.spec.name} is unusable: {error}") from error
+        _check_password(service, secret)
+
+
+def check_new_secret(view: View, secret: Secret) -> None:
+    """Raise Invalid if `secret`, which was just stored, spoils the password of a route."""
+    for service in view.find(Service, routed=True):
+        name = service.spec.labels.get(extension_labels.ROUTE_PASSWORD, "").strip()
+        found = named_secret(view, service, name) if not service.pending_delete else None
+        if found is not None and found.id == secret.id:
+            _check_password(service, found)
+
+
+def _check_password(service: Service, secret: Secret) -> None:
+    try:
+        route_password.credentials(secret)
+    except Invalid as error:
+        raise Invalid(
+            f"label {extension_labels.ROUTE_PASSWORD} of {service.spec.name}: secret "
+            f"{secret.spec.name} is unusable: {error}"
+        ) from error
 
 
 def _check_wildcards(others: Sequence[ServiceRoute], own: Sequence[ServiceRoute]) -> None:
@@ -124,22 +140,27 @@ def _check_wildcards(others: Sequence[ServiceRoute], own: Sequence[ServiceRoute]
         for exact in narrow if wildcards else ():
             wildcard = wildcards.get(routes.wildcard_of(exact.host))
             if wildcard is not None and wildcard.stack != exact.stack:
-                other = exact if wide is own else wildcard
+                # The other stack's host is not named, because the caller may not see it.
+                mine, other = (wildcard, exact) if wide is own else (exact, wildcard)
                 raise Conflict(
-                    f"wildcard {wildcard.host} includes {exact.host}, so both must be in one "
-                    f"stack, but {other.host} is in use by {_owner(other)}; choose another name, "
-                    "or remove it there"
+                    f"host {mine.host} overlaps with a route of {_owner(other)}; a wildcard and "
+                    "its names must be in one stack: choose another name, or remove it there"
                 )
 
 
 def _check_redirects(others: Sequence[ServiceRoute], own: Sequence[ServiceRoute]) -> None:
     """No redirect leads to another one, so there are no loops."""
     redirects = {one.host: one for one in (*others, *own) if one.redirect}
+    served = {one.name for one in (*others, *own) if not one.redirect}
     for route in redirects.values():
-        if route.redirect in redirects:
+        target = route.redirect
+        if target in redirects or (
+            target not in served and routes.wildcard_of(target) in redirects
+        ):
             raise Conflict(
                 f"label {extension_labels.ROUTE_REDIRECT} of {route.service.spec.name} leads to "
-                f"{route.redirect}, which is redirected itself; remove one of the two redirects"
+                f"{target}, which is redirected itself; put another host first in "
+                f"{extension_labels.ROUTE}, or remove a redirect"
             )
 
 

@@ -107,7 +107,7 @@ def test_an_exact_host_wins_over_a_wildcard(proxy: LocalProxy, port: int, other:
 
 def test_the_path_is_stripped(proxy: LocalProxy, port: int) -> None:
     proxy.put(routed("api", {"": f"a.test/v1.0/api:{port},b.test:{port}", "strip": "on"}))
-    for rest in ("", "/", "?q=/v1.0/api", "/v1.0/api/x", "/a;b;/v1.0/api;c%2F?d"):
+    for rest in ("", "/", "?q=/v1.0/api", "/v1.0/api/x", "/a;b;/v1.0/api;c%2F?d", "/x" * 30_000):
         seen = proxy.get(f"a.test/v1.0/api{rest}", {"X-Forwarded-Prefix": "/forged"}).seen
         assert seen["path"] == f"/{rest.removeprefix('/')}"
         assert [v for name, v in seen["headers"] if name == "x-forwarded-prefix"] == ["/v1.0/api"]

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from common.model.routes import NETWORK_NAME, PROXY
+from common.model.routes import HEALTH_PATH, NETWORK_NAME, PROXY
 from lab import routes
 from lab.api import wait_until
 from lab.cluster import Cluster
@@ -176,6 +176,31 @@ def test_tasks_do_not_reach_each_other_on_the_network_of_the_proxy(lab: Cluster)
     assert usual[0].rpartition(".")[0] + "." in seen.stdout
 
 
+def test_the_options_of_routes_work_together(lab: Cluster) -> None:
+    def login(text: str) -> dict[str, str]:
+        return {"Authorization": f"Basic {base64.b64encode(text.encode()).decode()}"}
+
+    assert shoal(lab, "secret", "create", "login", "-", given="ann:first\n").returncode == 0
+    app = service("stage.test/app:8000,*.stage.test:8000")
+    options = {"redirect": "old.test", "strip": "on", "password": "login", "timeout": "1h"}
+    app["deploy"]["labels"] |= {f"shoal.route.{name}": text for name, text in options.items()}
+    done = deploy(lab, "stage", app=app)
+    assert done.returncode == 0, done.stderr
+    assert "http://stage.test/app answers with its password" in done.stdout
+    assert "http://old.test redirects to stage.test" in done.stdout
+    problems = lab.machines[0].api.get("/shoal/problems", service="stage_app")
+    assert [one["Text"] for one in problems if "certificate" not in str(one)] == []
+    assert "strip, password in login, timeout 3600s" in shoal(lab, "route", "ls").stdout
+    assert shoal(lab, "secret", "update", "login", "-", given="ann:second").returncode == 0
+    new = login("ann:second")
+    everywhere(lab, "password", lambda one: one.get("x.stage.test", headers=new).status == 200)
+    for client in clients(lab):
+        assert client.get("x.stage.test", headers=login("ann:first")).status == 401
+        assert "GET /a?b HTTP" in client.get("stage.test/app/a?b", headers=new).text
+        assert client.get("old.test/app?b").location == "http://stage.test/app?b"
+        assert client.get(HEALTH_PATH).status == 200
+
+
 def test_changes_lose_no_request_and_cut_no_websocket(lab: Cluster) -> None:
     first, second = clients(lab)
     with (
@@ -200,5 +225,8 @@ def test_changes_lose_no_request_and_cut_no_websocket(lab: Cluster) -> None:
             label(lab, name, {"shoal.route": ",".join((own, *more))})
         everywhere(lab, "reload", lambda one: one.get("n2-79.safe.test", tls=True).status == 200)
         assert routes.echoes(websocket)
+    log = shoal(lab, "service", "logs", PROXY)
+    assert "Reloading" in log.stderr
+    assert "stopped (cumulated" not in log.stderr
     assert set(plain) == set(remote) == {"1", "2"}
     assert set(secure) == {"1"}

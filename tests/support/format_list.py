@@ -80,6 +80,10 @@ LABELS = {
     "shoal.run.of": "db",
     "shoal.route": "app.example.com:8000,app.example.com/api:9000",
     "shoal.route.cert": "tls",
+    "shoal.route.redirect": "www.example.com",
+    "shoal.route.strip": "on",
+    "shoal.route.password": "login",
+    "shoal.route.timeout": "30m",
     "shoal.route.trusted": "10.0.0.0/8",
 }
 

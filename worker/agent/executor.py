@@ -40,6 +40,7 @@ from worker.engine.logs import options
 from worker.engine.logs.logs import LogQuery
 from worker.engine.stdio import NullStdio, Pipes
 from worker.proxy import container as proxy_container
+from worker.proxy import log_lines
 from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
 
@@ -341,8 +342,10 @@ class EngineExecutor:
             after=request.after.get(task_id),
         )
         id = self._must_find(task_id)
-        details = options.details(self._engine.find(id).record)
-        lines = self._engine.streams.logs(id, query)
+        record = self._engine.find(id).record
+        details, read = options.details(record), functools.partial(self._engine.streams.logs, id)
+        is_proxy = (record.config.labels or {}).get("com.docker.swarm.service.name") == routes.PROXY
+        lines = log_lines.without_noise(read, query) if is_proxy else read(query)
         async with contextlib.aclosing(lines) as open_lines:  # type: ignore[type-var]
             async for line in open_lines:
                 yield LogLine(

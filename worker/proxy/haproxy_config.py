@@ -23,14 +23,16 @@ from worker.proxy.plan import (
 CONFIG = "haproxy.cfg"
 KEEP_ALIVE_S = 75  # longer than the 60 s after which most load balancers close idle connections
 HEADERS_MAX = 1000
-# A buffer holds 64 KiB of headers, 8 bytes about each, and the 1,024 bytes of `tune.maxrewrite`.
+# A buffer holds 64 KiB of headers, 8 more bytes for each, and the 1,024 bytes of `tune.maxrewrite`.
 BUFFER_BYTES = 74 * 1024
 
+# The cache of patterns costs more than it saves, because all maps are trees.
 _FIXED = f"""\
   stats socket {DIRECTORY}/sockets/admin mode 600 level admin
   fd-hard-limit 131072
   tune.bufsize {BUFFER_BYTES}
   tune.http.maxhdr {HEADERS_MAX}
+  tune.pattern.cache-size 0
   ssl-load-extra-files none
   log stdout format raw local0 info
 
@@ -57,7 +59,7 @@ backend unknown from plain
 string "No route has this name.\\n"
 """
 
-# The rules for routes with options. A request that they cannot check is refused.
+# The rules for routes with options. If a password cannot be checked, the request is refused.
 # Older HAProxy cannot cut a path at a variable place, so a back reference finds the prefix.
 _SPECIAL = f"""\
 defaults special from plain
@@ -65,8 +67,9 @@ defaults special from plain
   acl challenge path_beg {CHALLENGE_PATH}
   acl secure be_name,map({map_path("wildcard")}),map({map_path("secure")}) -m found
   acl moved be_name,map({map_path("redirect")}),set-var(txn.target) -m found
-  acl locked be_name,map({map_path("secret")}),set-var(txn.secret) -m found
-  acl known var(txn.secret),map({map_path(PASSWORDS)}),set-var(txn.digest) -m found
+  acl locked be_name,map({map_path("secret")}) -m found
+  acl known be_name,map({map_path("secret")}),set-var(txn.secret),map({map_path(PASSWORDS)}),\
+set-var(txn.digest) -m found
   acl right "req.fhdr(Authorization),word(2,' '),concat(,txn.secret),sha2,hex,\
 secure_memcmp(txn.digest)" -m bool
   acl stripped be_name,map({map_path("prefix")}),set-var(txn.prefix) -m found
@@ -105,7 +108,7 @@ _FRONTEND = f"""\
   tcp-request session set-var(sess.client) src,lower
   http-request return status 200 content-type text/plain lf-string \
 "%[path,field(4,/)].%[str(thumbprint),map({map_path("acme")})]" if challenge token account
-  http-request set-var(txn.host) req.hdr(host),field(1,:/),rtrim(.),lower
+  http-request set-var(txn.host) req.fhdr(host),field(1,:/),rtrim(.),lower
   http-request set-var(txn.path) path"""
 
 _TRUST = f"""\
@@ -121,11 +124,8 @@ def _frontend(scheme: str, *, trusts: bool) -> Iterator[str]:
     Each condition costs about 0.3 % of a request's time, so those with a known result are left out.
     """
     tls = f" ssl crt-list {CRT_LIST} strict-sni alpn h2,http/1.1" if scheme == "https" else ""
-    yield from (
-        f"frontend {scheme} from plain",
-        f'  bind "${scheme.upper()}" v6only{tls}',
-        _FRONTEND,
-    )
+    yield f"frontend {scheme} from plain"
+    yield from (f'  bind "${scheme.upper()}" v6only{tls}', _FRONTEND)
     if trusts:
         yield _TRUST
     yield f"  http-request del-header '{_FORWARDED}' -m reg" + " unless trusted" * trusts

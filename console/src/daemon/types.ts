@@ -322,6 +322,10 @@ export interface Route {
   Port: number;
   Service: string;
   Tasks: number;
+  Redirect?: string;
+  Strips?: boolean;
+  PasswordSecret?: string;
+  TimeoutSeconds?: number;
 }
 
 export interface RouteTraffic {

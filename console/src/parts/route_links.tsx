@@ -29,7 +29,7 @@ export function RouteLinks(props: { stack: string; service?: string; when: strin
   const { stack, service, when } = props;
   const { problems } = useCluster();
   const routes = useLoaded(() => get<Route[]>("/shoal/routes", { stack }), [stack, when]);
-  const own = (routes.data ?? []).filter((route) => service === undefined || route.Service === service);
+  const own = (routes.data ?? []).filter((route) => !route.Redirect && (service === undefined || route.Service === service));
   const certificates = useLoaded(
     async () => (own.length > 0 ? get<Certificate[]>("/shoal/certificates") : []),
     [own.length, problems, useTicks(RELOAD_MS)],

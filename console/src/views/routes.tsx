@@ -53,7 +53,8 @@ export function Routes(): JSX.Element {
                 value: (route) => route.Service,
                 cell: (route) => <a href={hrefOf("services", route.Service)}>{route.Service}</a>,
               },
-              { title: "Port", value: (route) => route.Port, isWide: true },
+              { title: "Port", value: (route) => route.Port, cell: (route) => route.Port || "–", isWide: true },
+              { title: "Options", value: optionsOf, isWide: true },
               {
                 title: "Tasks",
                 value: (route) => route.Tasks,
@@ -74,6 +75,17 @@ export function Routes(): JSX.Element {
       {certificates.data !== undefined && certificates.data.length > 0 && <Certificates rows={certificates.data} />}
     </>
   );
+}
+
+function optionsOf(route: Route): string {
+  return [
+    route.Redirect && `redirect to ${route.Redirect}`,
+    route.Strips && "strip",
+    route.PasswordSecret && `password in ${route.PasswordSecret}`,
+    route.TimeoutSeconds && `timeout ${route.TimeoutSeconds}s`,
+  ]
+    .filter(Boolean)
+    .join(", ");
 }
 
 function Certificates({ rows }: { rows: Certificate[] }): JSX.Element {

@@ -17,6 +17,7 @@ from common.model.service import Service, ServiceSpec, UpdateConfig
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, PortConfig
 from lab.routes import certificate
+from manager.certificates.hosts import routed_hosts
 from manager.diagnosis.route_problems import route_problems
 from manager.routes.listing import all_routes
 from manager.routes.status import statuses
@@ -34,6 +35,11 @@ def routed(name: str, route: str, cert: str = "", **more: object) -> ServiceSpec
     return build.service(name, labels=labels, **more).spec
 
 
+def with_options(name: str, route: str, **options: str) -> ServiceSpec:
+    labels = {f"shoal.route.{key}": value for key, value in options.items()}
+    return build.service(name, labels={"shoal.route": route} | labels).spec
+
+
 def publishing(name: str, number: int, mode: str = "ingress") -> ServiceSpec:
     port = PortConfig(target_port=80, published_port=number, publish_mode=mode)
     return build.service(name, ports=[port]).spec
@@ -42,7 +48,7 @@ def publishing(name: str, number: int, mode: str = "ingress") -> ServiceSpec:
 @pytest.fixture(autouse=True)
 async def _newest_release(world: World) -> None:
     [cluster] = world.store.view().find(type(build.cluster()))
-    await world.put(replace(cluster, release="0.3.0"))
+    await world.put(replace(cluster, release="0.4.0"))
 
 
 _PIECES = ["a", "B", "-", ".", "/", ":", ",", "80", " ", "\n", "\r", ";", "#", "%[", "$", '"', "é"]
@@ -74,6 +80,24 @@ def test_an_accepted_route_has_only_harmless_characters(pieces: list[str], at: i
         ([routed("t_a", "c.test:80", networks=("host",))], "network host"),
         ([routed("t_a", "c.test:80", "none")], "secret 'none' not found"),
         ([routed("t_a", "c.test:80", "s_tls")], r"is for \*.a.test, not c.test"),
+        ([routed("t_a", "*.test:80")], "a wildcard is"),
+        ([routed("t_a", "*.*.a.test:80")], "a wildcard is"),
+        ([routed("t_a", "*.a.test:80")], "overlaps with a route of service s_web"),
+        ([with_options("t_a", "c.test:80", redirect="*.a.test")], "overlaps with"),
+        ([with_options("t_a", "c.test:80", redirect="www.a.test")], "belongs to stack s"),
+        ([with_options("t_a", "c.test:80", redirect="d.test:80")], "redirect: 'd.test:80' is not"),
+        ([with_options("t_a", "c.test:80", redirect="c.test")], "name it once"),
+        ([with_options("t_a", "*.c.test:80", redirect="c.test")], "put an exact name first"),
+        ([with_options("t_a", "c.test/a:80", redirect="c.test")], "redirected itself"),
+        ([with_options("t_a", "x.c.test/a:80", redirect="*.c.test")], "redirected itself"),
+        ([with_options("t_a", "x.a.test:80", redirect="c.test", cert="s_tls")], "not c.test"),
+        ([with_options("t_a", "c.test:80", strip="on")], "no route has a path"),
+        ([with_options("t_a", "c.test/a:80", strip="yes")], "strip = 'yes' is not known"),
+        ([with_options("t_a", "c.test:80", timeout="0s")], "timeout = '0s' is out of range"),
+        ([with_options("t_a", "c.test:80", password="ann:pw")], "^(?!.*ann:pw).*is not found"),
+        ([with_options("t_a", "c.test:80", password="s_tls")], "must have one line"),
+        ([with_options("t_a", "c.test:80", sticky="on")], "'shoal.route.sticky' is not known"),
+        ([build.service("t_a", labels={"shoal.route.password": "x"}).spec], "but no shoal.route"),
         ([publishing("t_a", 80)], "t_a publishes port 80"),
         ([publishing("t_a", 443, "host")], "t_a publishes port 443"),
         ([build.service("t_a", networks=(NETWORK_NAME,)).spec], "only for services with"),
@@ -102,6 +126,51 @@ async def test_a_certificate_in_use_cannot_be_spoiled_or_removed(world: World, d
         await world.api.secrets.renew("tls", SecretSpec(data=data))
     with pytest.raises(Invalid, match="in use by the following service: web"):
         await world.api.secrets.remove("tls")
+
+
+@pytest.mark.parametrize(
+    "data", [b"hunter2", b"a:hunter2\nb:c", b":hunter2", b"a:$apr1$hunter2$0123456789abcdefghijkl"]
+)
+async def test_a_password_in_use_cannot_be_spoiled_or_removed(world: World, data: bytes) -> None:
+    web = with_options("s_web", "a.test:80", password="login")
+    stack = StackSpec(name="s", services=(web,), secrets=(SecretSpec(name="s_login", data=b"a:b"),))
+    await world.api.stacks.deploy(stack)
+    bad = SecretSpec(name="s_login", data=data)
+    with pytest.raises(Invalid, match=r"secret s_login is unusable: (?!.*hunter2)"):
+        await world.api.secrets.renew("s_login", bad)
+    with pytest.raises(Invalid, match=r"secret s_login is unusable: (?!.*hunter2)"):
+        await world.api.stacks.deploy(replace(stack, secrets=(bad,)))
+    with pytest.raises(Invalid, match="in use by the following service: s_web"):
+        await world.api.secrets.remove("s_login")
+
+
+async def test_a_wildcard_keeps_its_names_and_is_never_ordered(world: World) -> None:
+    wide = with_options("s_wide", "a.test:80,*.a.test:80", redirect="www.a.test")
+    await world.api.stacks.deploy(StackSpec(name="s", services=(wide, routed("s_x", "x.a.test:9"))))
+    with pytest.raises(Conflict, match=r"y\.a\.test overlaps with a route of service s_wide"):
+        await world.api.services.create(routed("other", "y.a.test/api:80"))
+    await world.api.services.create(routed("other", "deeper.y.a.test:80"))
+    hosts = [one.host for one in routed_hosts(world.store.view())]
+    assert hosts == ["a.test", "deeper.y.a.test", "www.a.test", "x.a.test"]
+
+
+@pytest.mark.parametrize(
+    "spec", [with_options("web", "a.test:80", timeout="1h"), routed("web", "*.a.test:80")]
+)
+async def test_newer_routes_wait_for_all_nodes(world: World, spec: ServiceSpec) -> None:
+    services, node = world.api.services, build.node("n1")
+    old = replace(node.description, engine=EngineDescription(engine_version="0.3.0"))
+    web = await services.create(spec)
+    await world.put(replace(node, description=old))
+    web = await services.update("web", web.version.index, web.spec)
+    web = await services.update("web", web.version.index, routed("web", "a.test:80"))
+    with pytest.raises(Conflict, match=r"install release 0\.4\.0 on n1"):
+        await services.update("web", web.version.index, spec)
+    [cluster] = world.store.view().find(type(build.cluster()))
+    await world.put(replace(cluster, release="0.3.0"))
+    with pytest.raises(Conflict, match=r"need release 0\.4\.0 on all managers"):
+        await services.update("web", web.version.index, spec)
+    await services.update("web", web.version.index, routed("web", "b.test:80"))
 
 
 async def test_a_taken_port_or_an_old_node_refuses_the_first_route(world: World) -> None:

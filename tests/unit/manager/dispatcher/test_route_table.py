@@ -8,9 +8,11 @@ from msgspec.structs import replace
 from common.model.base import Annotations, Object
 from common.model.certificates import Certificate
 from common.model.routes import NETWORK_ID, PROXY
+from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
 from common.model.task import NetworkAttachment, Task, TaskState
 from common.protocol.dispatcher import Assign, EncodedAssign, decode_to_agent, encode
+from manager.dispatcher import route_table
 from manager.dispatcher.assignments import Assignments
 from tests.support import build
 from worker.proxy.route_table import RouteTable
@@ -84,6 +86,22 @@ def test_only_nodes_with_a_proxy_get_the_table_and_it_matches_the_store(seed: in
                 for one in store.values()
                 if isinstance(one, Certificate) and one.chain and one.id in routes
             }
+
+
+@pytest.mark.parametrize("label", ["password=login", "strip=on"])
+def test_a_node_that_knows_no_options_gets_no_servers(label: str) -> None:
+    name, value = label.split("=")
+    web = service("web", "a.test/api:80")
+    labels = {**web.spec.labels, f"shoal.route.{name}": value}
+    web = replace(web, spec=replace(web.spec, labels=labels))
+    leader, table = route_table.RouteTable(lambda _: [task(web, 1, "n1")]), RouteTable()
+    leader.observe(Secret(id="1", spec=SecretSpec(name="login", data=b"a:b")), removed=False)
+    leader.observe(web, removed=False)
+    sent = leader.drain()
+    assert sent is not None
+    table.apply(sent)
+    assert sent.routes["web"][0].servers == ()  # all that release 0.3.0 reads
+    assert table.wanted({}).routes[0].servers == ("10.0.0.1:80",)
 
 
 def expected(store: dict[str, Object]) -> dict[str, set[str]]:

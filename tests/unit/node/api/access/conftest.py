@@ -47,7 +47,7 @@ def stack(name):
         "Source": PASSWORD,
         "Services": [web],
         "Networks": [{"Name": f"{name}_net", "Driver": "overlay"}],
-        "Secrets": [{"Name": f"{name}_key", "Data": encoded("never shown")}],
+        "Secrets": [{"Name": f"{name}_key", "Data": encoded("ann:never shown")}],
         "Configs": [{"Name": f"{name}_conf", "Data": encoded(PASSWORD)}],
     }
 

@@ -62,6 +62,8 @@ ESCAPES = [
     ({"labels": {"shoal.devices": "/dev/sda"}}, "shoal.devices"),
     ({"labels": {"shoal.apart": "rival_web"}}, "not found"),
     ({"labels": {"shoal.route": "rival.test/admin:80"}}, "in use by another service"),
+    ({"labels": {"shoal.route": "a.test:80", "shoal.route.redirect": "rival.test"}}, "in use by"),
+    ({"labels": {"shoal.route": "a.test:80", "shoal.route.password": "rival_key"}}, "not found"),
     ({"task": {"LogDriver": {"Name": "syslog"}}}, "log driver syslog"),
     (on("host"), "network host"),
     (on("bridge"), "network bridge"),
@@ -78,6 +80,10 @@ HARMLESS = [
     on("shop_net"), secret("shop_key"), {"Env": ["A=b"], "User": "0"},
     {"Mounts": [{"Type": "tmpfs", "Target": "/tmp"}]}, {"Sysctls": {"net.core.somaxconn": "1024"}},
     {"Privileges": {"CredentialSpec": None, "SELinuxContext": None, "NoNewPrivileges": False}},
+    {"labels": {
+        "shoal.route": "a.test/a:80,*.a.test:80", "shoal.route.redirect": "b.test",
+        "shoal.route.strip": "on", "shoal.route.password": "key", "shoal.route.timeout": "1h",
+    }},
     {"labels": {"shoal.depends_on": "web"}}, {"CapabilityDrop": ["ALL"]},
     {"Image": f"shoal.invalid/shop_new:latest@{DIGEST}"},
 ]  # fmt: skip

@@ -92,7 +92,7 @@ async def test_no_answer_names_another_stack_and_discover_sees_no_content(api, r
                 text,
             )
             assert "rival" not in text, path
-            assert encoded("never shown") not in text, path
+            assert encoded("ann:never shown") not in text, path
             seen += text
     assert all(name in seen for name in ("shop_web", "shop_net", "shop_key", "shop.test"))
     shows_content = role is not AccessRole.DISCOVER
