@@ -132,7 +132,8 @@ def add(
             click.echo("\nInterrupted. Run this command again to continue.", err=True)
             raise
     if new_cluster:
-        click.echo(f"\nTo use the cluster: export SHOAL_HOST=ssh://{names[0]}")
+        hosts = ",".join(f"ssh://{name}" for name in adding.managers)
+        click.echo(f"\nTo use the cluster: export SHOAL_HOST={hosts}")
 
 
 def _check(names: list[str], advertise: tuple[str, ...]) -> None:

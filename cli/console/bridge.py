@@ -62,6 +62,9 @@ def _carry(client: Client, logins: threading.Semaphore, near: socket.socket) -> 
                 raise CliError(connection.refusal() or "the connection was closed")
         except (CliError, OSError) as error:
             near.sendall(_refusal(f"no answer from {client.host}: {error}"))
+            near.shutdown(socket.SHUT_WR)
+            while near.recv(PIECE):  # if its request breaks off, the console misses the response
+                pass
             return
         while piece:
             near.sendall(piece)
@@ -71,8 +74,9 @@ def _carry(client: Client, logins: threading.Semaphore, near: socket.socket) -> 
 def _send(near: socket.socket, far: socket.socket) -> None:
     with contextlib.suppress(OSError):
         while piece := near.recv(PIECE):
-            far.sendall(piece)
-        _hang_up(far)  # the console never closes only one direction, so nobody waits for an answer
+            with contextlib.suppress(OSError):  # the daemon may have answered early
+                far.sendall(piece)
+    _hang_up(far)  # the console never closes only one direction, so nobody waits for an answer
 
 
 def _hang_up(*sockets: socket.socket) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from cli.daemon.connection import PIECE, Body, Connection, Response, TcpConnection, UnixConnection
-from cli.daemon.errors import ApiError, CliError, ConnectionLost, HttpError
+from cli.daemon.errors import ApiError, CliError, ConnectionLost, HttpError, NoAnswer
 from common.numbers import is_number
 
 if TYPE_CHECKING:
@@ -173,7 +173,7 @@ class Client:
         try:
             response = connection.request(method, url, {**kind, **(headers or {})}, body)
         except (OSError, HttpError) as error:
-            raise CliError(self._no_answer(connection, error, method)) from error
+            raise NoAnswer(self._no_answer(connection, error, method)) from error
         if response.status >= 400:
             raise ApiError(response.status, _message(response))
         stale = response.headers.get("shoal-stale")
@@ -207,7 +207,7 @@ class Client:
                 data += piece
         except (OSError, HttpError) as error:
             raw.close()
-            raise CliError(self._no_answer(connection, error, "POST")) from error
+            raise NoAnswer(self._no_answer(connection, error, "POST")) from error
         start, _, rest = data.partition(b"\r\n\r\n")
         status = int(start.split(b" ", 2)[1])
         if status >= 400:

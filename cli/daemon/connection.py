@@ -207,6 +207,13 @@ class _Body(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         """Wait only for the first byte, so that the lines of a stream are shown as they arrive."""
+        try:
+            return self._read_into(buffer)
+        except ConnectionLost as error:
+            # Commands that save a response would take an OSError for a fault of their file.
+            raise HttpError(str(error)) from error
+
+    def _read_into(self, buffer: Any) -> int:
         if self._left == 0 and self._has_chunks:
             # A line break follows each chunk, so an empty line comes before all but the first size.
             size = _line(self._stream) or _line(self._stream)

@@ -13,6 +13,10 @@ class ApiError(CliError):
         self.status = status
 
 
+class NoAnswer(CliError):
+    """A request has got no response."""
+
+
 class HttpError(Exception):
     """The daemon's response is not complete, or not valid HTTP."""
 

@@ -171,7 +171,8 @@ class _Link:
                 self.multiplexer.run_client()
             except TimeoutError:
                 self._is_silent = True
-            self._hang_up()
+            finally:
+                self._hang_up()
             self.multiplexer.wait_unused()
 
     def _hang_up(self) -> None:

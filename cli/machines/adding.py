@@ -197,6 +197,11 @@ class Adding:
                     f"({why}); open {port}/tcp there for {machine.address}"
                 )
 
+    @property
+    def managers(self) -> list[str]:
+        """The machines that the plan makes managers, as the user wrote them."""
+        return [machine.login.name for machine in self._machines if machine.is_manager]
+
     def carry_out(self) -> None:
         """Do what `plan` has said."""
         bare = [one for one in self._machines if not one.survey.release]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import ApiError, CliError, HttpError, NoAnswer
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.live_line import LiveLine
@@ -242,12 +242,17 @@ def _ask(client: Client, service_id: str, watch: Watch, managers: ManagerWait) -
 
 @contextlib.contextmanager
 def interruptible(what: str) -> Iterator[None]:
-    """After Ctrl-C, tell the user that this has not undone anything."""
+    """After Ctrl-C or a lost connection, tell the user that this has not undone anything."""
     try:
         yield
     except KeyboardInterrupt:
         click.echo(f"\nStopped waiting, and left the {what} in place.", err=True, nl=False)
         raise
+    except (NoAnswer, HttpError, TimeoutError) as error:
+        raise CliError(
+            f"{error}\nThe cluster has accepted the change, but its result is not known; to see "
+            "it, run: shoal why"
+        ) from error
 
 
 def explained(client: Client, service_id: str, failure: CliError) -> CliError:

@@ -55,6 +55,7 @@ def test_waits_end_with_their_manager_and_the_next_one_is_used(cluster: Cluster)
             ("logs", "-f", "box"),
             ("exec", "-i", "box", "sh", "-c", "echo begun; cat"),
             ("events", "--since=1h"),
+            ("service", "create", "--no-resolve-image", "--constraint=node.id==no", "busybox"),
             ("stack", "deploy", "--resolve-image=never", "-f", "compose.yaml", way),
         ):
             process = waiting[way, words[0]] = laptop.start(*host, *words, change=steady)
@@ -77,9 +78,10 @@ def test_waits_end_with_their_manager_and_the_next_one_is_used(cluster: Cluster)
     )
     assert "ssh_slow" in laptop.shoal(*ways["tls"], "service", "rm", "ssh_slow")
     assert "tls_slow" in laptop.shoal(*ways["ssh"], "service", "rm", "tls_slow")
-    for (way, command), process in waiting.items():
+    for (_, command), process in waiting.items():
         said = process.communicate()[0]
-        print(way, command, said[-300:])  # noqa: T201
         assert process.returncode == 1, said
         assert first.ip in said
-        assert ("shoal stack history" if command == "stack" else "does not answer") in said
+        assert {"stack": "shoal stack history", "service": "result is not known"}.get(
+            command, "does not answer"
+        ) in said

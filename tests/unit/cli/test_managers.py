@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+from cli.console.bridge import bridged
+from cli.console.upstream import Upstream
 from cli.daemon import managers, multiplex, tls
 from cli.daemon.client import Client, split_hosts
 from cli.daemon.errors import CliError, ConnectionLost
@@ -167,6 +169,22 @@ def test_a_dead_tls_connection_ends_each_wait(
         client.call("POST", "/hang", patient=True)
     with pytest.raises(CliError, match="does not answer"):
         client.open("POST", "/hang", body=iter(lambda: bytes(1 << 20), b""), patient=True)
+
+
+@pytest.mark.real_time
+async def test_a_dead_connection_ends_the_waits_of_the_console(
+    secure: tuple[Any, Client], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server, client = secure
+    async with bridged(client) as host, Upstream(host) as upstream:
+        reader, writer = await upstream.hijack("/stream", {})
+        server.is_on = False
+        monkeypatch.setattr(tls, "PING_S", 0.05)
+        assert await reader.read() == b""
+        writer.close()
+        async with upstream.session.get("/hang") as answer:
+            assert answer.status == 502
+            assert f"no answer from {server.host}" in await answer.text()
 
 
 def test_a_dead_login_is_not_taken_for_the_end_of_a_stream(programs: Path) -> None:
