@@ -18,6 +18,7 @@ RESOLV_CONF = Path("/etc/resolv.conf")
 STUB, BEHIND_STUB = "127.0.0.53", Path("/run/systemd/resolve/resolv.conf")
 PORT = 53
 SERVER_S = 3.0
+MALFORMED = (ValueError, IndexError, struct.error)
 
 _A, _AAAA = 1, 28
 _NO_SUCH_NAME = 3
@@ -58,7 +59,7 @@ async def _ask(server: str, host: str, kind: int) -> list[str] | None:
     name = b"".join(bytes([len(label)]) + label for label in host.encode().split(b".")) + b"\0"
     header = secrets.token_bytes(2) + struct.pack("!5H", 0x100, 1, 0, 0, 1)
     query, loop = header + name + struct.pack("!HH", kind, 1), asyncio.get_running_loop()
-    with contextlib.suppress(OSError, ValueError, IndexError, struct.error):
+    with contextlib.suppress(OSError, *MALFORMED):
         [(family, *_, address)] = socket.getaddrinfo(
             server, PORT, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST
         )

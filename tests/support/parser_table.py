@@ -41,6 +41,7 @@ from common.protocol import dispatcher
 from common.wire import protobuf, rpc
 from manager.allocator import ipam
 from manager.ca import join_tokens
+from manager.certificates import lookup
 from manager.raft import keyring, wal
 from manager.raft import message as raft
 from manager.specs import constraint, cron, extensions, route_label
@@ -254,6 +255,11 @@ PARSERS = {
     ),
     # messages
     "dns": Parser(dns.parse, [dns_wire.make_query(7, "tasks.web.net", dns.A)], (dns.Malformed,)),
+    "dns_answer": Parser(
+        lambda data: lookup._records(data, 12, dns.A),
+        [bytes.fromhex("0007818000000001000000000161c00c000100010000003c0004c0000201")],
+        lookup.MALFORMED,
+    ),
     "protobuf": Parser(
         functools.partial(protobuf.decode, buildkit.SOLVE.request),
         [protobuf.encode(buildkit.SOLVE.request,
