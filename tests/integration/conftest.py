@@ -37,6 +37,7 @@ LONG = (
     "test_recovery.py",
     "test_changing_machines.py",
     "test_console.py",
+    "test_cdn.py",
     "test_node_add.py",
     "test_first_day.py",
     "test_guides.py",

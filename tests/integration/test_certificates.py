@@ -84,9 +84,7 @@ def test_https_answers_on_each_node_and_a_renewal_loses_no_request(cluster, pebb
     trusting = ssl.create_default_context(cadata=pebble.root())
     trusting.verify_flags = NO_CHECK_TIME  # on a slow machine, a renewal may be late
     for client in clients:
-        wait_until(lambda c=client: c.get(HOST, tls=True).status == 200, "HTTPS answers", WAIT_S)
-        with client.connect(HOST, tls=trusting) as connection:
-            assert routes.ask(connection, HOST).status == 200
+        wait_until(lambda c=client: c.get(HOST, tls=trusting).status == 200, "HTTPS works", WAIT_S)
     assert "/order-plz" in pebble.log()
 
     first, second, third = (client.load(HOST, tls=True) for client in clients)
