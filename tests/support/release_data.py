@@ -56,6 +56,7 @@ services:
     image: hello:1
     command: ["stay"]
     volumes: ["rows:/rows"]
+    healthcheck: {test: [CMD, /hello], interval: 1s}  # it does not listen at its routed port
     deploy:
       labels: {shoal.loss_grace: 1m, shoal.route: "shop.test:8000"}
 volumes:
