@@ -15,7 +15,7 @@ from pathlib import Path
 
 from common.compose import env_files, project, stack
 from common.compose.variables import substitute
-from common.docker.go_template import BadTemplate, Template
+from common.docker.go_template import BadTemplate, Budget, Template
 from common.errors import Invalid
 
 SIZES = (10, 100, 1000)  # numbers of services; a typical file has about ten
@@ -71,7 +71,7 @@ def env_file(variables: int) -> str:
 
 def render(text: str) -> None:
     """Parse a template, and replace its fields."""
-    Template(text).render({"Name": "web", "Labels": {"tier": "front"}}, steps_max=1_000_000)
+    Template(text, budget=Budget(10**7, 10**9)).render({"Name": "web", "Labels": {"tier": "front"}})
 
 
 def template(actions: int) -> str:

@@ -8,7 +8,7 @@ look-arounds.
 
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from re import _compiler, _parser  # type: ignore[attr-defined]
 from typing import Any
 
@@ -21,9 +21,9 @@ _SINGLE = ("LITERAL", "NOT_LITERAL", "IN", "ANY", "AT")
 
 
 class _Search:
-    def __init__(self, text: str) -> None:
-        self.text = text
-        self.steps = 0
+    def __init__(self, steps: int) -> None:
+        self.text = ""
+        self.steps_left = steps
 
 
 # Takes the positions at which a part of the expression can begin, and returns where it can end.
@@ -32,12 +32,21 @@ _Part = Callable[[_Search, set[int]], set[int]]
 
 def search(pattern: str, text: str) -> bool:
     """Whether `pattern` matches any part of `text`. Raises re.error, and Invalid at a limit."""
+    return bool(matching(pattern, (text,), _STEPS))
+
+
+def matching(pattern: str, texts: Iterable[str], steps: int) -> set[str]:
+    """Return the `texts` that `search` would accept, with one limit of `steps` for all of them."""
     if _SPECIAL.isdisjoint(pattern):
-        return pattern in text
+        return {text for text in texts if pattern in text}
     if len(pattern) > LONGEST:
         raise Invalid(f"{pattern[:80]!r} is too long: an expression can have {LONGEST} characters")
     try:
-        return bool(_compiled(pattern)(_Search(text), set(range(len(text) + 1))))
+        run, state, found = _compiled(pattern), _Search(steps), set()
+        for state.text in texts:
+            if run(state, set(range(len(state.text) + 1))):
+                found.add(state.text)
+        return found
     except (RecursionError, OverflowError):
         raise Invalid(f"the expression {pattern[:80]!r} is too complex; simplify it") from None
 
@@ -56,8 +65,8 @@ def _sequence(parsed: Any, flags: int) -> _Part:
 
     def run(state: _Search, at: set[int]) -> set[int]:
         for part in parts:
-            state.steps += 1 + len(at)
-            if state.steps > _STEPS:
+            state.steps_left -= 1 + len(at)
+            if state.steps_left < 0:
                 raise OverflowError
             if not (at := part(state, at)):
                 break

@@ -4,8 +4,11 @@ A task that waits for its turn has no running container yet, or no container at 
 alone would take its container, image, volumes and networks for unused.
 """
 
+import contextlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
+
+from common.errors import Invalid
 
 if TYPE_CHECKING:
     from common.model.node import NodeDescription
@@ -32,20 +35,21 @@ class TaskNeeds(NamedTuple):
 def needs_of(tasks: "Iterable[Task] | None", node: "NodeDescription") -> TaskNeeds:
     """Return what `tasks` use on `node`."""
     # Imported here, because daemons outside a cluster load this module, but no model of tasks.
-    from common.model.task_template import context, expand
+    from common.model.task_template import context, expand_source
 
     if tasks is None:
         return TaskNeeds()
     specs = [(task, task.spec.container_spec) for task in tasks if task.spec.container_spec]
+    volumes = set()
+    for task, spec in specs:
+        with contextlib.suppress(Invalid):  # the node rejects this task
+            for mount in spec.mounts:
+                if mount.type == "volume":
+                    volumes.add(expand_source(mount.source, context(task, node)))
     return TaskNeeds(
         tasks=frozenset(task.id for task, _ in specs),
         images=frozenset(spec.image for _, spec in specs),
-        volumes=frozenset(
-            expand(mount.source, context(task, node))
-            for task, spec in specs
-            for mount in spec.mounts
-            if mount.type == "volume"
-        ),
+        volumes=frozenset(volumes),
         networks=frozenset(
             one.network_id for task, _ in specs for one in task.networks_attachments
         ),

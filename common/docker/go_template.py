@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 _TOKEN = re.compile(
     r"""(?P<text>"(?:\\.|[^"\\])*+"|`[^`]*+`)|(?P<number>-?\d+(?:\.\d+)?)"""
+    r"""|(?P<fields>(?<=\))(?:\.\w+)+)"""
     r"""|(?P<path>(?:\$\w*)?(?:\.\w+)+|\$\w*|\.)|(?P<word>\w+)|(?P<sign>:=|[|(),=])"""
 )
 _SPACES = re.compile(r"\s*")
@@ -25,7 +26,7 @@ _WRONG_VALUES = (
     TypeError, ValueError, LookupError, AttributeError, ArithmeticError, RecursionError,
 )  # fmt: skip
 
-ARGUMENTS_MAX = 100  # maximum number of arguments of a function, if `size_max` is given
+ARGUMENTS_MAX = 100  # maximum number of arguments of a function, if there is a budget
 
 Functions = Mapping[str, Callable[..., Any]]
 
@@ -47,27 +48,65 @@ class Fields(dict[str, Any]):
         raise BadTemplate(f"there is no field {self._path}.{name}; there are {known}")
 
 
+class Budget:
+    """The work that some templates may do together, from parsing to their results.
+
+    A step is a word that is read or evaluated. Characters count whenever they are read or made.
+    """
+
+    def __init__(
+        self, steps: int, characters: int, of: str = "", outer: "Budget | None" = None
+    ) -> None:
+        """`of` names the templates in errors. What is spent here is also taken from `outer`."""
+        self._steps_max, self._characters_max = steps, characters
+        self._of, self._outer = of, outer
+        self.steps = self.characters = 0
+
+    def spend(self, steps: int, characters: int = 0) -> None:
+        """Raises BadTemplate if the budget is used up."""
+        self.steps += steps
+        self.characters += characters
+        if self.steps > self._steps_max:
+            raise BadTemplate(f"takes too many steps: more than {self._steps_max:,}{self._of}")
+        if self.characters > self._characters_max:
+            raise BadTemplate(f"handles more than {self._characters_max:,} characters{self._of}")
+        if self._outer is not None:
+            self._outer.spend(steps, characters)
+
+    def spend_on(self, value: Any) -> None:
+        """Pay for reading or making `value`. Maps and lists also take steps, for their items."""
+        if isinstance(value, str):
+            self.spend(0, len(value))
+        else:
+            self.spend(len(value) if isinstance(value, list | dict) else 0)
+            size = len(shown(value))
+            self.spend(size // 4, size)
+
+
 class Template:
     """A parsed template."""
 
-    def __init__(self, text: str, functions: Functions | None = None) -> None:
-        """Parse a template that may use `functions`. Raises BadTemplate."""
+    def __init__(
+        self, text: str, functions: Functions | None = None, budget: Budget | None = None
+    ) -> None:
+        """Parse a template that may use `functions`. Raises BadTemplate.
+
+        A daemon must give a `budget` for a user's template. Parsing and rendering spend it.
+        """
         self._functions = FUNCTIONS if functions is None else functions
+        self._budget = budget
         try:
-            self._nodes, _ = _parse(_split(text, self._functions), ())
+            self._nodes, _ = _parse(_split(text, self._functions, budget), ())
         except RecursionError as error:
             raise BadTemplate("blocks are nested too deep") from error
 
-    def render(
-        self, value: Any, steps_max: float = float("inf"), size_max: float = float("inf")
-    ) -> str:
+    def render(self, value: Any, size_max: float = float("inf")) -> str:
         """Return the text that the template gives for `value`.
 
-        Raises BadTemplate if the template has an error, or exceeds a limit. `steps_max` is the
-        maximum number of texts and actions to process. `size_max` is the maximum number of
-        characters in the result, and in each text that a function returns.
+        Raises BadTemplate if the template has an error, or exceeds a limit. `size_max` is the
+        maximum number of characters in the result, and in each text that a function returns.
         """
-        scope = _Scope(ChainMap({"$": value}), self._functions, [steps_max], size_max)
+        scope = _Scope(ChainMap({"$": value}), self._functions, self._budget, size_max)
         found, size = [], 0
         try:
             for text in _run(self._nodes, value, scope):
@@ -108,8 +147,7 @@ class _Scope(NamedTuple):
 
     variables: ChainMap[str, Any]  # variables of the innermost block come first
     functions: Functions
-    # Number of texts and actions that may still be processed, in a list that all scopes share
-    steps: list[float]
+    budget: Budget | None
     size_max: float  # maximum length of the result, and of each text that a function returns
 
     def inner(self, variables: Mapping[str, Any]) -> "_Scope":
@@ -125,7 +163,7 @@ class _Scope(NamedTuple):
         owner[name] = value
 
 
-def _split(text: str, functions: Functions) -> Iterator[str | list[_Token]]:
+def _split(text: str, functions: Functions, budget: Budget | None) -> Iterator[str | list[_Token]]:
     """Yield the texts and the actions of a template, in their order."""
     place, trim = 0, False
     while (start := text.find("{{", place)) >= 0:
@@ -134,14 +172,16 @@ def _split(text: str, functions: Functions) -> Iterator[str | list[_Token]]:
         start += 2
         trims = text.startswith("-", start) and text[start + 1 : start + 2].isspace()
         yield before.rstrip() if trims else before
-        tokens, place, trim = _action(text, start + trims, functions)
+        tokens, place, trim = _action(text, start + trims, functions, budget)
         if tokens is not None:
             yield tokens
     rest = text[place:]
     yield rest.lstrip() if trim else rest
 
 
-def _action(text: str, place: int, functions: Functions) -> tuple[list[_Token] | None, int, bool]:
+def _action(
+    text: str, place: int, functions: Functions, budget: Budget | None
+) -> tuple[list[_Token] | None, int, bool]:
     """Return the tokens of the action at `place`, and the position after the action.
 
     For a comment, the tokens are None. The third value is true if the white space after the action
@@ -150,6 +190,8 @@ def _action(text: str, place: int, functions: Functions) -> tuple[list[_Token] |
     tokens: list[_Token] | None = []
     start = place
     while True:
+        if budget is not None:
+            budget.spend(1)
         after = _SPACES.match(text, place)
         end = after.end() if after is not None else place
         if text.startswith("}}", end):
@@ -218,9 +260,11 @@ def _block(kind: str, tokens: list[_Token], parts: Iterator[str | list[_Token]])
 
 def _run(nodes: list[_Node], dot: Any, scope: _Scope) -> Iterator[str]:
     for node in nodes:
-        scope.steps[0] -= 1
-        if scope.steps[0] < 0:
-            raise BadTemplate("takes too many steps")
+        if scope.budget is not None:
+            words = [node] if isinstance(node, str) else [token.text for token in node.tokens]
+            # Deep inside of blocks, each word takes longer.
+            slowness = 1 + len(scope.variables.maps) // 8
+            scope.budget.spend(len(words) * slowness, sum(map(len, words)))
         match node:
             case str():
                 yield node
@@ -230,6 +274,8 @@ def _run(nodes: list[_Node], dot: Any, scope: _Scope) -> Iterator[str]:
                 if names:
                     scope.assign(names[0], value, is_new)
                 else:
+                    if scope.budget is not None:
+                        scope.budget.spend_on(value)
                     yield shown(value)
             case _Block():
                 yield from _run_block(node, dot, scope)
@@ -244,6 +290,8 @@ def _run_block(block: _Block, dot: Any, scope: _Scope) -> Iterator[str]:
         inner = scope.inner({names[0]: value} if names else {})
         yield from _run(block.body, value if block.kind == "with" else dot, inner)
     else:
+        if scope.budget is not None:
+            scope.budget.spend(len(value))
         pairs = sorted(value.items()) if isinstance(value, dict) else enumerate(value)
         for key, item in pairs:
             own = dict(zip(names, (key, item) if len(names) > 1 else (item,), strict=False))
@@ -292,17 +340,7 @@ class _Expression:
             function = self._scope.functions.get(first.text)
             if function is None:
                 raise BadTemplate(f"{first.text} is not expected there")
-            arguments = (*self._arguments(), *piped)
-            limited = self._scope.size_max < float("inf")
-            # The result's size is checked only after the call, so limit the arguments before it
-            if limited and len(arguments) > ARGUMENTS_MAX:
-                raise BadTemplate(f"{first.text} has more than {ARGUMENTS_MAX} arguments")
-            if (growth := _GROWTH.get(first.text)) and function is FUNCTIONS[first.text]:
-                _check_size(growth(*arguments), min(self._scope.size_max, _GROWTH_MAX))
-            result = function(*arguments)
-            if isinstance(result, str):
-                _check_size(len(result), self._scope.size_max)
-            return result
+            return self._call(first.text, function, (*self._arguments(), *piped))
         found = self._operand()
         arguments = (*self._arguments(), *piped)
         if callable(found):
@@ -310,6 +348,25 @@ class _Expression:
         if arguments:
             raise BadTemplate(f"{first.text} is no function")
         return found
+
+    def _call(self, name: str, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+        budget, size_max = self._scope.budget, self._scope.size_max
+        # The result's size is checked only after the call, so limit the arguments before it.
+        if budget is not None and name not in _QUICK:
+            if len(arguments) > ARGUMENTS_MAX:
+                raise BadTemplate(f"{name} has more than {ARGUMENTS_MAX} arguments")
+            for argument in arguments:
+                budget.spend_on(argument)
+            if name == "printf":
+                budget.spend(arguments[0].count("%"))
+        if growth := _GROWTH.get(function):
+            _check_size(growth(*arguments), min(size_max, _GROWTH_MAX))
+        result = function(*arguments)
+        if isinstance(result, str):
+            _check_size(len(result), size_max)
+        if budget is not None and isinstance(result, str | list):
+            budget.spend_on(result)
+        return result
 
     def _arguments(self) -> list[Any]:
         found = []
@@ -333,8 +390,15 @@ class _Expression:
             found = self._pipeline()
             if not self._next(")"):
                 raise BadTemplate("a ) is missing")
-            return found
+            return self._fields(found, self._take_fields())
         raise BadTemplate(f"{token.text!r} is not expected there")
+
+    def _take_fields(self) -> list[str]:
+        """Take the names that follow a parenthesis, as in `(index .Networks "n").IPAddress`."""
+        if self._place < len(self._tokens) and self._tokens[self._place].kind == "fields":
+            self._place += 1
+            return self._tokens[self._place - 1].text.split(".")
+        return []
 
     def _next(self, sign: str) -> bool:
         if self._place < len(self._tokens) and self._tokens[self._place] == _Token("sign", sign):
@@ -346,7 +410,9 @@ class _Expression:
         start, *names = path.split(".")
         if start and start not in self._scope.variables:
             raise BadTemplate(f"variable {start} is not known")
-        found = self._scope.variables[start] if start else self._dot
+        return self._fields(self._scope.variables[start] if start else self._dot, names)
+
+    def _fields(self, found: Any, names: list[str]) -> Any:
         for name in filter(None, names):
             if isinstance(found, Fields):
                 found = found[name]
@@ -393,6 +459,11 @@ def _slice(value: Any, first: int, end: int | None = None) -> Any:
     return value[first:end]
 
 
+def join_texts(by: str, *texts: str) -> str:
+    """The function `join` of services. That of `--format` takes a list."""
+    return by.join(texts)
+
+
 def _print(*values: Any) -> str:
     """Return the values as one text, with a space between two values that are not texts."""
     text = ""
@@ -420,12 +491,8 @@ def _printf(text: str, *values: Any) -> str:
 _VERB = re.compile(r"%[-+ #0]*+\d*+(?:\.\d+)?([a-zA-Z%])")
 
 
-# How many characters these functions would add. It is checked before they take the memory.
-_GROWTH: dict[str, Callable[..., int]] = {
-    "pad": lambda _, before, after: max(before, 0) + max(after, 0),
-    "join": lambda values, by: len(by) * (len(values or ()) - 1),
-}
 _GROWTH_MAX = 16 << 20
+_QUICK = ("index", "len", "and", "or", "not")  # their time does not depend on their arguments
 _WORDS = (*_BLOCKS, "else", "end")
 _CONSTANTS = {"true": True, "false": False, "nil": None}
 FUNCTIONS: dict[str, Callable[..., Any]] = {
@@ -452,4 +519,10 @@ FUNCTIONS: dict[str, Callable[..., Any]] = {
     "and": lambda *values: next((value for value in values if not value), values[-1]),
     "or": lambda *values: next((value for value in values if value), values[-1]),
     "not": lambda value: not value,
+}
+# How many characters these functions would add. It is checked before they take the memory.
+_GROWTH: dict[Callable[..., Any], Callable[..., int]] = {
+    FUNCTIONS["pad"]: lambda _, before, after: max(before, 0) + max(after, 0),
+    FUNCTIONS["join"]: lambda values, by: len(by) * (len(values or ()) - 1),
+    join_texts: lambda by, *texts: len(by) * (len(texts) - 1),
 }

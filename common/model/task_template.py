@@ -8,25 +8,35 @@ Secrets and configs that are templates may also contain {{env "NAME"}}, {{secret
 {{config "target"}}.
 """
 
+import contextlib
 import re
-from collections.abc import Callable, Mapping
-from typing import Any
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from typing import Any, NamedTuple
 
 import msgspec
 
-from common.docker.go_template import FUNCTIONS, BadTemplate, Fields, Functions, Template
+from common.docker.go_template import (
+    FUNCTIONS,
+    BadTemplate,
+    Budget,
+    Fields,
+    Functions,
+    Template,
+    join_texts,
+)
 from common.errors import Invalid
 from common.model.node import NodeDescription
 from common.model.task import Task
 
 _GO = ("and", "eq", "ge", "gt", "index", "le", "len", "lt", "ne", "not", "or", "print", "printf")
 _FUNCTIONS: Functions = {name: FUNCTIONS[name] for name in (*_GO, "println", "slice")} | {
-    "join": lambda by, *texts: by.join(texts)
+    "join": join_texts
 }
 _CALLS = ("env", "secret", "config")
 SIZE_MAX = 2 << 20  # maximum length of a result, about twice the maximum size of a config
-# A template can process this many texts and actions, and one more for each of its characters
-_STEPS_MIN = 1000
+_STEPS_A_TEMPLATE = 10  # what it costs to begin one
 _NO_REASON = (
     "the reason is not shown, because it could reveal a secret; to see it, try the template as a "
     "config, with made-up values in place of secrets and variables"
@@ -43,6 +53,41 @@ _FIELDS = (
     ".Node.Platform.OS",
     ".Node.Platform.Architecture",
 )
+
+
+class Limit(NamedTuple):
+    """How much work the templates of one thing may do together. A step takes some microseconds."""
+
+    steps: int
+    characters: int
+    of: str
+
+
+# The leader's loops fill in the source of a mount for each task, so it has to be quick.
+SOURCE = Limit(500, 64 << 10, " for the source of a mount")
+SERVICE = Limit(20_000, 4 << 20, " for all templates of the service")
+FILES = Limit(250_000, 32 << 20, " for all secrets and configs of a task")
+STACK = Limit(500_000, 64 << 20, " for all templates of the stack")
+_budget: ContextVar[Budget | None] = ContextVar("budget", default=None)
+
+
+@contextlib.contextmanager
+def within(limit: Limit) -> Iterator[Budget]:
+    """Let all templates in this context share one budget. Outer budgets hold, too."""
+    budget = Budget(*limit, outer=_budget.get())
+    token = _budget.set(budget)
+    try:
+        yield budget
+    finally:
+        _budget.reset(token)
+
+
+def effort(*specs: object) -> int:
+    """Estimate the work of checking or filling in `specs`, in the steps of `apart.calculate`."""
+    data = msgspec.msgpack.encode(specs)
+    if b"{{" not in data:
+        return len(data) // 20
+    return sys.maxsize if b"range" in data else len(data)  # a short loop can take long
 
 
 class Context(msgspec.Struct, frozen=True):
@@ -118,6 +163,14 @@ def expand(text: str, context: Context, *, is_secret: bool = False) -> str:
     return _render(text[:end], context, is_secret) + text[end:]
 
 
+def expand_source(text: str, context: Context) -> str:
+    """Return the source of a mount with its templates filled in. Raises Invalid."""
+    if "{{" not in text:
+        return text
+    with within(SOURCE):
+        return expand(text, context)
+
+
 class _Any(dict[str, str]):
     """A mapping that has a value for every name. It is used to check templates."""
 
@@ -139,8 +192,9 @@ def _render(text: str, context: Context, is_secret: bool) -> str:
     for kind, texts in context.calls.items():
         functions[kind] = _reader(kind, texts, kinds_read)
     try:
-        template = Template(text, functions)
-        return template.render(_values(context), _STEPS_MIN + len(text), SIZE_MAX)
+        budget = _budget.get() or Budget(*FILES)
+        budget.spend(_STEPS_A_TEMPLATE, len(text))
+        return Template(text, functions, budget).render(_values(context), SIZE_MAX)
     except BadTemplate as error:
         # The reason can quote the template, and the values that it has read.
         if is_secret or kinds_read & {"secret", "env"}:
@@ -181,7 +235,7 @@ def _values(context: Context) -> Fields:
             place = place.setdefault(parent, {})
         place[name] = value
     for kind in ("Service", "Node"):
-        found.setdefault(kind, {})["Labels"] = dict(context.labels.get(kind, {}))
+        found.setdefault(kind, {})["Labels"] = context.labels.get(kind, {})
     return _named(found, "")
 
 

@@ -4,6 +4,7 @@ A request is first rehearsed as a whole on a copy of the store, with the rights 
 error in a service that is written later is found before anything changes.
 """
 
+import contextlib
 import datetime as dt
 import functools
 from collections.abc import Callable, Collection, Sequence
@@ -123,7 +124,11 @@ class Deployments:
         """Start a deployment with the specs of an earlier one. Raises the errors of `deploy`."""
         _check(request)
         write = functools.partial(self._roll_back, stack=stack, request=request)
-        return await self._start(StackSpec(name=stack), request, write)
+        view, spec = self._store.view(), StackSpec(name=stack)
+        with contextlib.suppress(ShoalError):  # `spec` only tells how much work it is
+            target = history.target(history.of(view, stack), stack, request.to)
+            spec = contents.for_rollback(view, target)
+        return await self._start(spec, request, write)
 
     def plan(self, tx: Tx, spec: StackSpec, *, prune: bool) -> Outcome:
         """Make all changes of a deployment at once, for a dry run."""

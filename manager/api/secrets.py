@@ -8,6 +8,7 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from common.apart import STEPS_ON_LOOP, calculate
 from common.clock import Clock
 from common.docker.list_filters import has_label
 from common.errors import Invalid, NotFound
@@ -102,7 +103,7 @@ class SecretsAndConfigs(Generic[K, S]):
         Raises Invalid, Conflict if the name is in use, and NotFound if another client has already
         removed the object.
         """
-        self.check(spec)
+        await calculate(_effort(spec), lambda: self.check(spec))
         made = await self._store.update(lambda tx: self.put(tx, None, spec))
         found = self._store.view().get(self.kind, made.id)
         if found is None:  # another client removed the object just after its creation
@@ -157,7 +158,9 @@ class SecretsAndConfigs(Generic[K, S]):
             route_checks.check(tx, routed)
             return renewed
 
-        return await self._store.update(write)
+        # The earlier version may make it a template.
+        is_long = b"{{" in spec.data and task_template.effort(spec.data) > STEPS_ON_LOOP
+        return await (self._store.update_apart if is_long else self._store.update)(write)
 
     def put(self, tx: Tx, old: K | None, spec: S, spared: Collection[str] = ()) -> Renewed:
         """Store `spec` as the next version of `old`, or as a new object if `old` is None.
@@ -260,7 +263,8 @@ class SecretsAndConfigs(Generic[K, S]):
             return
         if spec.templating is not None and spec.templating.name:
             text = spec.data.decode(errors="replace")
-            task_template.check(text, calls=True, is_secret=isinstance(spec, SecretSpec))
+            with task_template.within(task_template.FILES):
+                task_template.check(text, calls=True, is_secret=isinstance(spec, SecretSpec))
         if not 0 < len(spec.data) <= self._most:
             raise Invalid(
                 f"{self._what} data is {len(spec.data)} bytes; use 1 to {self._most} bytes"
@@ -323,3 +327,7 @@ _TESTS: dict[str, Test[Secret | Config]] = {
     "names": lambda item, value: item.spec.name == value,
     "label": lambda item, value: has_label(item.spec.labels, value),
 }
+
+
+def _effort(spec: SecretSpec | ConfigSpec) -> int:
+    return task_template.effort(spec) if spec.templating is not None else 0

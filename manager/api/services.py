@@ -8,11 +8,12 @@ from collections.abc import Set as AbstractSet
 import msgspec
 from msgspec.structs import replace
 
+from common.apart import calculate
 from common.clock import Clock
 from common.docker.list_filters import has_label
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
-from common.model import extension_labels
+from common.model import extension_labels, task_template
 from common.model.base import Model
 from common.model.image import RegistryAuth
 from common.model.network import INGRESS, ON_EVERY_NODE
@@ -127,11 +128,11 @@ class Services:
         `auth` are the credentials for pulling its image. Raises Invalid, NotSupported, NotFound
         (such as a missing network), or Conflict (name or port in use).
         """
-        id, write = self.creation(spec, auth)
+        id, write = await self.creation(spec, auth)
         await self._store.update(write)
         return self._read_back(id)
 
-    def creation(
+    async def creation(
         self, spec: ServiceSpec, auth: RegistryAuth | None = None
     ) -> tuple[str, Callable[[Tx], None]]:
         """Return the id of a new service, and the transaction that creates it.
@@ -141,8 +142,7 @@ class Services:
         if not spec.name:
             taken = {service.spec.name for service in _live(self._store.view())}
             spec = msgspec.structs.replace(spec, name=self._ids.name(taken))
-        spec = as_swarm_reads(spec)
-        validate.service(spec)
+        spec = await _checked(spec)
         id = self._ids.new()
 
         def write(tx: Tx) -> None:
@@ -171,10 +171,10 @@ class Services:
         existing credentials apply: those of the current spec ("spec"), or those of the previous one
         ("previous-spec"). Also raises the errors of `create`.
         """
-        write = self.change(ref, version, spec, rollback, rollback_to, auth, auth_from)
+        write = await self.change(ref, version, spec, rollback, rollback_to, auth, auth_from)
         return self._read_back(await self._store.update(write))
 
-    def change(
+    async def change(
         self,
         ref: str,
         version: int,
@@ -199,8 +199,7 @@ class Services:
             raise Invalid("rollback and rollbackTo exclude each other; give one of them")
         back = bool(rollback) or rollback_to is not None
         if not back:
-            spec = as_swarm_reads(spec)
-            validate.service(spec)
+            spec = await _checked(spec)
 
         def write(tx: Tx) -> str:
             service = find_service(tx, ref)
@@ -232,6 +231,17 @@ class Services:
         if service is None:  # another client removed the service just after its creation
             raise NotFound(f"service {id} not found")
         return service
+
+
+async def _checked(spec: ServiceSpec) -> ServiceSpec:
+    """Return `spec` as Swarm reads it, if it is valid. Long checks run in a thread."""
+
+    def check() -> ServiceSpec:
+        read = as_swarm_reads(spec)
+        validate.service(read)
+        return read
+
+    return await calculate(task_template.effort(spec), check)
 
 
 def find_service(view: View, ref: str) -> Service:

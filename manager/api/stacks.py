@@ -19,7 +19,7 @@ from common.clock import Clock
 from common.docker.list_filters import has_label
 from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
-from common.model import extension_labels
+from common.model import extension_labels, task_template
 from common.model.base import Annotations, Model, to_builtins
 from common.model.deployment import Deployment
 from common.model.image import RegistryAuth
@@ -119,7 +119,7 @@ class Stacks:
 
     async def calculated(self, spec: StackSpec, work: Callable[[StackSpec], T]) -> T:
         """Return `work(spec)`, apart from the event loop if the stack is large."""
-        return await calculate(_size(spec) * _STEPS_A_PART, lambda: work(spec))
+        return await calculate(_steps(spec), lambda: work(spec))
 
     async def commit(self, write: Callable[[Tx], T], spec: StackSpec) -> T:
         """Run a transaction that changes a stack, apart from the event loop if that is large."""
@@ -127,7 +127,7 @@ class Stacks:
         stored = sum(
             part.spec.labels.get(label) == spec.name for kind in KINDS for part in view.all(kind)
         )
-        if max(_size(spec), stored) * _STEPS_A_PART > STEPS_ON_LOOP:
+        if max(_steps(spec), stored * _STEPS_A_PART) > STEPS_ON_LOOP:
             return await self._store.update_apart(write)
         return await self._store.update(write)
 
@@ -196,6 +196,7 @@ class Stacks:
 
         return await self.commit(write, StackSpec(name=name))
 
+    @task_template.within(task_template.STACK)
     def _check(self, spec: StackSpec) -> None:
         validate.name("stack", spec.name)
         for group in (spec.services, spec.networks, spec.secrets, spec.configs):
@@ -249,8 +250,11 @@ class Stacks:
             tx.put(stack)
 
 
-def _size(spec: StackSpec) -> int:
-    return sum(map(len, (spec.services, spec.networks, spec.secrets, spec.configs)))
+def _steps(spec: StackSpec) -> int:
+    parts = sum(map(len, (spec.services, spec.networks, spec.secrets, spec.configs)))
+    files: tuple[SecretSpec | ConfigSpec, ...] = (*spec.secrets, *spec.configs)
+    templates = (one for one in files if one.templating is not None)
+    return max(parts * _STEPS_A_PART, task_template.effort(*spec.services, *templates))
 
 
 def put_service(

@@ -62,6 +62,7 @@ def name(what: str, value: str) -> None:
         )
 
 
+@task_template.within(task_template.SERVICE)
 def service(spec: ServiceSpec) -> None:
     """Check a service's spec, except for what depends on the rest of the cluster."""
     name("service", spec.name)
@@ -166,6 +167,9 @@ def _mounts(spec: ContainerSpec) -> None:
         if mount.type == CLUSTER:
             _cluster_mount(mount)
         mount.check_options()
+        if "{{" in mount.source:
+            with task_template.within(task_template.SOURCE):
+                task_template.check(mount.source)
         if not mount.target.startswith("/"):
             raise Invalid(f"mount target {mount.target!r} is not an absolute path")
         if mount.type == "bind" and not mount.source.startswith("/"):

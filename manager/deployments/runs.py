@@ -27,7 +27,7 @@ from common.model.task import (
     TaskState,
     TaskStatus,
 )
-from common.model.task_template import context, expand
+from common.model.task_template import context, expand_source
 from common.releases import is_older
 from manager.specs import databases, defaults, local_volumes
 from manager.specs.lookup import not_found
@@ -145,7 +145,7 @@ def _filled(service: Service, node: Node, id: str) -> tuple[Mount, ...]:
     )
     names = context(task, node.description)
     mounts = (spec.container_spec or ContainerSpec()).mounts
-    return tuple(replace(mount, source=expand(mount.source, names)) for mount in mounts)
+    return tuple(replace(mount, source=expand_source(mount.source, names)) for mount in mounts)
 
 
 def _nodes(view: View, service: Service) -> list[Node]:

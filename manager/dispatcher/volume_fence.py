@@ -10,7 +10,7 @@ from common import volume_wait
 from common.errors import Invalid
 from common.model.node import NodeDescription
 from common.model.task import Task, TaskState
-from common.model.task_template import context, expand
+from common.model.task_template import context, expand_source
 
 # A volume's name or a path of the node, and the slot within which it counts; "": the whole node.
 _Claim = tuple[str, str]
@@ -110,6 +110,6 @@ def _claims(task: Task, node: NodeDescription) -> Iterator[_Claim]:
         else:
             continue
         try:
-            yield expand(mount.source, context(task, node)), scope
+            yield expand_source(mount.source, context(task, node)), scope
         except Invalid:
             continue  # the node rejects this task

@@ -14,7 +14,7 @@ from common.model.mounts import Mount
 from common.model.node import Node, NodeDescription
 from common.model.service import Service, ServiceSpec
 from common.model.task import Platform, Task, TaskSpec, TaskState, TaskStatus
-from common.model.task_template import context, expand
+from common.model.task_template import context, expand_source
 from common.model.volume import is_path, path_name
 from manager.specs import defaults, extensions
 from manager.specs.task_dirty import constraints
@@ -258,7 +258,7 @@ def _filled_in(source: str, service: Service, slot: int, node: Node | None) -> t
             status=TaskStatus(state=TaskState.NEW),
             desired_state=TaskState.RUNNING,
         )
-        return expand(source, context(task, node.description))
+        return expand_source(source, context(task, node.description))
 
     try:
         name = filled()

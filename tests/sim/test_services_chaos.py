@@ -264,7 +264,7 @@ class Chaos:
         service = self._some()
         mode = ServiceMode(replicated=ReplicatedService(replicas=self.rng.randint(0, 8)))
         spec = replace(service.spec, mode=mode)
-        change = self.world.services.change(service.id, service.version.index, spec)
+        change = await self.world.services.change(service.id, service.version.index, spec)
         await self.planner.plan(change)
 
     async def lead(self) -> None:

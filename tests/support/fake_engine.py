@@ -123,7 +123,7 @@ class FakeEngine:
         self.signalled.discard(task.id)
         self.on_start(task)
         if wanted(task):
-            self.contents[task.id] = self.files.contents(task, NodeDescription())
+            self.contents[task.id] = await self.files.contents(task, NodeDescription())
         address = f"{self._subnet}.{self._count % 250 + 2}"
         self.change(
             task.id,

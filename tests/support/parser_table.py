@@ -280,7 +280,9 @@ PARSERS = {
     ),
     # values in requests
     "template": Parser(
-        lambda text: go_template.Template(text).render({"A": [1.5]}, 10_000, 100_000),
+        lambda text: go_template.Template(text, None, go_template.Budget(2000, 1 << 20)).render(
+            {"A": [1.5]}, 100_000
+        ),
         ['{{if eq .B "1"}}{{printf "%5s" .A | upper}}{{else}}{{pad "a" 1 2}}{{end}}',
          '{{- range $i, $v := split "a,b" ","}}{{join (split $v "a") `b`}}{{/* c */}}{{end}}'],
         (go_template.BadTemplate,), steps_per_byte=400,

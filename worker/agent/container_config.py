@@ -23,7 +23,7 @@ from common.model.task import (
     Resources,
     Task,
 )
-from common.model.task_template import Context, context, expand
+from common.model.task_template import SERVICE, Context, context, expand, expand_source, within
 from worker.agent.task_secrets import wanted
 from worker.engine.config.device_requests import mapping
 from worker.engine.model.container import InMemoryFile
@@ -60,6 +60,7 @@ def stop_grace_s(task: Task, default_s: float) -> float:
     return spec.stop_grace_period / SECOND
 
 
+@within(SERVICE)
 def plan(task: Task, node: NodeDescription, volumes: Mapping[str, Mounted] = _NONE) -> Plan:
     """Return the configuration for the container of `task` on this node.
 
@@ -200,7 +201,9 @@ def _mount(mount: Mount, names: Context, volumes: Mapping[str, Mounted]) -> Moun
         # Access rights tell a volume's stack by this label. Only a new volume gets it.
         options = options or VolumeOptions()
         options = replace(options, labels={STACK: stack} | options.labels)
-    return replace(mount, source=expand(mount.source, names), target=target, volume_options=options)
+    return replace(
+        mount, source=expand_source(mount.source, names), target=target, volume_options=options
+    )
 
 
 def _extra_hosts(lines: tuple[str, ...]) -> tuple[str, ...] | None:

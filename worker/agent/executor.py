@@ -17,11 +17,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
+from common.apart import calculate
 from common.config import ResourceAccess
 from common.errors import Conflict, NotFound
 from common.model import port_wait, routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
+from common.model.task_template import effort
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import ExecRequest
@@ -234,7 +236,8 @@ class EngineExecutor:
             await self._proxy.ready()
 
     async def create(self, task: Task) -> None:
-        plan = container_config.plan(task, self._describe(), self._volumes.places(task))
+        given = task, self._describe(), self._volumes.places(task)
+        plan = await calculate(effort(task.spec), lambda: container_config.plan(*given))
         body = self._runs.configured(task, plan.body)
         if routes.is_proxy(task):
             await asyncio.to_thread(self._proxy.control.prepare)
@@ -297,7 +300,7 @@ class EngineExecutor:
             if point.type == "volume" and not point.anonymous:
                 await self._engine.volumes.protect(point.name)
         if wanted(task):
-            await self._engine.fill(container, self._files.contents(task, self._describe()))
+            await self._engine.fill(container, await self._files.contents(task, self._describe()))
         if container_config.container_spec(task).api_socket:
             self._sockets.open(task.id)  # a reboot has removed it
             await self._engine.files.link(container, SOCKET, TARGET)

@@ -11,17 +11,19 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from common.apart import calculate
 from common.errors import Conflict, Invalid, NotFound
 from common.model.image import RegistryAuth
 from common.model.node import NodeDescription
-from common.model.secret import Config, Secret, SecretSpec
+from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.task import CONFIGS, SECRETS, FileTarget, Task
-from common.model.task_template import Context, context, expand
+from common.model.task_template import FILES, Context, context, effort, expand, within
 from common.protocol.dispatcher import Assign
 
 # A task fails if it has waited this many seconds for its secrets and configs. The time before a
 # manager has sent the node's tasks does not count.
 WAIT_S = 300.0
+_Specs = Mapping[str, SecretSpec | ConfigSpec]  # by id
 
 
 class Wanted(NamedTuple):
@@ -114,46 +116,48 @@ class TaskFiles:
     def _lacking(self, task: Task) -> list[Wanted]:
         return [file for file in wanted(task) if file.id not in self._found]
 
-    def contents(self, task: Task, node: NodeDescription) -> list[bytes]:
+    async def contents(self, task: Task, node: NodeDescription) -> list[bytes]:
         """Return the contents of the task's files in the order of `wanted`.
 
         Templates are filled in. Raises Invalid if that fails. Call `ready` first.
         """
-        files = wanted(task)
-        names: Context | None = None
-        found = []
-        for file in files:
-            spec = self._found[file.id].spec
-            if spec.templating is None or not spec.templating.name:
-                found.append(spec.data)
-                continue
-            names = names or self._context(task, node)
-            text = expand(
-                _text(spec.name, spec.data), names, is_secret=isinstance(spec, SecretSpec)
-            )
-            # The template may insert other secrets and configs, which may contain binary data.
-            found.append(text.encode(errors="surrogateescape"))
-        return found
+        specs = {file.id: self._found[file.id].spec for file in wanted(task)}
+        templates = list(filter(_is_template, specs.values()))
+        steps = effort(task.spec, *templates) if templates else 0
+        return await calculate(steps, lambda: _contents(task, node, specs))
 
-    def _context(self, task: Task, node: NodeDescription) -> Context:
-        spec = task.spec.container_spec
-        assert spec is not None
-        plain = context(task, node)
-        lines = [expand(line, plain) for line in spec.env]
-        calls = {
-            "env": dict(line.partition("=")[::2] for line in lines),
-            "secret": self._texts((item.secret_id, item.file) for item in spec.secrets),
-            "config": self._texts((item.config_id, item.file) for item in spec.configs),
-        }
-        return Context(plain.fields, plain.labels, calls)
 
-    def _texts(self, files: Iterable[tuple[str, FileTarget | None]]) -> Mapping[str, str]:
-        """Return the contents of secrets or configs, by the names of the files in the container."""
-        texts = {}
-        for id, target in files:
-            if target is not None:
-                texts[target.name] = self._found[id].spec.data.decode(errors="surrogateescape")
-        return texts
+def _is_template(spec: SecretSpec | ConfigSpec) -> bool:
+    return spec.templating is not None and bool(spec.templating.name)
+
+
+@within(FILES)
+def _contents(task: Task, node: NodeDescription, specs: _Specs) -> list[bytes]:
+    names: Context | None = None
+    found = []
+    for spec in (specs[file.id] for file in wanted(task)):
+        if not _is_template(spec):
+            found.append(spec.data)
+            continue
+        names = names or _context(task, node, specs)
+        text = expand(_text(spec.name, spec.data), names, is_secret=isinstance(spec, SecretSpec))
+        # The template may insert other secrets and configs, which may contain binary data.
+        found.append(text.encode(errors="surrogateescape"))
+    return found
+
+
+def _context(task: Task, node: NodeDescription, specs: _Specs) -> Context:
+    spec = task.spec.container_spec
+    assert spec is not None
+    plain = context(task, node)
+    lines = [expand(line, plain) for line in spec.env]
+    texts = {id: one.data.decode(errors="surrogateescape") for id, one in specs.items()}
+    calls = {
+        "env": dict(line.partition("=")[::2] for line in lines),
+        "secret": {one.file.name: texts[one.secret_id] for one in spec.secrets if one.file},
+        "config": {one.file.name: texts[one.config_id] for one in spec.configs if one.file},
+    }
+    return Context(plain.fields, plain.labels, calls)
 
 
 def _text(name: str, data: bytes) -> str:

@@ -62,7 +62,8 @@ class ServiceRoutes:
         log_options.check(spec)
         api = leading_manager(self._daemon).api
         if params.strict_flag(request, "dryRun"):
-            return json_response(await api.planner.plan(api.services.creation(spec)[1]))
+            _, write = await api.services.creation(spec)
+            return json_response(await api.planner.plan(write))
         created = await api.services.create(spec, auth)
         warnings = api.services.warnings(created.id) or None
         return json_response({"ID": created.id, "Warnings": warnings}, status=201)
@@ -109,7 +110,8 @@ class ServiceRoutes:
         asked = request.match_info["id"], params.version(request), spec, rollback
         back_to = params.number(request, "rollbackTo")
         if params.strict_flag(request, "dryRun"):
-            return json_response(await api.planner.plan(api.services.change(*asked, back_to)))
+            write = await api.services.change(*asked, back_to)
+            return json_response(await api.planner.plan(write))
         changed = await api.services.update(*asked, back_to, auth, auth_from)
         return json_response({"Warnings": api.services.warnings(changed.id) or None})
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cli.output.template_row import Row
-from common.docker.go_template import BadTemplate, Template
+from common.docker.go_template import BadTemplate, Budget, Template
 
 WEB: dict[str, Any] = {
     "Name": "web",
@@ -37,7 +37,7 @@ WEB: dict[str, Any] = {
             "map[a:1 b:2] [map[Source:/x] map[Source:/y]] <no value>",
         ),
         ('{{index .Labels "a"}}{{index .Labels "none"}}', "1"),
-        ('{{(index (index .Ports "80/tcp") 0).HostPort}}', None),
+        ('{{(index (index .Ports "80/tcp") 0).HostPort}}', "8080"),
         ('{{with index .Ports "80/tcp"}}{{(index . 0)}}{{end}}', "map[HostPort:8080]"),
         ("{{range .Mounts}}{{.Source}} {{end}}", "/x /y "),
         ("{{range $i, $m := .Mounts}}{{$i}}={{$m.Source}}{{$.Name}};{{end}}", "0=/xweb;1=/yweb;"),
@@ -114,7 +114,7 @@ def test_the_steps_and_length_of_a_template_are_limited(parts: list[str]) -> Non
     If a template doubles a text again and again, it must be stopped early.
     """
     with contextlib.suppress(BadTemplate):
-        assert len(Template("".join(parts)).render("ab", 500, 1000)) <= 1000
+        assert len(Template("".join(parts), budget=Budget(2000, 10**6)).render("ab", 1000)) <= 1000
 
 
 @settings(derandomize=True, max_examples=200, deadline=None)
@@ -127,12 +127,19 @@ def test_values_and_quoted_texts_stay_unchanged(text: str, name: str) -> None:
 def test_a_template_that_doubles_a_text_too_often_is_refused() -> None:
     text = "{{$x := .}}" + "{{$x = print $x $x}}" * 50
     with pytest.raises(BadTemplate, match="more than 1,000 characters"):
-        Template(text).render("ab", 500, 1000)
+        Template(text, budget=Budget(2000, 10**6)).render("ab", 1000)
     with pytest.raises(BadTemplate, match="more than 100 arguments"):
-        Template(f"{{{{print {'. ' * 101}}}}}").render("ab", 500, 1000)
+        Template(f"{{{{print {'. ' * 101}}}}}", budget=Budget(2000, 10**6)).render("ab", 1000)
 
 
 @pytest.mark.parametrize("text", ['{{join 1 "a"}}', '{{printf "%c" -1}}', '{{split 5 ","}}'])
 def test_template_functions_refuse_values_of_a_wrong_type(text: str) -> None:
     with pytest.raises(BadTemplate):
         Template(text).render({})
+
+
+def test_fields_can_follow_a_parenthesis() -> None:
+    found = {"Networks": {"n": {"IPAddress": "10.0.0.2"}}, "Name": "web"}
+    assert Template('{{(index .Networks "n").IPAddress}}').render(found) == "10.0.0.2"
+    assert Template('{{print (.Networks).n.IPAddress "!"}}').render(found) == "10.0.0.2!"
+    assert Template("{{print (1) .Name}}").render(found) == "1web"

@@ -11,14 +11,18 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import quote_plus
 
+from common import regex_search
 from common.config import DaemonConfig
 from common.docker import docker_values
-from common.docker.go_template import BadTemplate, Fields, Template
+from common.docker.go_template import BadTemplate, Budget, Fields, Template
 from common.errors import Invalid, NotSupported, ShoalError
+from common.log import limited_logger
 from common.model.container import LOG_DRIVERS, REMOTE_LOG_DRIVERS, HostConfig, LogConfig
 from common.numbers import is_number
 from worker.engine.model.container import ContainerRecord
 from worker.logdrivers.flags import flag
+
+log = limited_logger(__name__)
 
 _SHOWN = {"labels", "labels-regex", "env", "env-regex", "tag"}
 _FILES = {"max-size", "max-file", "compress"}
@@ -29,7 +33,8 @@ _NO_READING = "cache-disabled"
 _BUFFER = "1m"
 _ELSEWHERE = ("awslogs", "splunk", "etwlogs", "gcplogs")
 # Limits for a tag: actions in its template, and characters of the result.
-_TAG_STEPS, _TAG_SIZE = 1000, 4096
+_REGEX_STEPS = 200_000  # for all labels, or all variables, of a container
+_TAG_STEPS, _TAG_SIZE = 2000, 4096
 _SHORT = 12  # number of characters of a short id
 _FIELDS: dict[str, Callable[[ContainerRecord], str]] = {
     "ID": lambda record: record.id[:_SHORT],
@@ -161,8 +166,8 @@ def _check(driver: str, options: dict[str, str]) -> None:
         raise Invalid(f"log option {wrong[0]!r}: the driver none keeps no lines")
     for name in ("labels-regex", "env-regex"):
         try:
-            re.compile(options.get(name, ""))
-        except (re.error, OverflowError, RecursionError) as error:
+            regex_search.search(options.get(name, ""), "")
+        except (re.error, Invalid) as error:
             raise Invalid(f"log option {name}: {error}") from error
     _check_tag(options.get("tag", ""))
 
@@ -184,7 +189,8 @@ def _check_tag(template: str) -> None:
 
 
 def _filled_in(template: str, values: Mapping[str, Any]) -> str:
-    return Template(template).render(Fields(values), _TAG_STEPS, _TAG_SIZE)
+    budget = Budget(_TAG_STEPS, _TAG_STEPS * _TAG_SIZE)
+    return Template(template, budget=budget).render(Fields(values), _TAG_SIZE)
 
 
 def details(record: ContainerRecord) -> str:
@@ -226,8 +232,8 @@ def tag(record: ContainerRecord) -> str:
 
 def _chosen(values: dict[str, str], names: str, pattern: str) -> dict[str, str]:
     wanted = set(names.split(","))
-    return {
-        name: value
-        for name, value in values.items()
-        if name in wanted or (pattern and re.search(pattern, name))
-    }
+    try:
+        wanted |= regex_search.matching(pattern, values, _REGEX_STEPS) if pattern else set()
+    except (re.error, Invalid) as error:  # the lines matter more than their details
+        log.warning("a log option selects no labels or variables: %s", error)
+    return {name: value for name, value in values.items() if name in wanted}

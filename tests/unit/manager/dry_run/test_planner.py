@@ -33,7 +33,7 @@ def planner(world: World) -> Planner:
 
 
 async def plan_create(world: World, name: str = "web", **settings: Any) -> Plan:
-    _, write = world.services.creation(build.service(name, **settings).spec)
+    _, write = await world.services.creation(build.service(name, **settings).spec)
     return await planner(world).plan(write)
 
 
@@ -46,7 +46,9 @@ async def plan_spec(world: World, service: Service, **changes: Any) -> Plan:
     if replicas := changes.pop("replicas", 0):
         changes["mode"] = ServiceMode(replicated=ReplicatedService(replicas=replicas))
     spec = replace(current.spec, task_template=template, **changes)
-    return await planner(world).plan(world.services.change(service.id, current.version.index, spec))
+    return await planner(world).plan(
+        await world.services.change(service.id, current.version.index, spec)
+    )
 
 
 async def plan_drain(world: World, id: str) -> Plan:
@@ -126,7 +128,7 @@ async def test_a_global_service_can_be_planned_and_invalid_specs_are_refused(
     with pytest.raises(Conflict):
         await plan_create(full_world, "web")
     with pytest.raises(Conflict, match="out of sequence"):
-        await planner(full_world).plan(full_world.services.change(web.id, 1 << 40, web.spec))
+        await planner(full_world).plan(await full_world.services.change(web.id, 1 << 40, web.spec))
 
 
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
@@ -213,12 +215,12 @@ async def test_the_plan_has_the_tasks_that_follow_a_migration(full_world: World,
     once = build.service("migrate", restart=RestartPolicy(condition="none")).spec
     if is_job:
         once = replace(once, mode=ServiceMode(replicated_job=ReplicatedJob()))
-    _, create = full_world.services.creation(once)
+    _, create = await full_world.services.creation(once)
     current = full_world.services.get(web.id)
     task = replace(current.spec.task_template, force_update=1, placement=None)
     task = replace(task, container_spec=replace(task.container_spec, image="web:2"))
     spec = replace(current.spec, task_template=task, labels={DEPENDS_ON: "migrate:completed"})
-    change = full_world.services.change(web.id, current.version.index, spec)
+    change = await full_world.services.change(web.id, current.version.index, spec)
     plan = await planner(full_world).plan(lambda tx: (create(tx), change(tx)))
     assert [step.service for step in plan.steps] == ["migrate", "web", "web"]
     assert (plan.counts["create"], plan.counts["replace"] + plan.counts["move"]) == (1, 2)

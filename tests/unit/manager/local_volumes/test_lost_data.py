@@ -102,7 +102,7 @@ async def test_a_second_replica_is_warned_of_in_the_plan_and_afterwards(disks: D
     db = await disks.create()
     [home], db = disks.where(db), disks.world.services.get(db.id)
     spec = replace(db.spec, mode=ServiceMode(replicated=ReplicatedService(replicas=2)))
-    change = disks.world.services.change(db.id, db.version.index, spec)
+    change = await disks.world.services.change(db.id, db.version.index, spec)
     plan = await Planner(disks.world.store, LoopClock(), service_warnings.warnings).plan(change)
     await disks.world.store.update(change)
     assert list(plan.warnings) == disks.world.services.warnings(db.id)

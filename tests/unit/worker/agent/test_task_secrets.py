@@ -63,7 +63,7 @@ async def test_a_task_waits_until_all_its_secrets_arrived() -> None:
         await asyncio.sleep(0)
         assert not waiting.done()
         files.take(Assign(sequence=2, secrets=(secret("lock", b"bolt"),)), [consumer])
-    assert files.contents(consumer, NODE) == [b"sesame", b"bolt"]
+    assert await files.contents(consumer, NODE) == [b"sesame", b"bolt"]
 
 
 async def test_a_task_fails_if_its_manager_does_not_send_a_secret_in_time() -> None:
@@ -82,35 +82,35 @@ async def test_a_secret_is_forgotten_when_no_task_uses_it() -> None:
     files.take(Assign(sequence=1, secrets=(secret("key"),)), [task(("key",))])
     files.take(Assign(sequence=2), [])
     with pytest.raises(KeyError):
-        files.contents(task(("key",)), NODE)
+        await files.contents(task(("key",)), NODE)
 
 
 @pytest.mark.parametrize("key", [b"sesame", b"\xff\x00"])
-def test_config_templates_are_filled_in(key: bytes) -> None:
+async def test_config_templates_are_filled_in(key: bytes) -> None:
     data = b'{{.Service.Name}}.{{.Task.Slot}} {{env "COLOUR"}} {{env "WHERE"}} {{secret "key"}}'
     files, consumer = TaskFiles(), task(("key",), ("app",))
     files.take(
         Assign(sequence=1, secrets=(secret("key", key),), configs=(config("app", data),)),
         [consumer],
     )
-    assert files.contents(consumer, NODE)[1] == b"web.3 blue m1 " + key
+    assert (await files.contents(consumer, NODE))[1] == b"web.3 blue m1 " + key
 
 
 @pytest.mark.parametrize(
     "data", [b'{{config "NOPE"}}', b'{{secret "NOPE"}}', b"\xff{{.Task.Slot}}"]
 )
-def test_an_invalid_config_template_is_refused(data: bytes) -> None:
+async def test_an_invalid_config_template_is_refused(data: bytes) -> None:
     files, consumer = TaskFiles(), task(configs=("app",))
     files.take(Assign(sequence=1, configs=(config("app", data),)), [consumer])
     with pytest.raises(Invalid):
-        files.contents(consumer, NODE)
+        await files.contents(consumer, NODE)
 
 
-def test_a_config_without_templating_is_not_changed() -> None:
+async def test_a_config_without_templating_is_not_changed() -> None:
     files, consumer = TaskFiles(), task(configs=("app",))
     plain = config("app", b'{{env "NOPE"}}\xff', templating=None)
     files.take(Assign(sequence=1, configs=(plain,)), [consumer])
-    assert files.contents(consumer, NODE) == [plain.spec.data]
+    assert await files.contents(consumer, NODE) == [plain.spec.data]
 
 
 def test_nodes_get_only_the_secrets_of_their_tasks() -> None:

@@ -1,0 +1,108 @@
+"""The templates of a service, and those of a stack, share one budget of steps and characters."""
+
+import threading
+import tracemalloc
+from types import SimpleNamespace as Plain
+
+import pytest
+from msgspec.structs import replace
+
+from common.errors import Invalid
+from common.model import task_template
+from common.model.mounts import Mount
+from common.model.node import NodeDescription
+from common.model.task import ContainerSpec, TaskSpec
+from tests.support import build, fuzz
+from tests.unit.node.api.access.conftest import encoded, service
+from worker.agent import container_config
+from worker.engine.logs import options
+from worker.task_needs import needs_of
+
+MEGA = '{{$a := printf "%999s" ""}}' + "{{$a = print $a $a}}" * 10
+LOOP = '{{range printf "%999s" ""}}{{end}}'
+HEAVY = {
+    "copies": ["A=" + MEGA + "{{$b := print $a 1}}" * 2000],
+    "variables": ["A=" + MEGA + "".join(f"{{{{$b{n} := print $a 1}}}}" for n in range(150))],
+    "separator": ["A=" + MEGA + "{{join $a" + ' ""' * 99 + "}}"],
+    "comparisons": ["A=" + MEGA + "{{if lt $a $a}}{{end}}" * 2000],
+    "results": [f'A{n}={{{{printf "%999s" ""}}}}' for n in range(5000)],
+    "loops": [f"A{n}={LOOP}" for n in range(100)],
+    "words": ["A={{if 0}}" + "{{1}}" * 90_000 + "{{end}}"],
+    "pipeline": ['A={{range printf "%999s" ""}}{{1' + " | not" * 5000 + "}}{{end}}"],
+    "comments": ["A={{" + "/**/" * 100_000 + "}}"],
+}
+
+
+@pytest.fixture(autouse=True)
+def _capped():
+    with fuzz.guarded():
+        yield
+
+
+def task_with(**container):
+    spec = TaskSpec(container_spec=ContainerSpec(image="web:1", **container))
+    return replace(build.task(build.service("web")), spec=spec)
+
+
+@pytest.mark.parametrize("case", HEAVY)
+def test_a_node_stops_heavy_templates_with_little_memory(case):
+    task = task_with(env=tuple(HEAVY[case]))
+    tracemalloc.start()
+    try:
+        with pytest.raises(Invalid, match="more than"):
+            container_config.plan(task, NodeDescription())
+        assert tracemalloc.get_traced_memory()[1] < 16 << 20
+    finally:
+        tracemalloc.stop()
+
+
+async def test_a_manager_refuses_them_also_in_a_dry_run(api):
+    for case, env in HEAVY.items():
+        for query in ("", "?dryRun=1"):
+            spec = service(Env=env)
+            status, text = await api.call("deploy", "POST", f"/services/create{query}", spec)
+            assert (status, "more than" in text) == (400, True), (case, text)
+
+
+@pytest.mark.real_time
+async def test_a_stack_has_one_budget_and_is_checked_apart_from_the_loop(api, monkeypatch):
+    threads, check = set(), task_template.check
+
+    def noted(*given, **more):
+        threads.add(threading.current_thread())
+        check(*given, **more)
+
+    monkeypatch.setattr(task_template, "check", noted)
+    services = [service(f"shop_s{n}", Env=["A=" + LOOP * 9]) for n in range(40)]
+    config = {"Data": encoded(LOOP * 100), "Templating": {"Name": "golang"}}
+    configs = [config | {"Name": f"shop_c{n}"} for n in range(5)]
+    assert (await api.deploy(services[0]))[0] == 201
+    for parts in ({"Services": services}, {"Configs": configs}):
+        body = {"Stack": {"Name": "shop"} | parts}
+        status, text = await api.call("deploy", "POST", "/shoal/stacks/shop/deployments", body)
+        assert (status, "for all templates of the stack" in text) == (400, True), text
+    assert threads
+    assert threading.current_thread() not in threads
+
+
+def test_a_source_that_is_heavy_only_on_a_node_stops_nothing_else():
+    source = '{{if ne .Node.Hostname "1"}}' + LOOP + "{{end}}"
+    heavy = task_with(mounts=(Mount(type="volume", source=source, target="/v"),))
+    other = task_with(mounts=(Mount(type="volume", source="data", target="/v"),))
+    with pytest.raises(Invalid, match="for the source of a mount"):
+        container_config.plan(heavy, NodeDescription())
+    assert needs_of([heavy, other], NodeDescription()).volumes == {"data"}
+
+
+async def test_ordinary_templates_fit(api):
+    env = [f"A{n}={{{{.Service.Name}}}}-{{{{.Task.Slot}}}}" for n in range(500)]
+    assert (await api.deploy(service(Env=env)))[0] == 201
+
+
+def test_the_expression_of_a_log_option_cannot_stop_a_node():
+    def chosen(pattern, *env):
+        host = Plain(log_config=Plain(config={"env-regex": pattern}))
+        return options.extra(Plain(host_config=host, config=Plain(labels={}, env=env)))
+
+    assert chosen("^(a+)+$", "a" * 60 + "b=1", "aa=2") == {"aa": "2"}
+    assert chosen("(a*)*b", *(f"{'a' * 60}{n}b=1" for n in range(5000))) == {}
