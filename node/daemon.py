@@ -21,7 +21,7 @@ from aiohttp import web
 
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY, DaemonConfig
-from common.errors import NotManager
+from common.errors import Forbidden, NotManager
 from common.ids import Ids
 from common.model.access import Caller
 from common.protocol.usage_history import RouteTraffic
@@ -41,6 +41,7 @@ from node.host.systemd import (
 )
 from node.listeners.access_port import AccessPort
 from node.listeners.api_sockets import open_sockets
+from node.listeners.client_limits import of_task
 from node.listeners.http_connection import serve
 from node.listeners.lasting_sockets import (
     LastingSocket,
@@ -239,7 +240,12 @@ class Daemon:
             raise
         assert self._runner is not None
         assert self._runner.server is not None
-        await serve_named(connection, self._runner.server, {IDENTIFY: identify})
+        try:
+            client = of_task(identify())
+        except Forbidden:  # its rights have just changed
+            connection.close()
+            return
+        await serve_named(connection, self._runner.server, {IDENTIFY: identify}, client)
 
     def end_containers(self, *, uninstall: bool) -> None:
         """Make this daemon stop all containers when it ends, as at a shutdown of the machine.
@@ -301,7 +307,7 @@ class Daemon:
             self._has_runner.set()
             for listening in sockets:
                 context = None if listening.family is socket.AF_UNIX else tls
-                stack.callback((await serve(listening, context, runner)).close)
+                stack.callback((await serve(listening, context, runner, self.access.client)).close)
             if self.config.metrics_addr:
                 # Imported here to save memory in daemons that serve no metrics.
                 from node.metrics.collector import serving
@@ -316,7 +322,7 @@ class Daemon:
     async def _serve_access(self, listening: socket.socket, tls: ssl.SSLContext) -> asyncio.Server:
         await self._has_runner.wait()  # the manager starts before the API
         assert self._runner is not None
-        return await serve(listening, tls, self._runner)
+        return await serve(listening, tls, self._runner, self.access.client)
 
     def _log_kept_listen_address(self) -> None:
         """Log where this node accepts other nodes, if that differs from the daemon's settings.

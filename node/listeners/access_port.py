@@ -6,21 +6,24 @@ exists only in its memory, and is made again when its names change.
 
 import asyncio
 import contextlib
+import hashlib
 import logging
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.crypto.tls import Credentials, load_chain
 from common.errors import Forbidden, NoLeader, ShoalError, Unavailable
-from common.model.access import ROOT_ID, Access, AccessRoot, Caller
+from common.model.access import ROOT_ID, ROOT_NAME, Access, AccessRoot, Caller
+from common.model.caller import acting_as
 from common.to_process import run_in_process
 from common.wire.transports import abort
 from node.host.address import bind, listening, machine_interfaces
 from node.listeners.api_sockets import TCP, tcp_address
+from node.listeners.client_limits import ADMIN, RESTRICTED, Allowance, Client, without_rights
 
 if TYPE_CHECKING:
     from manager.manager import Manager
@@ -33,6 +36,7 @@ RETRY_S = 5.0  # after the port could not be opened
 # Without a leader for longer, a manager may have missed a revocation. An election is shorter.
 LEADERLESS_S = 5.0
 _OPEN_S = 20.0  # how long a new access waits for the port
+_ONLY_MANAGERS = "only managers accept certificates of `shoal access`; ask one"
 
 Serve = Callable[[socket.socket, ssl.SSLContext], Awaitable[asyncio.Server]]
 
@@ -100,7 +104,7 @@ class AccessPort:
         """
         manager = self._manager
         if manager is None or transport is None:
-            raise Unavailable("only managers accept certificates of `shoal access`; ask one")
+            raise Unavailable(_ONLY_MANAGERS)
         if not manager.is_leader:
             await manager.wait_leader(manager.patience_s(LEADERLESS_S))
             try:
@@ -114,6 +118,20 @@ class AccessPort:
             yield caller
         finally:
             self._requests.pop(transport, None)
+
+    def client(self, transport: asyncio.BaseTransport) -> Client:
+        """Return the client whose TLS handshake has just ended."""
+        fingerprint = fingerprint_of(transport.get_extra_info("ssl_object"))
+        return Client(fingerprint, lambda: self._allowance(fingerprint) if fingerprint else ADMIN)
+
+    def _allowance(self, fingerprint: str) -> Allowance:
+        if self._manager is None:
+            return without_rights(_ONLY_MANAGERS)
+        try:
+            with acting_as(None):
+                return ADMIN if self._holder(self._manager, fingerprint).is_admin else RESTRICTED
+        except Forbidden as error:
+            return without_rights(str(error))
 
     def _holder(self, manager: "Manager", fingerprint: str) -> Caller:
         for access in manager.store.view().find(Access, fingerprint=fingerprint):
@@ -192,6 +210,14 @@ class AccessPort:
         if self._server is not None:
             self._server.close()
         self._server, self._served, self._context, self.trouble = None, None, _new_context(), ""
+
+
+def fingerprint_of(tls: ssl.SSLObject) -> str:
+    """Return the fingerprint of the client's certificate, or "" if it is none of an access."""
+    issuer: Any = (tls.getpeercert() or {})["issuer"]
+    if not any(("commonName", ROOT_NAME) in part for part in issuer):
+        return ""
+    return hashlib.sha256(tls.getpeercert(binary_form=True) or b"").hexdigest()
 
 
 def _new_context() -> ssl.SSLContext:

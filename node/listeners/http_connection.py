@@ -8,17 +8,20 @@ can pause for hours. So their handlers treat such a client as disconnected (`is_
 """
 
 import asyncio
+import json
 import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
-from aiohttp import web
+from aiohttp import StreamReader, web
 
+from common.errors import ShoalError
 from common.model.access import Caller
 from node.listeners.api_sockets import BACKLOG
 from node.listeners.capped import Capped, new_cap
+from node.listeners.client_limits import ADMIN, Client, Meter
 from node.listeners.tls_transport import TlsServerProtocol
 
 # Seconds that aiohttp gets to read a request after the client has stopped sending. If the request
@@ -61,10 +64,80 @@ class Connection(web.RequestHandler):
         return is_unfinished or self._payload_parser is not None
 
 
+class LimitedConnection(Connection):
+    """A connection from another machine or a container. `client_limits.py` has its limits."""
+
+    __slots__ = ("_body", "_meter", "_outer", "_who")
+
+    def __init__(self, server: web.Server, who: Callable[[asyncio.BaseTransport], Client]) -> None:
+        super().__init__(server, loop=asyncio.get_running_loop(), **server._kwargs)
+        self._who = who
+        self._body: StreamReader | None = None  # of the request that is still arriving
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._outer = cast(asyncio.Transport, transport)
+        self._meter = meter = Meter(self._who(transport), self._refuse)
+        # This task ends with the connection, but only after the request that it is serving.
+        assert self._task_handler is not None
+        self._task_handler.add_done_callback(lambda _: meter.close())
+        meter.open()
+
+    def data_received(self, data: bytes) -> None:
+        if self._force_close or self._upgraded or self._payload_parser is not None:
+            super().data_received(data)
+            return
+        meter, body, count = self._meter, self._body, self._request_count
+        content = 0 if body is None else body.total_bytes
+        super().data_received(data)
+        if self._request_count > count and self._messages:
+            message, self._body = self._messages[-1]
+            meter.got_head(len(data), getattr(message, "path", ""))
+        elif body is not None and (body.total_bytes > content or body.is_eof()):
+            meter.got_content(max(len(data), body.total_bytes - content))  # it may be compressed
+        elif data:
+            meter.got_part_of_head(len(data))
+        if self._body is not None and (self._body.is_eof() or self._upgraded):
+            self._body = None
+            meter.got_all()
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        try:
+            return await super().finish_response(request, resp, start_time)
+        finally:
+            if not self._messages:
+                self._meter.answered()
+
+    def _refuse(self, error: ShoalError) -> None:
+        """Close the connection. Tell the client why, unless another answer has begun."""
+        request = self._current_request
+        if not self._force_close and (request is None or not request.writer.output_size):
+            body = json.dumps({"message": str(error)})
+            self._outer.write(
+                f"HTTP/1.1 {error.http_status} Refused\r\nContent-Type: application/json\r\n"
+                f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}".encode()
+            )
+        self.force_close()
+        if self._outer.get_write_buffer_size():  # the client does not read
+            self._outer.abort()
+
+
+def _admin(transport: asyncio.BaseTransport) -> Client:
+    return Client(None, lambda: ADMIN)
+
+
 async def serve(
-    listening: socket.socket, tls: ssl.SSLContext | None, runner: web.AppRunner
+    listening: socket.socket,
+    tls: ssl.SSLContext | None,
+    runner: web.AppRunner,
+    who: Callable[[asyncio.BaseTransport], Client] = _admin,
 ) -> asyncio.Server:
-    """Serve the application of `runner` on `listening`, until the returned server is closed."""
+    """Serve the application of `runner` on `listening`, until the returned server is closed.
+
+    `who` names the client of a connection, right after its TLS handshake.
+    """
     loop, server = asyncio.get_running_loop(), runner.server
     assert server is not None, "the runner has been set up"
 
@@ -74,7 +147,7 @@ async def serve(
     def secure(leave: Callable[[], None]) -> asyncio.Protocol:
         def trusted() -> asyncio.Protocol:
             leave()
-            return connect()
+            return LimitedConnection(server, who)
 
         assert tls is not None
         return TlsServerProtocol(tls, trusted)

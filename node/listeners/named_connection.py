@@ -7,20 +7,21 @@ from typing import Any, cast
 
 from aiohttp import web
 
-from node.listeners.http_connection import Connection
+from node.listeners.client_limits import Client
+from node.listeners.http_connection import LimitedConnection
 
 
 async def serve_named(
-    connection: socket.socket, server: web.Server, extra: Mapping[str, object]
+    connection: socket.socket, server: web.Server, extra: Mapping[str, object], client: Client
 ) -> None:
     """Let `server` serve and close `connection`. `get_extra_info` of its requests has `extra`."""
     loop = asyncio.get_running_loop()
-    protocol = _Named(server, loop=loop, **server._kwargs)
+    protocol = _Named(server, lambda _: client)
     protocol.extra = extra
     await loop.connect_accepted_socket(lambda: protocol, connection)
 
 
-class _Named(Connection):
+class _Named(LimitedConnection):
     __slots__ = ("extra",)
     extra: Mapping[str, object]
 

@@ -1,7 +1,6 @@
 """Finds out who has sent a request, from the connection on which it came."""
 
 import asyncio
-import hashlib
 import pwd
 import socket
 import ssl
@@ -12,7 +11,8 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from common.model.access import ALL_STACKS, ROOT_NAME, AccessRole, Caller
+from common.model.access import ALL_STACKS, AccessRole, Caller
+from node.listeners.access_port import fingerprint_of
 from node.listeners.http_connection import Connection
 from node.listeners.leader_proxy import CALLER_HEADER
 
@@ -49,8 +49,8 @@ async def _at_other_end(transport: asyncio.Transport) -> Caller | str:
     tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     if tls is not None:
         certificate = tls.getpeercert() or {}
-        if _common_name(certificate["issuer"]) == ROOT_NAME:
-            return hashlib.sha256(tls.getpeercert(binary_form=True) or b"").hexdigest()
+        if fingerprint := fingerprint_of(tls):
+            return fingerprint
         return _admin(_common_name(certificate["subject"]), "certificate")
     raw = transport.get_extra_info("socket")
     if raw is None:
