@@ -90,8 +90,8 @@ class FirstDay:
 
     def deploy_changed_shop(self) -> None:
         """Deploy new code of the app, and place another order."""
-        code = self._shop / "app/shop.py"
-        code.write_text(code.read_text().replace('os.environ["SHOP_RELEASE"]', '"2"'))
+        for code in self._shop.glob("app/*.py"):
+            code.write_text(code.read_text().replace('os.environ["SHOP_RELEASE"]', '"2"'))
         self._deploy()
         self._check_version("2")
         self._order("mackerel")
