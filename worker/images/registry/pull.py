@@ -74,7 +74,7 @@ class Puller:
         told = await self._manifest(repository, reference, wanted)
         manifest = told.manifest
         report({"status": f"Pulling from {reference.path}", "id": reference.target})
-        raw = await self._config(repository, manifest)
+        raw = await self._config(repository, manifest, self._is_known(reference, told.digest))
         config = manifests.parse_config(raw, len(manifest.layers), reference.familiar)
         pairs = list(zip(manifest.layers, config.rootfs.diff_ids, strict=True))
         try:
@@ -101,7 +101,8 @@ class Puller:
         documents, found = [data], manifests.parse(data, reference.familiar)
         if isinstance(found, Index):
             chosen = manifests.choose(found, wanted, reference.familiar).digest
-            data = await asyncio.to_thread(self._stored_manifest, chosen)
+            is_known = self._is_known(reference, digest)
+            data = await asyncio.to_thread(self._stored_manifest, chosen) if is_known else b""
             if not data:
                 _, data = await repository.manifest(chosen)
             documents, found = [data, *documents], manifests.parse(data, reference.familiar)
@@ -118,9 +119,18 @@ class Puller:
         known = f"{reference.repository}@"
         if any(name.startswith(known) for name in self._store.index.digests):
             digest = await repository.digest(reference.target)
-            if digest and (data := await asyncio.to_thread(self._stored_manifest, digest)):
+            is_known = self._is_known(reference, digest)
+            if is_known and (data := await asyncio.to_thread(self._stored_manifest, digest)):
                 return digest, data
         return await repository.manifest(reference.target)
+
+    def _is_known(self, reference: Reference, digest: str) -> bool:
+        """Whether this repository has had the image `digest` before.
+
+        Only then may stored documents stand in for its own. Otherwise, a registry could get any
+        image of this node under its name, by naming a digest whose content it does not have.
+        """
+        return f"{reference.repository}@{digest}" in self._store.index.digests
 
     def _stored_manifest(self, digest: str) -> bytes:
         """Return a manifest from the local store, or b"" if the store does not have it.
@@ -151,9 +161,10 @@ class Puller:
             if descriptor.digest not in self._flights:
                 self._store.partial(descriptor.digest).unlink(missing_ok=True)
 
-    async def _config(self, repository: ImageSource, manifest: Manifest) -> bytes:
-        with contextlib.suppress(OSError):
-            return await asyncio.to_thread(self._store.read_blob, manifest.config.digest)
+    async def _config(self, repository: ImageSource, manifest: Manifest, is_known: bool) -> bytes:
+        if is_known:
+            with contextlib.suppress(OSError):
+                return await asyncio.to_thread(self._store.read_blob, manifest.config.digest)
         return await repository.small_blob(manifest.config)
 
     async def _layer(
