@@ -165,7 +165,9 @@ def test_tasks_do_not_reach_each_other_on_the_network_of_the_proxy(lab: Cluster)
         [web["NetworkSettings"]["Networks"][name]["IPAddress"] for web in webs]
         for name in ("shop_default", NETWORK_NAME)
     )
+    proxy = containers(machine, PROXY)[0]["NetworkSettings"]["Networks"][NETWORK_NAME]["IPAddress"]
     script = [
+        f"nc -w 1 {proxy} 80 -e true && echo routed &",
         *(f"nc -w 30 {address} 8000 -e true && echo usual &" for address in usual),
         *(f"nc -w 1 {address} 8000 -e true && echo routed &" for address in routed),
         "wait; nslookup -type=a shop_web. 127.0.0.11 | grep Address",
@@ -199,6 +201,32 @@ def test_the_options_of_routes_work_together(lab: Cluster) -> None:
         assert "GET /a?b HTTP" in client.get("stage.test/app/a?b", headers=new).text
         assert client.get("old.test/app?b").location == "http://stage.test/app?b"
         assert client.get(HEALTH_PATH).status == 200
+
+
+def test_a_stacks_task_without_a_network_is_not_on_the_bridge(lab: Cluster) -> None:
+    machine = lab.machines[0]
+    binds = (text.split(":") for text in service("")["volumes"])
+    create = ["service", "create", "-d", "--no-resolve-image", "--constraint=node.role==manager"]
+    create += (f"--mount=type=bind,src={source},dst={target},ro" for source, target, _ in binds)
+    stack = "--label=com.docker.stack.namespace=bare"
+    own = {"plain": (), "bare_a": (stack,), "bare_b": (stack, "--label=shoal.route=bare.test:8000")}
+    for name, flags in own.items():
+        done = shoal(lab, *create, "--name", name, *flags, routes.IMAGE, "8000")
+        assert done.returncode == 0, done.stderr
+    wait_until(lambda: all(containers(machine, name) for name in own), "the tasks run", 90)
+    everywhere(lab, "the route", lambda client: client.get("bare.test").status == 200)
+    found = {name: containers(machine, name)[0] for name in own}
+    plain = found["plain"]["NetworkSettings"]["Networks"]["bridge"]["IPAddress"]
+
+    def reaches(name: str, address: str, port: str) -> bool:
+        words = "nc", "-w", "2", address, port, "-e", "true"
+        return shoal(lab, "exec", found[name]["Id"], *words).returncode == 0
+
+    wait_until(lambda: reaches("plain", plain, "8000"), "the plain task listens", 60)
+    for name in ("bare_a", "bare_b"):
+        assert not reaches(name, plain, "8000")
+        assert reaches(name, lab.machines[1].ip, "80")
+    assert shoal(lab, "service", "rm", *own).returncode == 0
 
 
 def test_changes_lose_no_request_and_cut_no_websocket(lab: Cluster) -> None:

@@ -28,7 +28,7 @@ from worker.agent.task_secrets import wanted
 from worker.engine.config.device_requests import mapping
 from worker.engine.model.container import InMemoryFile
 from worker.network.local.api_view import BRIDGE
-from worker.network.model import Attachment, HostPort
+from worker.network.model import ISOLATED, Attachment, HostPort
 from worker.volumes.cluster_volumes import Mounted
 
 _NONE: Mapping[str, Mounted] = {}
@@ -237,13 +237,17 @@ def _attachments(task: Task) -> tuple[Attachment, ...]:
     ]
     asked = any(wish.target == BRIDGE for wish in task.spec.networks)
     # A route does not take the bridge from a service that has no other network.
-    asked |= [item.network_id for item in found] == [routes.NETWORK_ID] and not routes.is_proxy(
-        task
-    )
-    if asked or (found and _is_entered_by_its_node(task)):
+    is_alone = not asked and all(item.network_id == routes.NETWORK_ID for item in found)
+    is_alone &= not routes.is_proxy(task)
+    # The network bridge needs the role admin, so a stack gets only the way out by naming none.
+    is_isolated = is_alone and bool(task.service_annotations.labels.get(STACK))
+    if asked or is_isolated or (found and (is_alone or _is_entered_by_its_node(task))):
         # Connect the container to the node's bridge, too. Its priority makes the bridge the default
         # route, because answers to clients of published ports must go back through the node.
-        found.append(Attachment(network_id=BRIDGE, network_name=BRIDGE, priority=1))
+        options = {ISOLATED: "true"} if is_isolated else {}
+        found.append(
+            Attachment(network_id=BRIDGE, network_name=BRIDGE, priority=1, options=options)
+        )
     return tuple(found)
 
 

@@ -5,6 +5,9 @@ This module defines only data types.
 
 import msgspec
 
+# Option of an attachment to the node's bridge: the container reaches no other container there.
+ISOLATED = "shoal.isolated"
+
 
 class Place(msgspec.Struct, frozen=True, kw_only=True):
     """The addresses that the cluster gave to a container that belongs to no task.

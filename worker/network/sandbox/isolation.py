@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Interface, IPv4Network, ip_interface
 
 from common.model import routes
+from worker.network.model import ISOLATED
 from worker.network.netlink import nft, rtnl
 from worker.network.netlink.codec import Message
 from worker.network.sandbox.sandbox import Endpoint, SandboxRecord
@@ -26,8 +27,11 @@ _FORWARDING = ("net.ipv4.ip_forward", "net.ipv4.conf.all.forwarding")
 def is_isolated(record: SandboxRecord, endpoint: Endpoint) -> bool:
     """Whether `endpoint`, on the node's bridge, may exchange frames with the node only.
 
-    That is so unless the container is on the network `bridge`, as users see it.
+    That is so unless the container is on the network `bridge`, as users see it, and has not asked
+    for isolation.
     """
+    if any(ISOLATED in item.options for item in record.spec.attachments):
+        return True
     return all(shown.name != endpoint.name for shown in record.sandbox.interfaces)
 
 
@@ -39,8 +43,10 @@ def link_rules(record: SandboxRecord, node_mac: str, *, egress: bool) -> list[Me
 def _route_rules(record: SandboxRecord, *, egress: bool) -> list[Message]:
     """On the proxy's network, a task hears only proxies, and sends only under its own addresses."""
     endpoint = next((one for one in record.legs if one.network_id == routes.NETWORK_ID), None)
-    if endpoint is None or endpoint.mac.startswith(routes.PROXY_MAC):
+    if endpoint is None:
         return []
+    if endpoint.mac.startswith(routes.PROXY_MAC):
+        return _proxy_rules(endpoint)
     proxy = bytes.fromhex(routes.PROXY_MAC.replace(":", ""))
     mac, address = rtnl.mac_bytes(endpoint.mac), IPv4Interface(endpoint.address).ip.packed
 
@@ -58,6 +64,15 @@ def _route_rules(record: SandboxRecord, *, egress: bool) -> list[Message]:
         arp = [*nft.frame_has(6, mac + b"\x08\x06"), *nft.packet_has(8, mac + address)]
         found += chain("to-proxy", nft.EGRESS, ip, arp)
     return found
+
+
+def _proxy_rules(endpoint: Endpoint) -> list[Message]:
+    """A proxy takes no requests from its network, or it would be a way out of internal networks."""
+    name = "from-tasks"
+    return [
+        nft.add_base_chain(LINK_TABLE, name, "filter", nft.INGRESS, nft.FILTER, endpoint.name),
+        *(nft.add_rule(LINK_TABLE, name, *nft.to_port("tcp", at), _DROP) for at in routes.PORTS),
+    ]
 
 
 def _bridge_rules(record: SandboxRecord, node_mac: str, *, egress: bool) -> list[Message]:
