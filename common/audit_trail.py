@@ -9,10 +9,13 @@ from contextvars import ContextVar
 
 import msgspec
 
+from common.errors import ShoalError
+
 
 class Trail(msgspec.Struct):
     is_stored: bool = False  # a transaction has recorded its changes, or had none
     is_forwarded: bool = False  # the leader serves the request, and records it
+    refusal: ShoalError | None = None  # came after the start of an answer with the status 200
 
 
 _current: ContextVar[Trail | None] = ContextVar("trail", default=None)

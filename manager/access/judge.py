@@ -1,6 +1,8 @@
 """Judges a transaction by what it has changed, whichever request has led to it.
 
-So rollbacks, deployments of stacks and new versions of secrets need no checks of their own.
+So rollbacks, deployments of stacks and new versions of secrets need no checks of their own. A
+change also counts for each service that names the changed object in a label, and for the backup
+jobs that the cluster derives from it.
 """
 
 from collections.abc import Iterable
@@ -12,19 +14,22 @@ from common.model import routes
 from common.model.access import AccessRole, Caller, UnprovenImages
 from common.model.base import Object
 from common.model.deployment import Deployment
-from common.model.extension_labels import BACKUP_BEFORE, BACKUP_OF, STACK
+from common.model.extension_labels import APART, BACKUP_BEFORE, BACKUP_BY, BACKUP_OF, STACK
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
-from common.model.task import Task
+from common.model.task import ContainerSpec, Task
 from common.model.volume import VolumeHome, VolumeRecord
-from manager.access import allow_list
+from manager.access import allow_list, late_names
+from manager.access.late_names import LateName
 from manager.access.ownership import refusal, stack_of
 from manager.access.references import References
 from manager.routes import proxy_service
-from manager.specs.backup_names import backup_name
+from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.backup_template import template_of
+from manager.specs.local_volumes import volume_mounts
+from manager.specs.stacks import living
 from manager.store.change import Event
 from manager.store.view import View
 from manager.volume_rules import records
@@ -35,6 +40,7 @@ _OF_STACKS = (Service, Task, Network, Secret, Config, Stack, Deployment, VolumeH
 def judge(before: View, after: View, events: Iterable[Event], caller: Caller) -> None:
     """Raise Forbidden or Hidden unless `caller` may turn `before` into `after` by `events`."""
     references = References(before, after, caller)
+    names: set[str] = set()  # of the changed services and secrets
     # An object can be written several times. Only its first and its last state count.
     for kind, id in dict.fromkeys((type(event.object), event.object.id) for event in events):
         old, new = before.get(kind, id), after.get(kind, id)
@@ -49,6 +55,9 @@ def judge(before: View, after: View, events: Iterable[Event], caller: Caller) ->
             _check_content(references, old, new, caller)
         if isinstance(old, Service) and isinstance(new, Service):
             _check_succession(references, after, old, new, caller)
+        names |= {one.spec.name.lower() for one in (old, new) if isinstance(one, Service | Secret)}
+    for service in living(after, Service) if names else ():
+        _check_bystander(references, before, after, service, names, caller)
     if references.claims:
         raise UnprovenImages(caller, references.claims)
 
@@ -160,11 +169,6 @@ def _check_succession(
 ) -> None:
     """Raise Forbidden if the change of a service gives `caller` what its earlier specs have."""
     name = new.spec.name
-    if new.pending_delete:
-        # With this job gone, the label shoal.backup.by of others may mean another one.
-        for other in view.all(Service) if new.spec.mode.is_job else ():
-            if not other.pending_delete and caller.has_stack(stack_of(view, other)):
-                references.check_backup_job(other, without=name)
     if _runs_the_same(old.spec, new.spec):
         return
     # Earlier tasks run beside the new ones, and a failed update brings the earlier spec back.
@@ -182,7 +186,112 @@ def _check_succession(
         raise Forbidden(f"service {name} has rights from an admin, and {error}") from None
 
 
+def _check_bystander(
+    references: References,
+    before: View,
+    after: View,
+    service: Service,
+    names: set[str],
+    caller: Caller,
+) -> None:
+    """Raise Forbidden or Hidden if changing the objects `names` does harm through `service`."""
+    if BACKUP_OF in service.spec.labels:
+        return
+    for spec in late_names.specs_of(service):
+        user = replace(service, spec=spec)
+        for late in late_names.of(spec):
+            if not names.isdisjoint(late.candidates):
+                old, new = late.meaning(before), late.meaning(after)
+                if new is not None and _is_written(before, new):
+                    _check_is_no_takeover(references, after, user, late, old, new, caller)
+                elif old is not None and (new is None or new.id != old.id):
+                    # Without its job, the label would mean whichever job gets that name next.
+                    must_exist = late.label == BACKUP_BY and spec is service.spec
+                    _check_fallback(references, after, user, late, must_exist, caller)
+        made = {name(spec.name).lower() for name in (backup_name, restore_name)}
+        for name in made & names if BACKUP_BY in spec.labels else ():
+            found = after.find(Service, name=name)
+            is_taken = any(before.get(Service, one.id) is None for one in found)
+            if is_taken and not _could_deploy(references, after, user, caller):
+                raise refusal(caller, f"use the name {name}, which the backups of a service need")
+
+
+def _is_written(before: View, object: Service | Secret) -> bool:
+    """Whether `object` is new, or a service that runs something else than before."""
+    if isinstance(object, Secret):
+        return before.get(Secret, object.id) is None
+    old = before.get(Service, object.id)
+    return old is None or not _runs_the_same(old.spec, object.spec)
+
+
+def _check_is_no_takeover(
+    references: References,
+    view: View,
+    user: Service,
+    late: LateName,
+    old: Service | Secret | None,
+    new: Service | Secret,
+    caller: Caller,
+) -> None:
+    """Raise Forbidden unless `caller` may write `new`, which a label of `user` means now."""
+    name, is_own = new.spec.name, caller.has_stack(stack_of(view, user))
+    is_same_name = old is not None and old.spec.name.lower() == name.lower()
+    if late.label not in late_names.POWERFUL:
+        # Whoever writes STACK_NAME in a label means that stack's service.
+        if not (is_own or is_same_name or "_" in name):
+            remedy = f"begin it with {stack_of(view, new)}_"
+            raise refusal(caller, f"use the name {name}, which another stack refers to", remedy)
+    elif not is_own:
+        use = "backs up" if late.label == BACKUP_BY else "protects a route of"
+        raise refusal(caller, f"change {name}, which {use} another stack")
+    elif isinstance(new, Service) and (old is None or is_same_name):
+        try:
+            _check_service(references, _with_volumes(new, user), caller)
+        except (Forbidden, Hidden) as error:
+            text = f"job {name} gets the volumes of {user.spec.name} for backups, and {error}"
+            raise Forbidden(text) from None
+    elif not _could_deploy(references, view, user, caller):
+        raise Forbidden(
+            f"service {user.spec.name} has rights from an admin, and its label {late.label} would "
+            f"mean {name}; so {caller.name} may not write that: choose another name"
+        )
+
+
+def _check_fallback(
+    references: References,
+    view: View,
+    user: Service,
+    late: LateName,
+    must_exist: bool,
+    caller: Caller,
+) -> None:
+    """Raise Hidden if, after a removal, a label of `user` would give it a hold on others."""
+    stack = stack_of(view, user)
+    is_hold = late.label in (*late_names.POWERFUL, APART)
+    if is_hold and caller.has_stack(stack) and (must_exist or late.meaning(view) is not None):
+        references.check_late_name(late, stack)
+
+
+def _with_volumes(job: Service, of: Service) -> Service:
+    """Return `job` with the volumes that it has when it backs up or restores a service."""
+    task = job.spec.task_template
+    container = task.container_spec or ContainerSpec()
+    mounts = (*container.mounts, *volume_mounts(of.spec.task_template))
+    task = replace(task, container_spec=replace(container, mounts=mounts))
+    return replace(job, spec=replace(job.spec, task_template=task))
+
+
+def _could_deploy(references: References, view: View, service: Service, caller: Caller) -> bool:
+    try:
+        _check_service(references, service, caller)
+    except (Forbidden, Hidden):
+        return False
+    return caller.has_stack(stack_of(view, service))
+
+
 def _check_service(references: References, service: Service, caller: Caller) -> None:
+    if proxy_service.is_proxy(service.spec):  # nodes give it their programs, and all routes' keys
+        raise refusal(caller, f"decide what runs in {routes.PROXY}")
     for found in allow_list.beyond_service(service.spec):
         raise refusal(caller, f"use {found} in service {service.spec.name}")
     references.check_service(service)

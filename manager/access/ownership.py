@@ -59,9 +59,9 @@ def is_open_to(object: Object, stacks: tuple[str, ...]) -> bool:
 
 def may_use(view: View, caller: Caller, object: Object, stack: str) -> bool:
     """Whether `caller` may let a service of `stack` use `object`."""
-    # As the template of another backup, such a job would pass its rights on.
-    owner = "" if BACKUP_OF in labels_of(object) else stack_of(view, object)
-    return caller.has_stack(owner) or is_open_to(object, (stack,))
+    if BACKUP_OF in labels_of(object):
+        return False  # as the template of another backup, such a job would pass its volumes on
+    return caller.has_stack(stack_of(view, object)) or is_open_to(object, (stack,))
 
 
 def refusal(caller: Caller, what: str, remedy: str = "") -> Forbidden:

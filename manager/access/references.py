@@ -12,18 +12,18 @@ from common.model import routes
 from common.model.access import ALL_STACKS, Caller, ImageClaim
 from common.model.base import Object
 from common.model.deployment import Deployment
-from common.model.extension_labels import BACKUP_BY, BACKUP_OF, OPEN_TO, STACK
+from common.model.extension_labels import APART, BACKUP_BY, BACKUP_OF, OPEN_TO, STACK
 from common.model.mounts import Mount
 from common.model.network import ON_EVERY_NODE, Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
-from common.model.task import ContainerSpec
+from common.model.task import ContainerSpec, NetworkAttachmentConfig
 from common.model.volume import ClusterVolume, CopyState
+from manager.access import late_names
+from manager.access.late_names import LateName
 from manager.access.ownership import may_use, refusal, stack_of
-from manager.specs import api_socket, extensions, pull_credentials, stacks
-from manager.specs.backup_names import backup_name, restore_name
-from manager.specs.backup_template import template_of
+from manager.specs import api_socket, pull_credentials, revisions, stacks
 from manager.specs.local_volumes import volume_mounts
 from manager.store.view import View
 from manager.volume_rules import records
@@ -79,20 +79,16 @@ class References:
         container = task.container_spec or ContainerSpec()
         for what, name, found in self._named(service, container):
             if found is None or not may_use(self._after, self._caller, found, stack):
-                raise Hidden(
-                    f"{what} {name} not found; one outside of the stack needs the label "
-                    f"{OPEN_TO}={stack}"
-                )
+                raise _not_found(what, name, stack)
+        for late in late_names.of(service.spec):
+            self.check_late_name(late, stack)
+        for wish in task.networks:
+            self._check_aliases(wish)
         for mount in volume_mounts(task):
             self._check_volume(mount, stack)
-        if (
-            self.needs_registry(container.image)
-            and container.image not in self._caller.proven_images
-        ):
+        if container.image not in self._caller.proven_images and self.needs_proof(container.image):
             self.claims.append(ImageClaim(container.image, pull_credentials.found(service, task)))
         self.check_socket(service.spec)
-        self.check_backup_job(service)
-        self._check_not_backup_of_others(service)
 
     def _named(
         self, service: Service, container: ContainerSpec
@@ -115,32 +111,41 @@ class References:
             if mount.type == "cluster":
                 volumes = view.find(ClusterVolume, name=mount.source.lower())
                 yield "volume", mount.source, volumes[0] if volumes else None
-        wishes = extensions.read(spec)
-        near = (*wishes.near, *wishes.near_preferred, *wishes.apart, *wishes.apart_preferred)
-        others: list[tuple[type[Object], str]] = [(Secret, wishes.cert), (Secret, wishes.password)]
-        others += [(Service, one.name) for one in near]
-        others += [(Service, one.name) for one in wishes.depends_on]
-        for kind, name in (one for one in others if one[1]):
-            named = [
-                o for each in extensions.candidates(spec, name) for o in view.find(kind, name=each)
-            ]
-            if named:
-                yield kind.__name__.lower(), name, named[0]
 
-    def check_backup_job(self, service: Service, *, without: str = "") -> None:
-        """Raise Hidden unless `service` may run the job that its label shoal.backup.by means.
+    def check_late_name(self, late: LateName, stack: str) -> None:
+        """Raise Hidden unless a service of `stack` may have this name in its label."""
+        found, caller = late.meaning(self._after), self._caller
+        if found is not None:
+            is_allowed = may_use(self._after, caller, found, stack)
+        elif late.label == APART:  # it would keep a later service of that name from the nodes
+            is_allowed = self._is_own_name(late.name)
+        else:  # clients create the services of a stack in any order
+            is_allowed = late.label != BACKUP_BY and not self._is_foreign_name(late.name)
+        if not is_allowed:
+            what = "job" if late.label == BACKUP_BY else late.kind.__name__.lower()
+            raise _not_found(what, late.name, stack)
 
-        `without`: check only if the label has meant this job until now.
-        """
-        by, stack = service.spec.labels.get(BACKUP_BY, "").strip(), stack_of(self._after, service)
-        if not by or (without and without.lower() not in extensions.candidates(service.spec, by)):
+    def _is_foreign_name(self, name: str) -> bool:
+        """Whether `name` begins like the objects of another stack that exists."""
+        starts = tuple(f"{stack.lower()}_" for stack in self._foreign_stacks if stack)
+        return name.lower().startswith(starts) and not self._is_own_name(name)
+
+    def _check_aliases(self, wish: NetworkAttachmentConfig) -> None:
+        """On a network that stacks share, an alias could attract the clients of another service."""
+        if not wish.aliases:
             return
-        job = template_of(self._after, service)
-        if job is None or not may_use(self._after, self._caller, job, stack):
-            raise Hidden(
-                f"job {by} for the backups of {service.spec.name} not found; keep it in the stack, "
-                f"or give one outside of it the label {OPEN_TO}={stack}"
-            )
+        taken = {
+            one.spec.name.lower()
+            for one in self._foreign
+            if any(other.target == wish.target for other in one.spec.task_template.networks)
+        }
+        network = self._after.get(Network, wish.target)
+        if taken or network is None or not self._caller.has_stack(stack_of(self._after, network)):
+            for alias in wish.aliases:
+                name = alias.lower().removeprefix("tasks.")
+                if {name, name.partition(".")[0]} & taken or self._is_foreign_name(name):
+                    what = f"use the alias {alias[:80]}, which names a service outside of the stack"
+                    raise refusal(self._caller, what)
 
     def _check_volume(self, mount: Mount, stack: str) -> None:
         """A volume belongs to the stack in its label, which it gets from its first service."""
@@ -153,6 +158,10 @@ class References:
         if is_template and "_" not in start and ALL_STACKS not in caller.stacks:
             raise refusal(caller, f"use the volume {name}", f"begin its name with {stack}_")
 
+        reachable = (f"{other}_" for other in self._foreign_stacks if other and is_template)
+        if any(other.startswith(start) for other in reachable):
+            raise refusal(caller, f"use the volume {name}", "write more of it before the template")
+
         def fits(other: str) -> bool:
             begun, is_open, _ = other.partition("{{")
             return (
@@ -161,58 +170,76 @@ class References:
                 or (bool(is_open) and start.startswith(begun))
             )
 
-        def is_mounted_by(services: list[Service]) -> bool:
-            return any(
-                fits(m.source) for s in services for m in volume_mounts(s.spec.task_template)
-            )
+        def mounts_of(services: list[Service]) -> list[Mount]:
+            every = (m for s in services for m in volume_mounts(s.spec.task_template))
+            return [m for m in every if fits(m.source)]
 
-        owners = set()
-        for node in self._before.all(Node):
-            if node.volumes is None:
+        own, foreign = mounts_of(self._own), mounts_of(self._foreign)
+        is_used = any(m.source == name for m in own)
+        # The first task that mounts a volume on a node gives it its options.
+        if any(map(_has_driver, (*own, *foreign))):
+            raise refusal(caller, f"use volume {name}, which has a driver or options")
+        for node in () if is_used else self._before.all(Node):
+            # A join that broke off leaves a node that has never described itself.
+            if node.volumes is None and node.description.hostname:
                 raise Forbidden(
                     f"{caller.name} cannot use volume {name}, because node "
-                    f"{node.description.hostname or node.id} has not reported its volumes; start "
-                    "it with release 0.3.0 or later, or remove it"
+                    f"{node.description.hostname} has not reported its volumes; start it with "
+                    "release 0.4.0 or later, or remove it"
                 )
+        owners = set()
         view = self._before
         for record in records.every(view) if is_template else [records.get(view, name)]:
             if not record.is_path and fits(record.id):
                 if record.having(CopyState.MOUNTED):
                     raise refusal(caller, f"use volume {name}, which has a driver or options")
                 owners |= {copy.stack for copy in records.existing(record)}
-        if is_used := any(
-            m.source == name for s in self._own for m in volume_mounts(s.spec.task_template)
-        ):
+        if is_used:
             owners.discard("")  # an admin has given the stack a volume without a label
-        if not all(map(caller.has_stack, owners)) or (not owners and is_mounted_by(self._foreign)):
+        is_claimed = bool(foreign) and (not owners or (bool(is_template) and not is_used))
+        if is_claimed or not all(map(caller.has_stack, owners)):
             raise refusal(caller, f"use volume {name}, which is not one of stack {stack}")
         # Until it exists on a node, a volume is only a name, which others could use later.
         is_new = not is_used and (is_template or not owners)
         if is_new and not caller.has_stack("") and not ("_" in start and self._is_own_name(start)):
             raise refusal(caller, f"create the volume {name}", f"begin its name with {stack}_")
 
-    def needs_registry(self, image: str) -> bool:
-        """Whether the caller may use `image` only if its registry allows that.
+    def needs_proof(self, image: str) -> bool:
+        """Whether the caller may use `image` only after a proof that the store cannot give.
 
-        Nodes keep the images of all stacks together, and run them without asking. Raises Forbidden
-        or Hidden if the caller may not use it at all.
+        Nodes keep the images of all stacks together, and run them without asking. So a registry
+        must accept the caller's login, or a manager must know a shared image by this very name.
+        Raises Forbidden or Hidden if the caller may not use the image at all.
         """
         caller = self._caller
-        if ALL_STACKS in caller.stacks or any(_image(one) == image for one in self._own):
+        if ALL_STACKS in caller.stacks or any(_image(one.spec) == image for one in self._own):
             return False
-        earlier = (one for s in caller.stacks for one in self._before.find(Deployment, stack=s))
-        if any(image in one.images for one in earlier):  # as for a rollback
-            return False
+        try:
+            return self._is_protected(image) and not self._has_had(image)
+        except (Forbidden, Hidden):
+            if self._has_had(image):
+                return False
+            raise
+
+    def _is_protected(self, image: str) -> bool:
         if _IMAGE_ID.fullmatch(image):
-            raise refusal(caller, f"name an image by its id, {image[:80]}", "write NAME:TAG")
+            raise refusal(self._caller, f"name an image by its id, {image[:80]}", "write NAME:TAG")
         name = parse(image)
-        if is_shared(image):
-            users = (parse(_image(one)) for one in self._foreign if is_shared(_image(one)))
-            names = [name, *(other for other in users if other.digest == name.digest)]
-            if not name.digest or not all(self._is_own_name(one.path) for one in names):
-                raise Hidden(f"No such image: {image}")
-        logins = (login for one in self._foreign for login in one.credentials)
-        return any(login.repository == name.repository for login in logins)
+        if not is_shared(image):
+            logins = (login for one in self._foreign for login in one.credentials)
+            return any(login.repository == name.repository for login in logins)
+        # A name without an underscore does not tell its stack.
+        is_taken = "_" not in name.path and any(
+            one.endswith(name.digest) for one in _images_ever(self._foreign)
+        )
+        if not name.digest or is_taken or not self._is_own_name(name.path):
+            raise Hidden(f"No such image: {image}")
+        return True
+
+    def _has_had(self, image: str) -> bool:
+        """Whether a rollback of one of the caller's stacks or services can bring `image` back."""
+        earlier = (d for s in self._caller.stacks for d in self._before.find(Deployment, stack=s))
+        return any(image in one.images for one in earlier) or image in _images_ever(self._own)
 
     def check_socket(self, spec: ServiceSpec) -> None:
         """Raise Forbidden if the label shoal.api grants more than the caller has."""
@@ -230,16 +257,22 @@ class References:
                     f"set the label shoal.api.stacks={','.join(caller.stacks)}",
                 )
 
-    def _check_not_backup_of_others(self, service: Service) -> None:
-        """The job that makes a service's backups gets its volumes."""
-        name = service.spec.name.lower()
-        for other in self._foreign:
-            job = other.spec.labels.get(BACKUP_BY, "").strip()
-            made = (backup_name(other.spec.name).lower(), restore_name(other.spec.name).lower())
-            if job and name in (*made, *extensions.candidates(other.spec, job)):
-                raise refusal(self._caller, f"change {name}, which backs up another stack")
+
+def _not_found(what: str, name: str, stack: str) -> Hidden:
+    return Hidden(
+        f"{what} {name} not found; one outside of the stack needs the label {OPEN_TO}={stack}"
+    )
 
 
-def _image(service: Service) -> str:
-    container = service.spec.task_template.container_spec
+def _has_driver(mount: Mount) -> bool:
+    driver = mount.volume_options.driver_config if mount.volume_options else None
+    return driver is not None and bool(driver.options or driver.name not in ("", "local"))
+
+
+def _images_ever(services: list[Service]) -> Iterator[str]:
+    return (_image(spec) for one in services for _, spec in revisions.history(one))
+
+
+def _image(spec: ServiceSpec) -> str:
+    container = spec.task_template.container_spec
     return "" if container is None else container.image

@@ -15,6 +15,7 @@ from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import Ids
 from common.model import extension_labels, task_template
 from common.model.base import Model
+from common.model.caller import restricted_caller
 from common.model.image import RegistryAuth
 from common.model.network import INGRESS, ON_EVERY_NODE
 from common.model.node import Node, NodeState
@@ -309,7 +310,9 @@ def _with_credentials(
     changed: Service, before: Service, auth: RegistryAuth | None, source: str
 ) -> Service:
     if auth is None:
-        return pull_credentials.taken_over(changed, before, source)
+        # The stored login may be an admin's, which opens the repositories of all stacks.
+        may_move = restricted_caller() is None
+        return pull_credentials.taken_over(changed, before, source, may_move=may_move)
     return pull_credentials.given(changed, auth)
 
 

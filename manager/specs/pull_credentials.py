@@ -44,13 +44,13 @@ def given(service: Service, auth: RegistryAuth) -> Service:
     return replace(service, credentials=(*new, *rest)[:KEPT])
 
 
-def taken_over(service: Service, before: Service, source: str) -> Service:
+def taken_over(service: Service, before: Service, source: str, *, may_move: bool) -> Service:
     """Return `service` with existing credentials, after an update without new ones.
 
     `before` is the service before the update. `source` is the parameter `registryAuthFrom` of the
     update: it says whether to take the credentials for the image in the spec of `before`, or in its
-    previous spec. Credentials of another registry are never used. Raises Invalid if there is no
-    previous spec.
+    previous spec. Credentials of another registry are never used, and those of another repository
+    only with `may_move`. Raises Invalid if there is no previous spec.
     """
     spec: ServiceSpec | None = before.spec
     if source == "previous-spec":
@@ -64,7 +64,8 @@ def taken_over(service: Service, before: Service, source: str) -> Service:
         return service
     assert spec is not None
     auth = found(before, spec.task_template)
-    if auth is None or _host(spec.task_template) != _host(service.spec.task_template):
+    scope = _host if may_move else _repository
+    if auth is None or scope(spec.task_template) != scope(service.spec.task_template):
         return service
     return given(service, auth)
 

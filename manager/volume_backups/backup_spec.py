@@ -21,8 +21,11 @@ from manager.specs.local_volumes import Scope
 
 VOLUMES = "/volumes"  # directory in which each volume is mounted, under its name
 # Labels of the template are not copied to the job if they begin with one of these texts. Without
-# the label of its stack, a socket of the API would reach all stacks.
-_NOT_TAKEN = (labels.API, labels.SCHEDULE, labels.BACKUP, labels.STACK, labels.VOLUMES)
+# the label of its stack, a socket of the API would reach all stacks, and shoal.apart could mean the
+# services of others.
+_NOT_TAKEN = (
+    labels.API, labels.SCHEDULE, labels.BACKUP, labels.STACK, labels.VOLUMES, labels.APART,
+)  # fmt: skip
 _ANY_NODE = Node(
     id="{{.Node.ID}}",
     description=NodeDescription(

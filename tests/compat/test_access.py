@@ -173,6 +173,7 @@ def test_a_stack_is_built_without_the_caches_and_images_of_others(ci: Holder) ->
     foreign = first.api.get("/services/wiki_app")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
     for lines, words in (
         ([f"FROM {foreign}"], "No such image"),
+        ([f"FROM {foreign.replace('wiki', 'blog')}"], "No such image"),
         ([base, f"COPY --from={foreign} / /x"], "No such image"),
         ([base, "ADD http://127.0.0.1:1/x /x"], "needs the role admin"),
         ([base, "RUN --network=host true"], "network.host is not allowed"),
@@ -180,7 +181,8 @@ def test_a_stack_is_built_without_the_caches_and_images_of_others(ci: Holder) ->
         dockerfile(*lines)
         assert words in builder.fails(*SHOAL, *deploy, "blog", at=first)
     dockerfile(base, f"{cached} test ! -e /c/of-admin")
-    assert "blog_app: built in" in builder.does(*SHOAL, *deploy, "blog", at=first)
+    # The second manager builds and shares the image, so the leader has to ask it for the name.
+    assert "blog_app: built in" in builder.does(*SHOAL, *deploy, "blog")
     assert "unchanged" in builder.does(*SHOAL, *deploy, "blog", at=first)
     for words in (["build", "-t", images.web_name(1)], ["build", "--network=host"]):
         assert "needs the role admin" in builder.fails(*SHOAL, *words, "app", at=first)

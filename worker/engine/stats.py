@@ -6,6 +6,7 @@ Its functions block: call them in a thread.
 import datetime as dt
 import os
 import pwd
+import re
 import shlex
 import subprocess
 from pathlib import Path
@@ -17,6 +18,8 @@ from worker.engine.inspect import time
 from worker.runtime.cgroups import Hierarchy, Usage
 
 _PS_S = 10.0
+_COLUMN = "ppid|uid|user|comm|args|cmd|command|stat|time|etime|rss|vsz|pcpu|pmem|%cpu|%mem|nlwp"
+_PLAIN = re.compile(rf"|-[eAfFlw]+|-?[aux]+w*|(-e |)-e?o ?pid(,({_COLUMN}))*")
 _TICK = os.sysconf("SC_CLK_TCK")
 
 
@@ -125,6 +128,14 @@ def top(hierarchy: Hierarchy, cgroup: str, now: dt.datetime) -> dict[str, Any]:
     rows = [row for pid in hierarchy.pids(cgroup) if (row := _process(pid, now)) is not None]
     titles = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"]
     return {"Titles": titles, "Processes": rows}
+
+
+def is_plain(arguments: str) -> bool:
+    """Whether these options of ps show no environment, and leave no doubt about the column PID.
+
+    With others, such as `-o uid=PID`, the machine's processes can pass as a container's.
+    """
+    return _PLAIN.fullmatch(" ".join(arguments.split())) is not None
 
 
 def ps(hierarchy: Hierarchy, cgroup: str, arguments: str) -> dict[str, Any]:

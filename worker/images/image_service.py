@@ -140,6 +140,10 @@ class Images:
                 raise
             return step.record
 
+    def has_name(self, ref: str) -> bool:
+        """Whether an image got this name with a digest here. The digest alone is not enough."""
+        return parse(ref).key in self._store.index.digests
+
     def list(self) -> list[Image]:
         """Return all images, newest first."""
         found = [self._image(record) for record in self._store.index.images.values()]

@@ -3,9 +3,9 @@
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.errors import Forbidden, ShoalError
 from common.model.access import Caller, UnprovenImages
 from common.model.caller import acting_as
+from node.api.access import image_proofs
 from node.api.access.identify import identify
 from node.api.access.roles import least_role
 from node.api.access.subjects import subject_check
@@ -59,19 +59,9 @@ def gate(daemon: Backend, route: Route, handler: Handler) -> Handler:
         try:
             return await handler(request)
         except UnprovenImages as error:
-            proven = await _proven(daemon, error)
+            proven = await image_proofs.proven(daemon, request, error)
         # Nothing was written, and the request's body is still in memory.
         with acting_as(replace(caller, proven_images=proven)):
             return await handler(request)
 
     return serve
-
-
-async def _proven(daemon: Backend, unproven: UnprovenImages) -> tuple[str, ...]:
-    """Return the images, if their registries accept the caller's credentials. Raises Forbidden."""
-    for claim in unproven.claims:
-        try:
-            await daemon.images.resolve(claim.image, claim.auth)
-        except ShoalError as error:
-            raise Forbidden(f"{UnprovenImages(unproven.caller, [claim])}: {error}") from error
-    return tuple(claim.image for claim in unproven.claims)

@@ -44,7 +44,9 @@ def recorded(daemon: Backend, route: Route, handler: Handler) -> Handler:
             if status == 500 and not isinstance(error, web.HTTPException):
                 await asked.served(trail, None)
             raise
-        if response.status < 300:
+        if trail.refusal is not None:
+            await asked.refused(trail.refusal)
+        elif response.status < 300:
             await asked.served(trail, response)
         return response
 
@@ -79,6 +81,10 @@ class _Request:
             about = subject.created(self._daemon, act.kind, about.name, body, response)
         is_import = act.action == "pull" and self._request.query.get("fromSrc")
         caller = self._request.get(CALLER)  # None: such as a revoked certificate
+        # A build names no stack. That of a role with only one can be no other.
+        stack = about.stack
+        if caller is not None and act.action == "build" and not caller.has_stack(""):
+            stack = caller.stacks[0] if len(caller.stacks) == 1 else ""
         return AuditRecord(
             time=self._time,
             who=clipped(caller.signature) if caller is not None else "unknown",
@@ -87,7 +93,7 @@ class _Request:
             kind=act.kind,
             name=clipped(about.name),
             id=clipped(about.id),
-            stack=clipped(about.stack),
+            stack=clipped(stack),
             changes=tuple(map(clipped, subject.details(self._request, act.kind, body, about.name))),
         )
 

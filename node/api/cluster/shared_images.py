@@ -8,7 +8,7 @@ from common.model.access import Caller
 from common.model.caller import restricted_caller
 from node.api.cluster.on_leader import catch_up, require_manager
 from node.api.server.backend import Backend
-from node.api.server.own_stacks import references
+from node.api.server.own_stacks import needs_registry, references
 from node.api.server.route import Route, json_response
 
 
@@ -21,10 +21,10 @@ class ShareRoutes:
 
     def _check_own(self, caller: Caller, given: list[str], name: Reference | None) -> None:
         """Raise Hidden unless `caller` has built the images, or may use the shared one."""
-        allowed = references(self._daemon, caller)
         if name is None:
-            allowed.needs_registry(given[0])
+            needs_registry(self._daemon, caller, given[0])
             return
+        allowed = references(self._daemon, caller)
         allowed.check_name("shared image", name.path, caller.stacks[0])
         for image in given:
             if not self._daemon.builds.was_built_by(caller.tenant, image):

@@ -9,7 +9,7 @@ import msgspec
 from aiohttp import web
 
 from common.docker import detach_keys
-from common.errors import Invalid, NotFound, ShoalError
+from common.errors import Forbidden, Invalid, NotFound, ShoalError
 from common.model.caller import restricted_caller
 from node.api.containers import create
 from node.api.containers.filters import selected
@@ -25,6 +25,7 @@ from node.api.server.streaming import json_objects
 from worker.engine.config import kernel_limits
 from worker.engine.config.update import ContainerUpdate
 from worker.engine.model.container import Container
+from worker.engine.stats import is_plain
 
 # How long to wait for the removal of a container with --rm that failed to start.
 REMOVAL_S = 5.0
@@ -260,7 +261,13 @@ class ContainerRoutes:
     async def top(self, request: web.Request) -> web.StreamResponse:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
-        found = await engine.statistics.top(container.id, request.query.get("ps_args", ""))
+        arguments = request.query.get("ps_args", "")
+        if (caller := restricted_caller()) is not None and not is_plain(arguments):
+            raise Forbidden(
+                f"{caller.name} may not give ps the options {arguments[:80]!r}: that needs the "
+                "role admin; use aux, -ef, or -eo pid,COLUMN,…"
+            )
+        found = await engine.statistics.top(container.id, arguments)
         engine.publish_event(container, "top")
         return json_response(found)
 

@@ -12,8 +12,9 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from common.asyncio_tasks import race
+from common.audit_trail import current_trail
 from common.docker.image_reference import Reference, parse
-from common.errors import Invalid, ShoalError, machine_errors
+from common.errors import Forbidden, Hidden, Invalid, ShoalError, machine_errors
 from common.model.access import AccessRole
 from common.model.caller import restricted_caller
 from common.model.container import HostConfig
@@ -186,6 +187,8 @@ async def _streamed(
         except ShoalError as error:
             if response is None:
                 raise
+            if isinstance(error, Forbidden | Hidden) and restricted_caller() is not None:
+                current_trail().refusal = error
             await report(failure(error))
     assert response is not None
     await response.write_eof()

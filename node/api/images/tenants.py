@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from common.errors import Forbidden
 from common.model.access import Caller
 from node.api.server.backend import Backend
-from node.api.server.own_stacks import references
+from node.api.server.own_stacks import needs_registry
 from worker.builder.request import Request, Tenant
 
 
@@ -24,5 +24,5 @@ def confined(daemon: Backend, wanted: Request, caller: Caller) -> Request:
     }.items():
         if is_asked:
             raise Forbidden(f"{caller.name} may not {what}: that needs the role admin")
-    tenant = Tenant(caller.tenant, lambda name: references(daemon, caller).needs_registry(name))
+    tenant = Tenant(caller.tenant, lambda name: needs_registry(daemon, caller, name))
     return replace(wanted, tenant=tenant)

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from common.docker.image_reference import is_shared
 from common.errors import Hidden, NotManager
 from common.model.access import Caller
 from common.model.caller import acting_as, restricted_caller
@@ -45,6 +46,19 @@ def references(daemon: Backend, caller: Caller) -> "References":
 
     view = _whole_view(daemon)
     return References(view, view, caller)
+
+
+def needs_registry(daemon: Backend, caller: Caller, image: str) -> bool:
+    """Whether `caller` may use this node's copy of `image` only if its registry allows that.
+
+    Raises Forbidden or Hidden if the caller may not use it at all.
+    """
+    needs_proof = references(daemon, caller).needs_proof(image)
+    if not is_shared(image):
+        return needs_proof
+    if needs_proof and not daemon.images.has_name(image):
+        raise Hidden(f"No such image: {image}")
+    return False
 
 
 def _whole_view(daemon: Backend) -> "View":

@@ -143,6 +143,7 @@ class Listener:
             app.add_routes([web.post(copied_machine.PATH, self._copy)])
         if self._images is not None:
             app.add_routes([web.post(image_holder.PATH, self._hold_image)])
+            app.add_routes([web.post(image_holder.NAME_PATH, self._image_name)])
         if self._sockets is not None:
             app.add_routes([web.get(api_socket.PATH, self._api_socket)])
         app.add_subapp("/forward", self._api())
@@ -483,6 +484,11 @@ class Listener:
         self._caller(request, MANAGER)
         assert self._images is not None
         return await self._images.post(self._ready(), await _body(request, image_holder.Hold))
+
+    async def _image_name(self, request: web.Request) -> web.StreamResponse:
+        self._caller(request, MANAGER)
+        assert self._images is not None
+        return self._images.post_name(await _body(request, image_holder.Hold))
 
     async def _volume(self, request: web.Request) -> web.StreamResponse:
         self._caller(request, *ROLES)

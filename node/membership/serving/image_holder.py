@@ -39,6 +39,8 @@ from worker.images.store.content_store import DiskFull
 log = limited_logger(__name__)
 
 PATH = "/images/hold"
+NAME_PATH = "/images/name"
+NAME_S = 5.0  # how long a manager has to say whether it knows a name
 CHECK_S = 600.0  # how often a manager looks at all its copies
 PAUSE_S = 1.0  # shortest time between two looks at the store
 RETRY_MAX_S = 60.0
@@ -196,6 +198,34 @@ class ImageHolder:
         if not is_shared(asked.name):
             raise Invalid(f"{asked.name[:300]!r} is not the name of a shared image")
         await self._hold(manager, parse(asked.name), asked.sender)
+        return web.json_response({})
+
+    async def others_have_name(self, manager: Manager, image: str) -> bool:
+        """Whether another manager that answers has shared or pulled `image` under this name."""
+
+        async def has_name(node_id: str, address: str) -> bool:
+            asked = Hold(name=image, sender=self._node_id)
+            try:
+                await self._client.call(
+                    address, "POST", NAME_PATH, asked, host=node_id, timeout_s=NAME_S
+                )
+            except ShoalError:
+                return False
+            return True
+
+        others = (one for one in manager.raft.status.members if not self._is_own(one.node_id))
+        async with asyncio.TaskGroup() as group:
+            asking = [group.create_task(has_name(one.node_id, one.address)) for one in others]
+            for answer in asyncio.as_completed(asking):
+                if await answer:
+                    await cancel_and_wait(*asking)
+                    return True
+        return False
+
+    def post_name(self, asked: Hold) -> web.StreamResponse:
+        """Answer another manager's `others_have_name`. Raises NotFound."""
+        if not self._images.has_name(asked.name):
+            raise NotFound(f"No such image: {asked.name[:300]}")
         return web.json_response({})
 
     async def run(self, manager: Manager) -> None:

@@ -58,6 +58,7 @@ ESCAPES = [
     ({"Labels": {STACK: "rival"}}, "container label"),
     ({"Image": "abc123"}, "by its id"),
     ({"Image": f"shoal.invalid/rival_web:latest@{DIGEST}"}, "No such image"),
+    ({"Image": f"shoal.invalid/shop_new:latest@{DIGEST}"}, "No such image"),
     ({"labels": {"shoal.privileged": "on"}}, "shoal.privileged"),
     ({"labels": {"shoal.devices": "/dev/sda"}}, "shoal.devices"),
     ({"labels": {"shoal.apart": "rival_web"}}, "not found"),
@@ -85,7 +86,6 @@ HARMLESS = [
         "shoal.route.strip": "on", "shoal.route.password": "key", "shoal.route.timeout": "1h",
     }},
     {"labels": {"shoal.depends_on": "web"}}, {"CapabilityDrop": ["ALL"]},
-    {"Image": f"shoal.invalid/shop_new:latest@{DIGEST}"},
 ]  # fmt: skip
 
 

@@ -1,0 +1,235 @@
+"""What loops and nodes derive from a spec has no more rights than the author of the spec."""
+
+import base64
+import io
+import json
+import tarfile
+from types import SimpleNamespace
+
+import pytest
+
+from common.docker.image_reference import parse
+from common.errors import Forbidden
+from common.model.extension_labels import STACK
+from common.model.node import Node, NodeDescription
+from common.model.service import Service
+from common.model.task import TaskState
+from node.listeners.leader_proxy import CALLER_HEADER
+from tests.support import build
+from tests.unit.node.api.access.conftest import encoded, service, stack
+from tests.unit.node.api.access.test_backup_jobs import back_up_by
+from tests.unit.node.api.access.test_deploy import AS_BIND, BIND, spec_of, volume
+
+JOB = {"Mode": {"ReplicatedJob": {}}}
+HOST_VOLUME = volume("shop_hostvol", DriverConfig=AS_BIND)
+
+
+def backed_up(by):
+    return {"shoal.backup": "0 3 * * *", "shoal.backup.by": by}
+
+
+def image(name):
+    return lambda spec: spec["TaskTemplate"]["ContainerSpec"].update(Image=name)
+
+
+def login(password):
+    text = json.dumps({"username": "u", "password": password})
+    return {"X-Registry-Auth": base64.urlsafe_b64encode(text.encode()).decode()}
+
+
+async def create(api, *specs, **more):
+    for spec in specs:
+        await api.admin("POST", "/services/create", spec, **more)
+
+
+async def test_no_job_takes_the_place_of_an_admins_backup_job(api):
+    db = service("shop_db", labels=backed_up("keeper"), **HOST_VOLUME)
+    await create(api, service("keeper", "") | JOB, db)
+    for name in ("shop_keeper", "shop_db-backup", "shop_db-restore"):
+        assert (await api.deploy(service(name) | JOB))[0] == 403, name
+    assert (await api.deploy(service("shop_keeper")))[0] == 201  # the label means only jobs
+
+
+@pytest.mark.parametrize(
+    ("mounts", "status"),
+    [(HOST_VOLUME, 403), (volume("rival_data"), 403), (volume("shop_data"), 200)],
+)
+async def test_a_backup_job_is_judged_with_the_volumes_that_it_will_get(api, mounts, status):
+    db = service("shop_db", labels=backed_up("keeper"), CapabilityAdd=["SYS_TIME"], **mounts)
+    await create(api, service("shop_keeper") | JOB, db)
+    assert (await api.update("deploy", "shop_keeper", image("web:2")))[0] == status
+
+
+async def test_the_job_that_backs_up_another_stack_is_no_template(api):
+    await create(api, service("saver", "", {"shoal.open_to": "*", "shoal.apart": "web"}) | JOB)
+    job = await back_up_by(api, "saver")
+    assert "shoal.apart" not in job.spec.labels
+    borrower = service("rival_new", "rival", backed_up(job.spec.name))
+    assert (await api.deploy(borrower, stacks=("rival",)))[0] == 404
+
+
+@pytest.mark.parametrize("label", ["shoal.depends_on", "shoal.near", "shoal.apart"])
+async def test_a_name_in_a_label_stays_within_its_stack(api, label):
+    await create(api, service("rival_x", "rival", {label: "db"}))
+    assert (await api.deploy(service("db")))[0] == 403
+    assert (await api.deploy(service(labels={label: "rival_later"})))[0] == 404
+    assert (await api.deploy(service(labels={label: "later"})))[0] == 201
+    assert (await api.deploy(service("shop_later")))[0] == 201
+    assert (await api.call("deploy", "DELETE", "/services/shop_later"))[0] == 200
+
+
+@pytest.mark.parametrize("is_previous", [False, True])
+async def test_a_removal_gives_a_name_no_foreign_meaning(api, is_previous):
+    assert (await api.deploy(service("shop_rival_web")))[0] == 201
+    back = {"UpdateConfig": {"FailureAction": "rollback"}}
+    assert (await api.deploy(service(labels={"shoal.apart": "rival_web"}) | back))[0] == 201
+    if is_previous:
+        await api.update("deploy", "shop_new", lambda spec: spec["Labels"].pop("shoal.apart"))
+    assert (await api.call("deploy", "DELETE", "/services/shop_rival_web"))[0] == 404
+
+
+@pytest.mark.parametrize(("container", "status"), [(BIND, 403), ({}, 201)])
+async def test_only_who_could_deploy_a_service_chooses_its_password(api, container, status):
+    secret = {"Name": "pw", "Labels": {"shoal.open_to": "shop"}, "Data": encoded("ann:first")}
+    await api.admin("POST", "/secrets/create", secret)
+    labels = {"shoal.route": "admin.test:80", "shoal.route.password": "pw"}
+    await create(api, service("shop_admin", labels=labels, **container))
+    own = {"Name": "shop_pw", "Labels": {STACK: "shop"}, "Data": encoded("ci:second")}
+    assert (await api.call("deploy", "POST", "/secrets/create", own))[0] == status
+
+
+async def test_no_alias_names_a_foreign_service_on_a_shared_network(api):
+    def on_front(*aliases):
+        return {"Networks": [{"Target": "front", "Aliases": aliases}]}
+
+    front = {"Name": "front", "Driver": "overlay", "Labels": {"shoal.open_to": "*"}}
+    await api.admin("POST", "/networks/create", front)
+    await create(api, service("auth", "", task=on_front("web")))
+    for alias in ("AUTH", "tasks.auth", "auth.front", "rival_db"):
+        assert (await api.deploy(service(task=on_front(alias))))[0] == 403, alias
+    assert (await api.deploy(service(task=on_front("web", "my_db"))))[0] == 201
+
+
+async def test_a_volume_counts_as_what_it_will_be(api):
+    await create(api, service("shop_db", **HOST_VOLUME), service("shop_eu_db", "shop_eu"))
+    for name in ("shop_hostvol", 'shop_hostv{{"ol"}}', 'shop_e{{"u_data"}}'):
+        assert (await api.deploy(service(**volume(name))))[0] == 403, name
+
+
+async def test_a_node_without_a_list_of_volumes_blocks_only_new_ones(api):
+    async def add_node(hostname):
+        node = Node(id=f"mute{hostname}", description=NodeDescription(hostname=hostname))
+        await api.store.update(lambda tx: tx.put(node))
+
+    await add_node("")
+    assert (await api.deploy(service("shop_a", **volume("shop_a"))))[0] == 201
+    await add_node("old")
+    assert (await api.deploy(service("shop_b", **volume("shop_b"))))[0] == 403
+    assert (await api.update("deploy", "shop_web", image("web:2")))[0] == 200
+    assert (await api.call("deploy", "POST", "/services/shop_web/exec", {"Cmd": ["sh"]}))[0] == 201
+
+
+async def test_the_proxy_is_only_for_admins(api):
+    [proxy] = api.store.view().find(Service, name="shoal-proxy")
+    task = build.task(proxy, id="proxy", node="node-web", state=TaskState.RUNNING)
+    await api.store.update(lambda tx: tx.put(task))
+    found = await api.admin("GET", "/services/shoal-proxy")
+    image("web:1")(found["Spec"])
+    for path, body in (
+        ("exec", {"Cmd": ["sh"]}),
+        (f"update?version={found['Version']['Index']}", found["Spec"]),
+    ):
+        path = f"/services/shoal-proxy/{path}"
+        status, text = await api.call("deploy", "POST", path, body, stacks=("*",))
+        assert (status, "what runs in shoal-proxy" in text) == (403, True)
+
+
+async def test_a_shared_image_is_known_by_the_name_that_it_was_shared_with(api):
+    name = await api.daemon.images.name_shared(["web:latest"], parse("shoal.invalid/rival_web"))
+    own = f"shoal.invalid/shop_web:latest@{name.digest}"
+    for taken in (own, name.key, f"shoal.invalid/web@{name.digest}"):
+        assert (await api.deploy(service(Image=taken)))[0] == 404
+    await api.daemon.images.name_shared(["web:latest"], parse("shoal.invalid/shop_web"))
+    assert (await api.update("deploy", "shop_web", image(own)))[0] == 200
+    assert (await api.update("deploy", "shop_web", image("web:2")))[0] == 200
+    await api.daemon.images.forget_shared([name.digest], lambda _: ())
+    assert (await api.update("deploy", "shop_web", len, "&rollback=previous"))[0] == 200
+
+
+@pytest.fixture
+def _registry(api, monkeypatch):
+    async def resolve(_, auth):
+        if auth is None or auth.password != "right":
+            raise Forbidden("pull access denied")
+
+    monkeypatch.setattr(api.daemon.images, "resolve", resolve)
+
+
+@pytest.mark.usefixtures("_registry")
+async def test_an_admins_stored_login_opens_nothing_new(api):
+    theirs = service("rival_x", "rival", Image="registry.test/rival:1")
+    mixed = service("rival_y", "rival", Image="registry.test/app:rival")
+    own = service("shop_x", Image="registry.test/app:shop")
+    await create(api, theirs, mixed, own, headers=login("right"))
+    for name in ("rival:1", "app:rival"):
+        assert (await api.update("deploy", "shop_x", image(f"registry.test/{name}")))[0] == 403
+    assert (await api.update("deploy", "shop_x", image("registry.test/unused:1")))[0] == 200
+    [stored] = api.store.view().find(Service, name="shop_x")
+    assert [one.repository for one in stored.credentials] == ["registry.test/app"]
+    assert (await api.update("deploy", "shop_x", len, "&rollback=previous"))[0] == 200
+
+
+@pytest.mark.usefixtures("_registry")
+async def test_a_stack_deploys_its_private_image_again_and_rolls_it_back(api):
+    theirs = service("rival_x", "rival", Image="registry.test/app:1")
+    await create(api, theirs, headers=login("right"))
+    for tag in "23":
+        body = stack("shop") | {
+            "Services": [service("shop_web", Image=f"registry.test/app:{tag}")],
+            "Credentials": {"shop_web": {"username": "u", "password": "right"}},
+        }
+        path = "/shoal/stacks/shop/deployments"
+        status, text = await api.call("deploy", "POST", path, {"Stack": body})
+        assert status < 300, text
+    status, text = await api.call("deploy", "POST", "/shoal/stacks/shop/rollback", {"To": 2})
+    assert status < 300, text
+    assert spec_of(api, "shop_web").task_template.container_spec.image.endswith(":2")
+
+
+async def test_no_network_passes_for_one_of_the_node(api):
+    for name in ("bridge", "host"):
+        spec = {"Name": name, "Driver": "overlay", "Labels": {STACK: "shop"}}
+        assert (await api.call("deploy", "POST", "/networks/create", spec))[0] >= 400
+
+
+async def test_top_takes_only_options_that_cannot_show_the_nodes_processes(api):
+    path = "/containers/shop_web.1.shoptask/top?ps_args="
+    for options in ("-C x eww -o uid=PID -o args", "auxe", "-eo comm,pid", "-eo pid,environ"):
+        assert (await api.call("view", "GET", path + options))[0] == 403
+    for options in ("", "aux", "-ef", "-eo pid,user,args"):
+        assert (await api.call("view", "GET", path + options))[0] == 409  # it does not run
+
+
+@pytest.mark.parametrize(
+    "dockerfile",
+    [
+        "FROM scratch\nADD http://127.0.0.1:1/file /",
+        "FROM sha256:" + "a" * 64,
+        "FROM shoal.invalid/shop_web@DIGEST",
+    ],
+)
+async def test_a_refused_build_is_recorded_as_refused(api, dockerfile):
+    name = await api.daemon.images.name_shared(["web:latest"], parse("shoal.invalid/rival_web"))
+    sent, context, text = [], io.BytesIO(), dockerfile.replace("DIGEST", name.digest).encode()
+    api.daemon.swarm.member = SimpleNamespace(audit=SimpleNamespace(add=sent.append))
+    with tarfile.open(fileobj=context, mode="w") as tar:
+        info = tarfile.TarInfo("Dockerfile")
+        info.size = len(text)
+        tar.addfile(info, io.BytesIO(text))
+    caller = {"Name": "ci", "Via": "access", "Role": "deploy", "Stacks": ["shop"]}
+    headers = {CALLER_HEADER: json.dumps(caller)}
+    async with api.client.post("/build", data=context.getvalue(), headers=headers) as answer:
+        assert "Successfully built" not in await answer.text()
+    [record] = sent
+    assert (record.action, record.refused) == ("build", True)
+    assert record.stack == ("" if "DIGEST" in dockerfile else "shop")
