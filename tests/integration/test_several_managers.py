@@ -73,9 +73,12 @@ def test_waits_end_with_their_manager_and_the_next_one_is_used(cluster: Cluster)
         said = laptop.shoal(*host, "rm", "-f", "box", code=1)
         assert "Warning: using" in said
         assert "changes only one node" in said
-    wait_until(
-        lambda: second.api.post("/configs/create", {"Name": "c", "Data": "eA=="}), "a leader", 60
-    )
+
+    def has_new_leader() -> bool:
+        leaders = [one for one in second.api.get("/nodes") if one["ManagerStatus"].get("Leader")]
+        return any(one["Description"]["Hostname"] != first.name for one in leaders)
+
+    wait_until(has_new_leader, "another manager leads", 60)
     assert "ssh_slow" in laptop.shoal(*ways["tls"], "service", "rm", "ssh_slow")
     assert "tls_slow" in laptop.shoal(*ways["ssh"], "service", "rm", "tls_slow")
     for (_, command), process in waiting.items():
