@@ -11,7 +11,7 @@ from common.errors import Forbidden, Hidden
 from common.model import routes
 from common.model.access import ALL_STACKS, Caller, ImageClaim
 from common.model.base import Object
-from common.model.deployment import Deployment
+from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import APART, BACKUP_BY, BACKUP_OF, OPEN_TO, STACK
 from common.model.mounts import Mount
 from common.model.network import ON_EVERY_NODE, Network
@@ -46,7 +46,7 @@ class References:
             is_own = caller.has_stack(stack_of(before, service))
             (self._own if is_own else self._foreign).append(service)
         self._foreign_stacks = {name for name in stacks.names(before) if not caller.has_stack(name)}
-        # Images that the caller may use only if their registry says so
+        # Images that the caller may use only after a proof; see `needs_proof`
         self.claims: list[ImageClaim] = []
 
     def check_name(self, what: str, name: str, stack: str) -> None:
@@ -117,6 +117,8 @@ class References:
         found, caller = late.meaning(self._after), self._caller
         if found is not None:
             is_allowed = may_use(self._after, caller, found, stack)
+        elif self._is_held(late.candidates[0], stack):
+            is_allowed = True
         elif late.label == APART:  # it would keep a later service of that name from the nodes
             is_allowed = self._is_own_name(late.name)
         else:  # clients create the services of a stack in any order
@@ -124,6 +126,11 @@ class References:
         if not is_allowed:
             what = "job" if late.label == BACKUP_BY else late.kind.__name__.lower()
             raise _not_found(what, late.name, stack)
+
+    def _is_held(self, name: str, stack: str) -> bool:
+        """Whether the running deployment of `stack` will create the service `name`."""
+        running = (one for one in self._after.find(Deployment, stack=stack) if one.state == RUNNING)
+        return any(s.is_held and s.name.lower() == name for one in running for s in one.steps)
 
     def _is_foreign_name(self, name: str) -> bool:
         """Whether `name` begins like the objects of another stack that exists."""
@@ -158,10 +165,6 @@ class References:
         if is_template and "_" not in start and ALL_STACKS not in caller.stacks:
             raise refusal(caller, f"use the volume {name}", f"begin its name with {stack}_")
 
-        reachable = (f"{other}_" for other in self._foreign_stacks if other and is_template)
-        if any(other.startswith(start) for other in reachable):
-            raise refusal(caller, f"use the volume {name}", "write more of it before the template")
-
         def fits(other: str) -> bool:
             begun, is_open, _ = other.partition("{{")
             return (
@@ -176,8 +179,11 @@ class References:
 
         own, foreign = mounts_of(self._own), mounts_of(self._foreign)
         is_used = any(m.source == name for m in own)
+        reachable = (f"{other}_" for other in self._foreign_stacks if other and is_template)
+        if not is_used and any(other.startswith(start) for other in reachable):
+            raise refusal(caller, f"use the volume {name}", "write more of it before the template")
         # The first task that mounts a volume on a node gives it its options.
-        if any(map(_has_driver, (*own, *foreign))):
+        if any(_has_driver(m) for m in (*own, *foreign) if not is_used or m.source == name):
             raise refusal(caller, f"use volume {name}, which has a driver or options")
         for node in () if is_used else self._before.all(Node):
             # A join that broke off leaves a node that has never described itself.

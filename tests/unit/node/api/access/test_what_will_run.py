@@ -233,3 +233,28 @@ async def test_a_refused_build_is_recorded_as_refused(api, dockerfile):
     [record] = sent
     assert (record.action, record.refused) == ("build", True)
     assert record.stack == ("" if "DIGEST" in dockerfile else "shop")
+
+
+async def test_a_label_may_name_a_service_that_its_deployment_still_holds(api):
+    labels = backed_up("keeper") | {"shoal.apart": "late_web"}
+    after = {"shoal.depends_on": "migrate:completed"}
+    services = [
+        service("shop_db", labels=labels, **volume("shop_data")),
+        service("shop_migrate", labels={"shoal.depends_on": "db"}) | JOB,
+        service("shop_keeper", labels=after) | {"Mode": {"ReplicatedJob": {"TotalCompletions": 0}}},
+        service("shop_late_web", labels=after),
+    ]
+    body = {"Stack": stack("shop") | {"Services": services}}
+    status, text = await api.call("deploy", "POST", "/shoal/stacks/shop/deployments", body)
+    assert status < 300, text
+    assert (spec_of(api, "shop_late_web"), spec_of(api, "shop_db") is None) == (None, False)
+
+
+async def test_templates_of_others_leave_a_stack_its_volumes(api):
+    await create(api, service("shop_db", **volume("shop_{{.Task.Slot}}")))
+    nfs = volume("{{.Service.Name}}-data", DriverConfig=AS_BIND)
+    await create(api, service("shop_eu_db", "shop_eu"))
+    await api.report_volumes(plain=("shop_data",), stacks={"shop_data": "shop"})
+    assert (await api.update("deploy", "shop_db", image("web:2")))[0] == 200
+    await create(api, service("rival_x", "rival", **nfs))
+    assert (await api.update("deploy", "shop_web", image("web:2")))[0] == 200
