@@ -157,11 +157,13 @@ def _check_content(references: References, old: Object | None, new: Object, call
         if not (isinstance(old, Service) and _runs_the_same(old.spec, new.spec)):
             _check_service(references, new, caller)
     elif isinstance(new, Network):
-        for found in allow_list.beyond_network(new.spec) if old is None else ():
+        had = set(allow_list.beyond_network(old.spec)) if isinstance(old, Network) else set()
+        for found in sorted(set(allow_list.beyond_network(new.spec)) - had):
             raise refusal(caller, f"use {found} in network {name}")
-    elif isinstance(new, Secret) and new.spec.kept_by and new.spec != getattr(old, "spec", None):
+    elif new.spec != getattr(old, "spec", None):
         # Also for new labels, by which a driver may choose what it returns.
-        raise refusal(caller, f"use a driver for secret {name}")
+        for found in allow_list.beyond_file(new.spec):
+            raise refusal(caller, f"use {found} for {what} {name}")
 
 
 def _check_succession(

@@ -19,8 +19,9 @@ from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack
-from common.model.task import ContainerSpec, Task, TaskSpec
+from common.model.task import Task
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
+from manager.access import fields
 from manager.access.ownership import is_open_to, stack_of
 from manager.store.view import View
 
@@ -44,8 +45,11 @@ class ScopedView(View):
     def shown(self, object: O) -> O | None:
         """Return `object` as the caller sees it, or None if it is hidden."""
         caller = self._caller
+        is_outline = caller.role is AccessRole.DISCOVER
         if isinstance(object, _SHARED):
-            return object
+            return fields.outline(object) if is_outline and isinstance(object, Node) else object
+        if is_outline and type(object) not in fields.SHOWN:
+            return None
         if isinstance(object, BackupPlan):
             repository = Repository(address=object.kit.repository.address, password="")
             return replace(object, kit=Kit(repository=repository, state_key=""))
@@ -58,7 +62,7 @@ class ScopedView(View):
             isinstance(object, _USABLE) and is_open_to(object, caller.stacks)
         ):
             return None
-        return _outline(object) if caller.role is AccessRole.DISCOVER else object
+        return fields.outline(object) if is_outline else object
 
     def get(self, kind: type[O], id: str) -> O | None:
         found = self._whole.get(kind, id)
@@ -76,32 +80,3 @@ class ScopedView(View):
 
     def _among(self, objects: Iterable[O]) -> Iterator[O]:
         return (found for found in map(self.shown, objects) if found is not None)
-
-
-def _outline(object: O) -> O:
-    """Return `object` with names, labels, addresses and states only."""
-    match object:
-        case Service(spec=spec):
-            spec = replace(spec, task_template=_bare(spec.task_template))
-            return replace(object, spec=spec, previous_spec=None, revisions=(), credentials=())
-        case Task():
-            return replace(object, spec=_bare(object.spec))
-        case Config():
-            return replace(object, spec=replace(object.spec, data=b""))
-        case Secret():
-            return replace(object, spec=replace(object.spec, driver=None))
-        case Stack():
-            return replace(object, source="")
-        case Deployment():
-            return replace(object, packed=b"", steps=())
-    return object
-
-
-def _bare(spec: TaskSpec) -> TaskSpec:
-    whole = spec.container_spec
-    return TaskSpec(
-        container_spec=whole and ContainerSpec(image=whole.image, labels=whole.labels),
-        placement=spec.placement,
-        networks=spec.networks,
-        runtime=spec.runtime,
-    )

@@ -20,6 +20,7 @@ from aiohttp import web
 
 from common.docker import docker_values
 from common.errors import Invalid, NotSupported
+from common.model.caller import restricted_caller
 from common.model.container import EndpointConfig
 from common.model.image import RegistryAuth
 from common.model.mounts import Mount
@@ -38,7 +39,8 @@ _OUTCOME = (
 async def read(request: web.Request, kind: type[T]) -> T:
     """Return the JSON body of `request` as an object of type `kind`.
 
-    Raises Invalid, and NotSupported for a value in a field that Shoal does not know.
+    Raises Invalid, NotSupported for a value in a field that Shoal does not know, and Forbidden for
+    one that the sender's role may not set.
     """
     raw = await request.read()
     if request.content_type != "application/json" and (raw or "Content-Type" in request.headers):
@@ -47,7 +49,14 @@ async def read(request: web.Request, kind: type[T]) -> T:
         sent = request.headers.get("Content-Type", "")[:80]
         raise Invalid(f"unsupported Content-Type header ({sent}): must be 'application/json'")
     data = _without_parameters(_cleaned(_decoded(raw), kind), kind)
-    return _made(api_versions.understood(api_versions.of(request), kind, data), kind)
+    body = _made(api_versions.understood(api_versions.of(request), kind, data), kind)
+    if caller := restricted_caller():
+        # Imported on first use, because only managers need them.
+        from manager.access import fields, ownership
+
+        for path in fields.closed(body) if isinstance(body, fields.REQUESTS) else ():
+            raise ownership.refusal(caller, f"use {path}")
+    return body
 
 
 def _without_parameters(data: object, kind: Any) -> object:

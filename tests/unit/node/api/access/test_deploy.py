@@ -14,6 +14,7 @@ from common.model.service import Service
 from tests.support import build
 from tests.unit.node.api.access.conftest import encoded, service, stack
 from worker.agent import container_config
+from worker.runtime import capabilities
 
 NODE = NodeDescription(service_rights=("devices", "privileged"))
 DIGEST = "sha256:" + "a" * 64
@@ -30,6 +31,11 @@ def on(*networks):
 def secret(name):
     file = {"Name": "s", "UID": "0", "GID": "0", "Mode": 256}
     return {"Secrets": [{"SecretID": "", "SecretName": name, "File": file}]}
+
+
+def time_zone(**more):
+    mount = {"Type": "bind", "Source": "/etc/localtime", "Target": "/etc/localtime"}
+    return {"Mounts": [mount | {"ReadOnly": True} | more]}
 
 
 BIND = {"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}
@@ -52,6 +58,12 @@ ESCAPES = [
     (volume('{{"rival"}}_data'), "begin its name with shop_"),
     (volume('shop_{{"host"}}'), "has a driver or options"),
     ({"CapabilityAdd": ["CAP_SYS_ADMIN"]}, "CapabilityAdd"),
+    ({"CapabilityAdd": ["ALL"]}, "capability ALL"),
+    ({"Ulimits": [{"Name": "rtprio", "Soft": 0, "Hard": 9}]}, "ulimit rtprio"),
+    (volume("shop_x", Labels={"shoal.later": "on"}), "VolumeOptions.Labels.shoal.later"),
+    (time_zone(ReadOnly=False), "not read-only"),
+    (time_zone(Source="/etc/localtime/../shadow"), "bind mount of /etc/localtime/"),
+    (time_zone(BindOptions={"CreateMountpoint": True}), "BindOptions.CreateMountpoint"),
     ({"Privileges": {"Seccomp": {"Mode": "unconfined"}}}, "Privileges.Seccomp"),
     ({"Privileges": {"AppArmor": {"Mode": "disabled"}}}, "Privileges.AppArmor"),
     ({"OomScoreAdj": -1000}, "OomScoreAdj"),
@@ -85,6 +97,11 @@ HARMLESS = [
         "shoal.route": "a.test/a:80,*.a.test:80", "shoal.route.redirect": "b.test",
         "shoal.route.strip": "on", "shoal.route.password": "key", "shoal.route.timeout": "1h",
     }},
+    {"CapabilityDrop": ["ALL"], "CapabilityAdd": ["CAP_NET_BIND_SERVICE", "chown"]},
+    time_zone(), {"Sysctls": {"kernel.shmmax": "1000000", "fs.mqueue.msg_max": "20"}},
+    {"task": {"LogDriver": {"Options": {"labels": "tier", "env": "ZONE"}}}},
+    {"task": {"LogDriver": {"Name": "journald", "Options": {"tag": "{{.Name}}"}}}},
+    {"Ulimits": [{"Name": "nofile", "Soft": 9, "Hard": 9}, {"Name": "nice", "Soft": 0, "Hard": 0}]},
     {"labels": {"shoal.depends_on": "web"}}, {"CapabilityDrop": ["ALL"]},
 ]  # fmt: skip
 
@@ -136,10 +153,14 @@ async def test_no_accepted_spec_gives_a_container_anything_of_the_host_or_of_oth
             spec = spec_of(api, chosen["name"])
             task = replace(build.task(Service(id="s", spec=spec)), service_annotations=spec)
             host = container_config.plan(task, NODE).body.host_config
-            assert not any((host.privileged, host.cap_add, host.devices, host.binds)), chosen
+            assert not any((host.privileged, host.devices, host.binds)), chosen
+            granted = capabilities.for_container(host.cap_add or (), host.cap_drop or ())
+            assert set(granted) <= set(capabilities.DEFAULT), chosen
             assert not any("unconfined" in one for one in host.security_opt or ()), chosen
             assert host.network_mode not in ("host", "bridge"), chosen
             for mount in host.mounts or ():
+                if (mount.source, mount.read_only) == ("/etc/localtime", True):
+                    continue
                 assert mount.type in ("volume", "tmpfs"), chosen
                 if mount.source:
                     assert mount.source in ("shop_data", "shop_fresh", "shop_db-1")

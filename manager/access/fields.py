@@ -1,0 +1,238 @@
+"""Lists, for each model, the fields that `deploy` may set and those that `discover` sees.
+
+A field that is on no list is closed, also one that a later release adds. The lists are by model,
+so they hold at every depth. `allow_list.py` limits the values of some open fields.
+"""
+
+import functools
+from collections.abc import Iterator
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from common.model import base, mounts, network, node, secret, service, task
+from common.model.deployment import DeploymentRequest, RollbackRequest
+from common.model.image import RegistryAuth
+from common.model.stack import Stack, StackSpec
+from common.model.stack_run import RunConfig
+from manager.access import labels
+
+M = TypeVar("M", bound=Struct)
+
+
+class Fields(NamedTuple):
+    """The names of a model's fields. `closed` only tells a test that somebody has decided."""
+
+    open: str
+    closed: str = ""
+
+
+# These are judged when they are stored, so that a stack can keep what an admin has put into it.
+PARTS = (service.ServiceSpec, network.NetworkSpec, secret.SecretSpec, secret.ConfigSpec)
+REQUESTS = (StackSpec, DeploymentRequest, RollbackRequest, RunConfig)
+
+WRITTEN: dict[type[Struct], Fields] = {
+    service.ServiceSpec: Fields(
+        "name labels task_template mode update_config rollback_config endpoint_spec", "networks"
+    ),
+    service.ServiceMode: Fields("replicated global_ replicated_job global_job"),
+    service.ReplicatedService: Fields("replicas"),
+    service.GlobalService: Fields(""),
+    service.ReplicatedJob: Fields("max_concurrent total_completions"),
+    service.GlobalJob: Fields(""),
+    service.UpdateConfig: Fields(
+        "parallelism delay failure_action monitor max_failure_ratio order"
+    ),
+    service.EndpointSpec: Fields("mode ports"),
+    task.PortConfig: Fields("name protocol target_port published_port publish_mode host_ip"),
+    task.TaskSpec: Fields(
+        "container_spec resources restart_policy placement force_update runtime networks"
+        " log_driver",
+        "plugin_spec network_attachment_spec",
+    ),
+    task.ContainerSpec: Fields(
+        "image labels command args hostname env dir user groups privileges init tty open_stdin"
+        " read_only mounts stop_signal stop_grace_period healthcheck hosts dns_config secrets"
+        " configs isolation sysctls capability_add capability_drop ulimits oom_score_adj"
+        " api_socket",
+        "devices privileged",
+    ),
+    task.HealthConfig: Fields("test interval timeout start_period start_interval retries"),
+    task.DNSConfig: Fields("nameservers search options"),
+    task.SecretReference: Fields("file secret_id secret_name"),
+    task.ConfigReference: Fields("file config_id config_name", "runtime"),
+    task.FileTarget: Fields("name uid gid mode"),
+    task.Ulimit: Fields("name soft hard"),
+    task.ResourceRequirements: Fields("limits reservations swap_bytes memory_swappiness"),
+    task.Resources: Fields("nano_cpus memory_bytes pids generic_resources"),
+    task.RestartPolicy: Fields("condition delay max_attempts window"),
+    task.Placement: Fields("constraints preferences max_replicas platforms"),
+    task.PlacementPreference: Fields("spread"),
+    task.SpreadOver: Fields("spread_descriptor"),
+    task.Platform: Fields("architecture os"),
+    task.NetworkAttachmentConfig: Fields("target aliases driver_opts"),
+    task.LogDriver: Fields("name options"),
+    mounts.Mount: Fields(
+        "type source target read_only consistency bind_options volume_options tmpfs_options",
+        "image_options",
+    ),
+    mounts.BindOptions: Fields("", "propagation non_recursive create_mountpoint"),
+    mounts.VolumeOptions: Fields("no_copy labels driver_config subpath"),
+    mounts.DriverConfig: Fields("name options"),
+    mounts.TmpfsOptions: Fields("size_bytes mode options"),
+    network.NetworkSpec: Fields(
+        "name labels driver scope internal attachable config_from enable_ipv4 enable_ipv6 ipam"
+        " options check_duplicate",
+        "ingress config_only",
+    ),
+    network.IPAM: Fields("driver options config"),
+    network.IPAMConfig: Fields("subnet ip_range gateway aux_address"),
+    secret.SecretSpec: Fields("name labels data driver templating"),
+    secret.ConfigSpec: Fields("name labels data templating"),
+    secret.Driver: Fields("name options"),
+    StackSpec: Fields(
+        "name labels services networks secrets configs source credentials kept_secrets kept_configs"
+    ),
+    RegistryAuth: Fields("username password auth serveraddress identitytoken registrytoken"),
+    DeploymentRequest: Fields("message after request_id stack prune rollback_on_failure notes"),
+    RollbackRequest: Fields("message after request_id to"),
+    RunConfig: Fields("service cmd entrypoint env user working_dir tty console_size"),
+}
+
+_OBJECT = "id version created_at updated_at"
+_AS_WRITTEN = (
+    service.ServiceMode, service.ReplicatedService, service.GlobalService, service.ReplicatedJob,
+    service.GlobalJob, service.UpdateConfig, service.EndpointSpec, task.PortConfig, task.Resources,
+    task.Placement, task.PlacementPreference, task.SpreadOver, task.Platform,
+    task.NetworkAttachmentConfig, network.IPAM, network.IPAMConfig,
+)  # fmt: skip
+
+# Messages and errors are closed, because they can quote the output of a command.
+SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN} | {
+    base.Version: Fields("index"),
+    base.Annotations: Fields("name labels"),
+    service.Service: Fields(
+        f"{_OBJECT} spec spec_version previous_spec_version endpoint update_status job_status"
+        " pending_delete run_skipped",
+        "previous_spec autoscale revision revisions credentials volume_move prepared_run",
+    ),
+    service.ServiceSpec: WRITTEN[service.ServiceSpec],
+    service.Endpoint: Fields("spec ports virtual_ips"),
+    service.VirtualIP: Fields("network_id addr"),
+    service.UpdateStatus: Fields("state started_at completed_at rebalancing", "message"),
+    service.JobStatus: Fields("job_iteration last_execution next_execution skipped_at replacing"),
+    task.TaskSpec: Fields(
+        "container_spec placement runtime networks",
+        "plugin_spec network_attachment_spec resources restart_policy force_update log_driver",
+    ),
+    task.ContainerSpec: Fields(
+        "image labels",
+        "command args hostname env dir user groups privileges init tty open_stdin read_only mounts"
+        " stop_signal stop_grace_period healthcheck hosts dns_config secrets configs isolation"
+        " sysctls capability_add capability_drop ulimits oom_score_adj devices privileged"
+        " api_socket",
+    ),
+    task.Task: Fields(
+        f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"
+        " desired_state spec_version job_iteration networks_attachments ports leaving start_after",
+        "assigned_generic_resources volumes waits_for",
+    ),
+    task.TaskStatus: Fields(
+        "timestamp state container_status port_status node_address boot_id",
+        "message err image_volumes",
+    ),
+    task.ContainerStatus: Fields("container_id pid exit_code"),
+    task.PortStatus: Fields("ports"),
+    task.NetworkAttachment: Fields(
+        "network_id network_name addresses mac aliases encrypted", "options config"
+    ),
+    network.Network: Fields(f"{_OBJECT} spec vni ipam pending_delete", "allocation_error"),
+    network.NetworkSpec: Fields(
+        "name labels driver scope internal attachable ingress config_only config_from enable_ipv4"
+        " enable_ipv6 ipam options check_duplicate"
+    ),
+    secret.Secret: Fields(f"{_OBJECT} data_version needed_by spec"),
+    secret.Config: Fields(f"{_OBJECT} data_version needed_by spec"),
+    secret.SecretSpec: Fields("name labels", "data driver templating"),
+    secret.ConfigSpec: Fields("name labels", "data templating"),
+    Stack: Fields(f"{_OBJECT} spec", "source"),
+    node.Node: Fields(
+        f"{_OBJECT} spec description status role manager_status index boot_id spec_version",
+        "certificate_issued_at certificate_digest certificate_before listener volumes checks",
+    ),
+    node.NodeSpec: Fields("name labels role availability"),
+    node.NodeDescription: Fields(
+        "hostname platform resources engine tls_info addresses6",
+        "networks routes warnings service_rights network_configs tunnel_key csi_info",
+    ),
+    node.EngineDescription: Fields("engine_version labels plugins"),
+    node.EnginePlugin: Fields("type name"),
+    node.TLSInfo: Fields("trust_root cert_issuer_subject cert_issuer_public_key"),
+    node.NodeStatus: Fields("state addr down_since", "message"),
+    node.ManagerStatus: Fields("leader reachability addr raft_id"),
+}
+
+
+def closed(value: Struct) -> Iterator[str]:
+    """Yield the paths of the fields and labels in `value`, at any depth, that `deploy` may not set.
+
+    A field is set if it differs from its default, so also by 0 or false.
+    """
+    defaults, nested = _plan(type(value), shown=False)
+    for name, (title, default) in defaults.items():
+        if getattr(value, name) != default:
+            yield title
+    yield from (f"Labels.{name}" for name in labels.closed(getattr(value, "labels", {})))
+    for name, title in nested.items():
+        found = getattr(value, name)
+        parts = found.values() if isinstance(found, dict) else found
+        for part in (found,) if isinstance(found, Struct) else parts or ():
+            if not isinstance(part, PARTS):
+                yield from (f"{title}.{path}" for path in closed(part))
+
+
+def outline(value: M) -> M:
+    """Return `value` with the defaults in all fields that `discover` does not see."""
+    defaults, nested = _plan(type(value), shown=True)
+    changes = {name: default for name, (_, default) in defaults.items()}
+    if "labels" not in changes and (given := getattr(value, "labels", None)):
+        changes["labels"] = labels.shown(given)
+    for name in nested:
+        if isinstance(found := getattr(value, name), Struct):
+            changes[name] = outline(found)
+        elif isinstance(found, dict):
+            changes[name] = {key: outline(part) for key, part in found.items()}
+        elif found:
+            changes[name] = tuple(map(outline, found))
+    return replace(value, **changes)
+
+
+@functools.cache
+def _plan(kind: type[Struct], *, shown: bool) -> tuple[dict[str, tuple[str, Any]], dict[str, str]]:
+    """Return the closed fields of `kind` with their defaults, and the open ones to descend into.
+
+    Those contain closed fields or labels. Each field comes with its name in the API.
+    """
+    listed = (SHOWN if shown else WRITTEN).get(kind, Fields("")).open.split()
+    defaults, nested = {}, {}
+    for one in msgspec.structs.fields(kind):
+        if one.name not in listed:
+            has_factory = one.default_factory is not msgspec.NODEFAULT
+            default = one.default_factory() if has_factory else one.default
+            defaults[one.name] = (one.encode_name, default)
+        elif any(
+            any(_plan(inner, shown=shown)) or "labels" in inner.__struct_fields__
+            for inner in models_in(one.type)
+        ):
+            nested[one.name] = one.encode_name
+    return defaults, nested
+
+
+def models_in(annotation: Any) -> Iterator[type[Struct]]:
+    """Yield the models that a field of this type can hold, such as Mount for tuple[Mount, ...]."""
+    if isinstance(annotation, type) and issubclass(annotation, Struct):
+        yield annotation
+    for argument in getattr(annotation, "__args__", ()):
+        yield from models_in(argument)
