@@ -4,6 +4,7 @@ import re
 
 from common.errors import ShoalError
 from common.model.access import Caller
+from manager.access import shares
 from manager.access.judge import judge
 from manager.access.ownership import stack_of
 from manager.access.scope import ScopedView
@@ -22,6 +23,7 @@ class AccessGuard:
     def review(self, before: View, tx: Tx, caller: Caller) -> None:
         """Raise Forbidden or NotFound unless `caller` may make the changes of `tx`."""
         if not caller.is_admin:
+            shares.check(before, tx, tx.events, caller)
             judge(before, tx, tx.events, caller)
         record_changes(tx, caller)
 

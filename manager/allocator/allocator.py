@@ -24,6 +24,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.errors import Conflict
+from common.model import routes
 from common.model.attachment import ContainerAttachment
 from common.model.base import Object
 from common.model.cluster import Cluster
@@ -61,6 +62,9 @@ _GROWS_SINCE = "0.3.0"
 # Maximum number of objects in a transaction. So the transaction stays far below the size limit of a
 # Raft entry.
 PER_TX = 1000
+# So many tasks of one service get an address for routes before they have a node. All stacks share
+# these addresses, and a typing error in `replicas` must not take them all.
+UNPLACED_MAX = 1000
 # Stored in a global, because a lookup in the enum for each event takes longer.
 _NEW = TaskState.NEW
 WAITING_MESSAGE = "waiting for network resources"
@@ -83,6 +87,7 @@ class Allocator:
         self._room = 1  # number of tasks in `_served` that fit into the current transaction
         self._reasons: dict[str, str] = {}  # service id -> why its endpoint is not ready
         self._cannot_grow: dict[str, str] = {}  # id of a full network -> why it gets no subnet
+        self._unplaced: dict[str, set[str]] = {}  # such tasks, by the id of their service
         # Numbers of the subnets that new nodes should not get; None: not calculated yet.
         self._avoided: list[range] | None = None
         self._dirty: dict[type[Object], dict[str, None]] = {}
@@ -91,6 +96,7 @@ class Allocator:
     def _clear(self) -> None:
         self._pending = PendingObjects()
         self._reasons = {}
+        self._unplaced = {}
         self._cannot_grow = {}
         self._dirty = {kind: {} for kind in _ORDER}
 
@@ -105,6 +111,8 @@ class Allocator:
         yield from for_each_in_chunks(
             (yield from sorted_by_age(view.all(Service))), self._note_service
         )
+        routed = view.find(Task, network_id=routes.NETWORK_ID)
+        yield from for_each_in_chunks([one for one in routed if _is_unplaced(one)], self._count)
         new = yield from sorted_by_age(view.all(Task), _wants_addresses)
         yield from for_each_in_chunks(new, self._note_task)
         containers = yield from sorted_by_age(view.all(ContainerAttachment))
@@ -114,6 +122,8 @@ class Allocator:
         gone = event.action == "remove"
         match event.object:
             case Task() as task:  # checked first, because most events are about tasks
+                if self._unplaced and (gone or task.node_id or not holds_addresses(task)):
+                    self._uncount(task)
                 if gone or not holds_addresses(task):
                     self._forget_task(task)
                 elif _NEW in (task.status.state, _state(event.old)):
@@ -201,6 +211,17 @@ class Allocator:
     def _forget_task(self, task: Task) -> None:
         self._drop(task)
         self._wake_all(self._books.release_task(task))
+
+    def _count(self, task: Task) -> None:
+        self._unplaced.setdefault(task.service_id, set()).add(task.id)
+
+    def _uncount(self, task: Task) -> None:
+        if task.id in (ids := self._unplaced.get(task.service_id, set())):
+            ids.remove(task.id)
+            if len(ids) == UNPLACED_MAX // 2:  # not for each one: all that wait are looked at
+                self._wake(("unplaced", task.service_id))
+            if not ids:
+                del self._unplaced[task.service_id]
 
     def _note_container(self, item: ContainerAttachment) -> None:
         if not item.ready and not item.error:
@@ -313,6 +334,9 @@ class Allocator:
             return
         try:
             service = self._ready_service(tx, task)
+            if len(self._unplaced.get(task.service_id, ())) >= UNPLACED_MAX:
+                reason = f"{UNPLACED_MAX} other tasks of the service still wait for a node"
+                raise Blocked(("unplaced", task.service_id), reason)
             attachments = self._growing(tx, self._books.attach, task)
         except Blocked as blocked:
             self._pending.add((Task, task.id), blocked.cause)
@@ -327,6 +351,8 @@ class Allocator:
         )
         ports = service.endpoint.ports if service is not None else ()
         served = replace(task, status=status, networks_attachments=attachments, ports=ports)
+        if _is_unplaced(served):
+            self._count(served)
         if not self._served:
             self._room = tx.room_for(served)
         self._served.append(served)
@@ -397,6 +423,12 @@ def _state(old: Object | None) -> TaskState | None:
 
 def _is_described_anew(old: Object | None, node: Node) -> bool:
     return not isinstance(old, Node) or old.description != node.description
+
+
+def _is_unplaced(task: Task) -> bool:
+    """Whether `task` has an address for routes, but no node."""
+    is_routed = any(one.network_id == routes.NETWORK_ID for one in task.networks_attachments)
+    return is_routed and not task.node_id and holds_addresses(task)
 
 
 def _wants_addresses(task: Task) -> bool:

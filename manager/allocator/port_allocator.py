@@ -4,7 +4,7 @@ If the spec has no number for a published port, the port is called dynamic, and 
 Ports of mode `host` are not assigned here, because they concern only the node of the task.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -62,25 +62,35 @@ class Ports:
             rotation.resume()
 
     def assign(
-        self, service_id: str, wanted: Sequence[PortConfig], endpoint: Endpoint
+        self,
+        service_id: str,
+        wanted: Sequence[PortConfig],
+        endpoint: Endpoint,
+        avoided: Collection[Key] = (),
     ) -> tuple[PortConfig, ...]:
         """Reserve the ports `wanted`, and return them in the same order. Dynamic ports get numbers.
 
         If possible, dynamic ports keep their numbers in `endpoint`. Ports that the service no
         longer wants stay reserved until `release`. Raises PortTaken if a port is not available. In
-        this case, no new ports are reserved.
+        this case, no new ports are reserved. No new dynamic port is one of `avoided`.
         """
         self._check(service_id, wanted)
         before = set(self._keys.get(service_id, {}))
         # Fixed ports are claimed first, so that no new dynamic port gets one of their numbers.
         self.claim(service_id, wanted)
         earlier = _dynamic_ports(endpoint, without=_keys(wanted))
+        lent = [key for key in avoided if key not in self._owners]
+        for protocol, number in lent:
+            self._rotation(protocol).claim(number)
         try:
             return tuple(self._filled(service_id, port, earlier) for port in wanted)
         except PortTaken:
             for key in set(self._keys.get(service_id, {})) - before:
                 self._release(service_id, key)
             raise
+        finally:
+            for protocol, number in lent:
+                self._rotation(protocol).release(number)
 
     def _filled(
         self, service_id: str, port: PortConfig, earlier: dict[SpecPortKey, list[int]]

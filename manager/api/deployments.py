@@ -34,6 +34,7 @@ from common.model.deployment import (
 from common.model.service import Service
 from common.model.stack import StackPart, StackSpec
 from common.model.task import Task
+from manager.access import shares
 from manager.access.judge import judge
 from manager.api import deployment_steps, service_warnings
 from manager.api.stacks import Outcome, Stacks
@@ -193,6 +194,8 @@ class Deployments:
         now, name = self._clock.now(), spec.name
         wanted = _copy(tx)
         parts = self._stacks.write(wanted, spec, prune=request.prune)
+        if (caller := restricted_caller()) is not None:
+            shares.check(tx, wanted, wanted.events, caller)
         _judge(tx, wanted)
         earlier = history.of(tx, name) or self._as_found(tx, name, now)
         if request.rollback_on_failure:

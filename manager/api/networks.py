@@ -24,7 +24,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.numbers import is_number
 from manager.allocator import ipam
-from manager.allocator.allocations import is_allocated
+from manager.allocator.allocations import SUBNETS_MAX, is_allocated
 from manager.allocator.host_networks import host_networks
 from manager.allocator.vni import VNI_LAST, VNI_LOWEST, requested_vni
 from manager.api import ingress, validate
@@ -204,6 +204,10 @@ def check(spec: NetworkSpec) -> None:
     Raises Invalid, Forbidden (reserved names) and NotSupported.
     """
     validate.name("network", spec.name)
+    if spec.ipam is not None and len(spec.ipam.config) > SUBNETS_MAX:
+        raise Invalid(
+            f"network {spec.name} has {len(spec.ipam.config)} subnets; use at most {SUBNETS_MAX}"
+        )
     if spec.name in PREDEFINED or (spec.name == INGRESS and not spec.ingress):
         raise Forbidden(f"network name {spec.name} is reserved; choose another")
     if spec.driver in NODE_DRIVERS:

@@ -1,5 +1,6 @@
 """Records what a client's transaction has changed, in the same transaction. Does no I/O."""
 
+import itertools
 from collections.abc import Iterable, Iterator
 
 from common.audit_trail import current_trail
@@ -33,8 +34,9 @@ def record_changes(tx: Tx, caller: Caller) -> None:
     if tx.events and not (events and pages.is_kept(tx)):
         return  # the request is recorded instead
     records = [one for pair in _pairs(events) if (one := _record(tx, caller, *pair)) is not None]
-    if records:
-        pages.append(tx, pages.CHANGES, records)
+    by_part = itertools.groupby(records, lambda one: pages.part_for_change(tx, caller, one.stack))
+    for part, some in by_part:
+        pages.append(tx, part, some)
     current_trail().is_stored = True
 
 

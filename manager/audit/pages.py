@@ -1,6 +1,6 @@
 """Keeps audit records in the store, in compressed pages. Does no I/O.
 
-The log has three parts with a size of their own, so that neither refusals nor a busy node push out
+The log has parts with a size of their own, so that neither refusals nor a busy node push out
 the changes of the cluster. A record in a page takes about a tenth of the memory of an object.
 """
 
@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import Conflict
+from common.model.access import ALL_STACKS, Caller
 from common.model.audit import AuditPage, AuditRecord, clipped
 from common.model.cluster import Cluster
 from common.model.node import Node
@@ -21,6 +22,9 @@ from manager.store.view import Tx, View
 RELEASE = "0.3.0"  # managers before it cannot read pages
 CHANGES, REQUESTS, REFUSALS = "changes", "requests", "refusals"
 BYTES_MAX = {CHANGES: 2 << 20, REQUESTS: 1 << 20, REFUSALS: 256 << 10}  # of each part's full pages
+# The changes that restricted callers make in one stack have a part of their own, CHANGES:STACK.
+OF_STACK_BYTES_MAX = 512 << 10
+_PARTS_OF_STACKS = "0.4.0"  # managers before it would not show them
 # Before compression. Each write copies the newest page into the Raft log, so pages are small.
 PAGE_BYTES = 8 << 10
 _OBJECT_BYTES = 500  # the memory that a page takes apart from its records
@@ -36,6 +40,20 @@ def is_kept(view: View) -> bool:
     return all(not is_older(cluster.release, RELEASE) for cluster in view.all(Cluster))
 
 
+def part_for_change(view: View, caller: Caller, stack: str) -> str:
+    """Return the part for a change, so that no role pushes out the records of other stacks."""
+    if caller.is_admin or any(is_older(one.release, _PARTS_OF_STACKS) for one in view.all(Cluster)):
+        return CHANGES
+    # Only stacks that an admin has named get a part, so that their number is limited.
+    return f"{CHANGES}:{stack if stack in caller.stacks else ALL_STACKS}"
+
+
+def parts(view: View) -> list[str]:
+    """Return the names of all parts."""
+    newest = (page.id for page in view.all(AuditPage) if "/" not in page.id)
+    return [*BYTES_MAX, *sorted(id for id in newest if id not in BYTES_MAX)]
+
+
 def append(tx: Tx, part: str, records: Iterable[AuditRecord]) -> None:
     """Add `records` to a part of the log, and delete its oldest pages if it is too large."""
     newest = tx.get(AuditPage, part) or AuditPage(id=part, records=zlib.compress(b""))
@@ -48,7 +66,9 @@ def append(tx: Tx, part: str, records: Iterable[AuditRecord]) -> None:
             size += _size(tx.put(AuditPage(id=f"{part}/{next}", records=zlib.compress(lines))))
             next += 1
             lines.clear()
-    while size > BYTES_MAX[part] and (oldest := tx.get(AuditPage, f"{part}/{first}")):
+    while size > BYTES_MAX.get(part, OF_STACK_BYTES_MAX) and (
+        oldest := tx.get(AuditPage, f"{part}/{first}")
+    ):
         tx.delete(AuditPage, oldest.id)
         first, size = first + 1, size - _size(oldest)
     tx.put(replace(newest, records=zlib.compress(lines), first=first, next=next, size=size))

@@ -55,7 +55,9 @@ def search(view: View, query: Query, reader: Caller | None) -> list[AuditRecord]
                 if query.matches(record) and _may_see(reader, record):
                     yield record
 
-    found = [one for part in pages.BYTES_MAX for one in itertools.islice(wanted(part), query.limit)]
+    found = [
+        one for part in pages.parts(view) for one in itertools.islice(wanted(part), query.limit)
+    ]
     found.reverse()  # the records of one transaction have the same time, and keep their order
     return sorted(found, key=lambda record: record.time)[-query.limit :]
 

@@ -60,28 +60,42 @@ def _check_volumes(view: View, service: Service) -> None:
 
 
 def _check_ports(view: View, services: Iterable[Service]) -> None:
-    """Raise Conflict if a port that one of `services` publishes on all nodes is already in use.
+    """Raise Conflict if a port that one of `services` publishes is already in use.
 
-    Another service or the cluster itself may use it.
+    Another service or the cluster itself may use it. A port of mode ingress is taken on all nodes,
+    so it excludes both modes. Ports of mode host can be on different nodes.
     """
-    wanted: dict[tuple[str, int], set[str]] = {}  # ids of services, by port
+    wanted: dict[tuple[str, int], list[tuple[Service, PortConfig]]] = {}
     for service in services:
         for port in defaults.endpoint_ports(service.spec):
-            if port.publish_mode == "ingress" and port.published_port:
-                wanted.setdefault((port.protocol, port.published_port), set()).add(service.id)
+            if port.published_port:
+                wanted.setdefault((port.protocol, port.published_port), []).append((service, port))
     if not wanted:
         return
-    _check_reserved(view, set(wanted))
+    ingress = {key for key, users in wanted.items() if not all(_is_host(p) for _, p in users)}
+    _check_reserved(view, ingress)
     for other in view.find(Service):
         if other.pending_delete:
             continue
         for port in (*defaults.endpoint_ports(other.spec), *_chosen_ports(other)):
-            users = wanted.get((port.protocol, port.published_port), ())
-            if port.publish_mode == "ingress" and any(user != other.id for user in users):
+            key = port.protocol, port.published_port
+            users = () if _is_host(port) and key not in ingress else wanted.get(key, ())
+            if any(_clash(user, asked, other, port) for user, asked in users):
                 raise Conflict(
                     f"port {port.published_port}/{port.protocol} is already in use by service "
                     f"{other.spec.name}; publish another port, or remove it there"
                 )
+
+
+def _is_host(port: PortConfig) -> bool:
+    return port.publish_mode == "host"
+
+
+def _clash(service: Service, asked: PortConfig, other: Service, taken: PortConfig) -> bool:
+    if service.id == other.id or (_is_host(asked) and _is_host(taken)):
+        return False
+    # Release 0.3.0 accepted one port in both modes. Such services can still be changed.
+    return asked.publish_mode == taken.publish_mode or asked not in service.endpoint.spec.ports
 
 
 def _check_reserved(view: View, wanted: set[tuple[str, int]]) -> None:

@@ -7,13 +7,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from common.model import routes
 from common.model.attachment import ContainerAttachment
 from common.model.base import Object
 from common.model.cluster import NODE_POOL, node_room
 from common.model.network import Network
 from common.model.node import Node, NodeStatus, Role
 from common.model.service import EndpointSpec, Service
-from common.model.task import Task, TaskState, TaskStatus
+from common.model.task import NetworkAttachmentConfig, Task, TaskState, TaskStatus
+from manager.allocator import allocator
 from manager.allocator.allocator import Allocator
 from manager.allocator.host_networks import host_networks
 from manager.allocator.port_allocator import DYNAMIC_FIRST, DYNAMIC_LAST
@@ -731,3 +733,34 @@ async def test_a_network_grows_only_to_its_limit(world: World) -> None:
     await world.put(build.network("a"), web, *tasks_of(web, range(1, 64 * 5 + 2)))
     (error,) = filter(None, (task.status.err for task in world.store.view().find(Task)))
     assert error.endswith("it has 64 subnets; use a network with a larger --subnet")
+
+
+async def test_a_dynamic_port_is_none_that_a_service_has_in_mode_host(world: World) -> None:
+    await world.put(build.service("own", ports=[build.port(80, 30000, publish_mode="host")]))
+    web = build.service("web", ports=[build.port(80)])
+    await world.put(web)
+    assert world.service(web.id).endpoint.ports[0].published_port == 30001
+
+
+async def test_tasks_without_a_node_leave_addresses_for_the_routes_of_others(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(allocator, "UNPLACED_MAX", 10)
+    network = replace(build.network("routes"), id=routes.NETWORK_ID)
+    wish = NetworkAttachmentConfig(target=network.id)
+    many, blog = (
+        build.service(name, task=replace(build.task_spec(), networks=(wish,)))
+        for name in ("many", "blog")
+    )
+
+    def served(service: Service) -> list[Task]:
+        tasks = world.store.view().find(Task, service_id=service.id)
+        return [task for task in tasks if task.networks_attachments]
+
+    await world.put(network, many, blog, *(build.task(many, slot=n) for n in range(1, 26)))
+    world.new_leader()
+    await world.put(build.task(blog))
+    assert (len(served(many)), len(served(blog))) == (10, 1)
+    for expected in (20, 25):
+        await world.put(*(replace(task, node_id="n1") for task in served(many)))
+        assert len(served(many)) == expected

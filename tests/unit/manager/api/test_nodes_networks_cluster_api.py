@@ -377,7 +377,7 @@ async def test_the_ingress_network_can_be_removed_and_created_again(world: World
         await world.api.networks.remove("ingress")
     with pytest.raises(Conflict, match="no ingress network is present"):
         await world.api.services.create(web.spec)
-    host = build.port(80, 8080, publish_mode="host")
+    host = build.port(80, 8081, publish_mode="host")
     await world.api.services.create(build.service("host", ports=[host]).spec)
     await world.api.networks.create(net("front"))
     with pytest.raises(Conflict, match="front already exists"):

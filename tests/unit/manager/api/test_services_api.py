@@ -278,7 +278,9 @@ async def test_two_services_cannot_have_the_same_name_or_port(world: World) -> N
     with pytest.raises(Conflict, match="8080/tcp is already in use by service web"):
         await world.api.services.create(other)
     await world.api.services.create(spec("udp", ports=[build.port(80, 8080, protocol="udp")]))
-    await world.api.services.create(spec("host", ports=[build.port(80, 8080, publish_mode="host")]))
+    host = spec("host", ports=[build.port(80, 8080, publish_mode="host")])
+    with pytest.raises(Conflict, match="8080/tcp is already in use by service web"):
+        await world.api.services.create(host)
     await world.api.services.remove("web")
     await world.api.services.create(other)
 
