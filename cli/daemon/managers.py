@@ -26,6 +26,7 @@ _OF_ONE_NODE = re.compile(
     r"|(build|networks)/prune|networks/.*/(dis)?connect|swarm/(init|join|leave|unlock)"
     r"|shoal/swarm/(restore|recover))"
 )
+_NO_LEADER = "it has no leader"
 _NO_MANAGER = {
     "locked": "it is locked; run `shoal swarm unlock` with only this host",
     "inactive": "it is in no cluster",
@@ -83,7 +84,10 @@ class Managers(Client):
 
 
 def _first(clients: Sequence[Client]) -> tuple[Client | None, dict[str, str]]:
-    """Return the first manager that answers, and why each of the hosts that were asked has not."""
+    """Return the first manager that answers, and why each of the hosts that were asked has not.
+
+    One without a leader is the last choice: it still answers reads, and can restart the cluster.
+    """
     answers: queue.SimpleQueue[tuple[Client, str]] = queue.SimpleQueue()
     said: dict[str, str] = {}
     waiting: set[Client] = set()
@@ -101,7 +105,7 @@ def _first(clients: Sequence[Client]) -> tuple[Client | None, dict[str, str]]:
                 return client, said
             waiting.remove(client)
             said[client.host] = trouble
-    return None, said
+    return next((one for one in clients if said[one.host] == _NO_LEADER), None), said
 
 
 def _ping(client: Client) -> str:
@@ -109,6 +113,8 @@ def _ping(client: Client) -> str:
     try:
         with client.open("GET", "/_ping") as answer:
             state = answer.headers.get("swarm", "")
+            if answer.headers.get("shoal-leader") == "none":
+                return _NO_LEADER
     except (CliError, OSError, HttpError) as error:
         return " ".join(str(error).replace(f" at {client.host}", "").split()) or "no answer"
     return "" if state == "active/manager" else _NO_MANAGER.get(state, "it is not a manager")

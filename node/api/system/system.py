@@ -48,6 +48,8 @@ class SystemRoutes:
 
     async def ping(self, request: web.Request) -> web.StreamResponse:
         """Answer a ping. The docker CLI sends one before each command, to read the headers."""
+        manager = self._daemon.manager
+        is_cut_off = manager is not None and not (manager.is_leader or manager.leader_address)
         return web.Response(
             text="" if request.method == "HEAD" else "OK",
             headers={
@@ -55,6 +57,7 @@ class SystemRoutes:
                 "Swarm": self._swarm_role(),
                 "Cache-Control": "no-cache, no-store, must-revalidate",
                 "Pragma": "no-cache",
+                **({"Shoal-Leader": "none"} if is_cut_off else {}),
             },
         )
 

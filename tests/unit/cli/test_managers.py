@@ -51,6 +51,7 @@ class Node(socketserver.BaseRequestHandler):
             else:
                 found = {"/version": SHOAL, "/containers/json": []}.get(path, OBJECT)
                 sock.sendall(f"HTTP/1.1 200 OK\r\nSwarm: {node.swarm}\r\n".encode())
+                sock.sendall(b"Shoal-Leader: none\r\n" * node.is_cut_off)
                 sock.sendall(f"Content-Type: json\r\n\r\n{json.dumps(found)}".encode())
                 if node.context is None:
                     sock.shutdown(socket.SHUT_WR)
@@ -62,6 +63,7 @@ def node(swarm: str = "active/manager", context: ssl.SSLContext | None = None) -
     server: Any = socketserver.ThreadingTCPServer(("127.0.0.1", 0), Node)
     server.daemon_threads = True
     server.swarm, server.context, server.is_on, server.asked = swarm, context, True, []
+    server.is_cut_off = False
     server.ended, server.requests = threading.Event(), threading.Semaphore(0)
     server.host = f"tcp://127.0.0.1:{server.server_address[1]}"
     with server:
@@ -97,6 +99,17 @@ def test_hosts_that_cannot_be_used_are_skipped_and_named(monkeypatch: pytest.Mon
     assert f"{silent.host}: no answer in time\n  {locked.host}: " in done.stderr
     assert {*silent.asked, *locked.asked} <= {("GET", "/_ping")}
     assert good.asked.count(("DELETE", "/secrets/s")) == 1
+
+
+def test_a_manager_without_a_leader_is_the_last_choice() -> None:
+    with node() as first, node() as second:
+        hosts = f"{first.host},{second.host}"
+        first.is_cut_off = True
+        assert f"{first.host}: it has no leader" in run("secret rm s", SHOAL_HOST=hosts).stderr
+        second.is_cut_off = True
+        assert run("secret rm t", SHOAL_HOST=hosts).stderr == ""
+    assert ("DELETE", "/secrets/s") in second.asked
+    assert ("DELETE", "/secrets/t") in first.asked
 
 
 def test_the_error_has_the_reason_of_each_host(programs: Path, tmp_path: Path) -> None:
