@@ -133,6 +133,7 @@ class _Link:
         self._host = destination.host
         self._sock, self._process = _run(destination)
         self._is_silent = False
+        self._printed = ""  # by another program than `shoal`
         self._has_hung_up = threading.Event()
         self.multiplexer = Multiplexer(self._sock.fileno(), self._sock.fileno())
 
@@ -148,8 +149,14 @@ class _Link:
                 answer += read_some(self._sock.fileno(), len(WELCOME) - len(answer), _LOGIN_S)
         except (EOFError, OSError) as error:
             self._is_silent = isinstance(error, TimeoutError)
-            self._hang_up()
-            self._receive()
+            self._receive_nothing()
+            return True
+        if not b"HTTP/".startswith(answer[:5]):
+            # A forced command, such as cloud-init's for root, explains itself on stdout.
+            with contextlib.suppress(EOFError, OSError):
+                answer += read_some(self._sock.fileno(), _ERROR_SIZE, _REST_S)
+            self._printed = ascii(" ".join(answer.decode(errors="replace").split())[:200])
+            self._receive_nothing()
             return True
         if answer != WELCOME:
             self._sock.close()
@@ -162,8 +169,14 @@ class _Link:
         self._has_hung_up.wait()  # the channels are closed before the reason is known
         if self._is_silent:
             return f"{self._host} does not answer"
+        if self._printed:
+            return f"the login at {self._host} prints {self._printed}"
         code, errors = self._process.end()
         return explain(code, errors, self._host) if code else "ssh has closed the connection"
+
+    def _receive_nothing(self) -> None:
+        self._hang_up()
+        self._receive()
 
     def _receive(self) -> None:
         with self._sock:
@@ -178,7 +191,7 @@ class _Link:
     def _hang_up(self) -> None:
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
-        if self._is_silent:
+        if self._is_silent or self._printed:
             self._process.stop()
         self._has_hung_up.set()
 

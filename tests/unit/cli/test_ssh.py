@@ -91,6 +91,13 @@ def test_requests_reach_the_daemon_by_ssh(programs: Path, tmp_path: Path) -> Non
     assert f"-l me -- node shoal --host unix://{tmp_path}/api.sock system dial-stdio\n" in log
 
 
+def test_the_words_of_a_forced_command_are_shown(programs: Path) -> None:
+    said = 'Please login as the user "ubuntu" rather than the user "root".'
+    (programs / "ssh").write_text(f"#!/bin/sh\necho '{said}'; echo; exec sleep 10")
+    with pytest.raises(CliError, match=said):
+        Client("ssh://root@node").get("/info")
+
+
 def test_connection_errors_by_ssh_name_the_cause(programs: Path, tmp_path: Path) -> None:
     client = Client(f"ssh://node{tmp_path}/none.sock")
     with pytest.raises(CliError, match=r"cannot reach the daemon at unix://.*/none.sock"):
