@@ -90,6 +90,7 @@ class Adding:
         self._packages = package_file.read(wishes.packages)
         self._nodes: dict[str, Any] = {}  # the cluster's nodes when the plan was made
         self._machines: list[Machine] = []
+        self._needed: list[str] = []  # programs without which no machine is added
         self._is_recovering = False  # True: the cluster still has the nodes of its backup
 
     def plan(self) -> None:
@@ -104,8 +105,9 @@ class Adding:
         release = releases[0] if releases else VERSION
         reasons = cluster_refusals(surveys, own, is_new=self._wishes.new_cluster)
         reasons = reasons or refusals(surveys, self._nodes, release) or name_refusals(surveys, own)
-        if not reasons and any(one.lacks and not one.arch for one in surveys):
-            reasons = program_refusals(surveys, has_backups=self._has_backups())
+        if not reasons and any(one.lacks for one in surveys):
+            self._needed = ["haproxy", "restic"] if self._has_backups() else ["haproxy"]
+            reasons = program_refusals(surveys, self._needed)
         if reasons:
             raise CliError("\n".join(reasons))
         package_file.check(self._packages, {s.arch for s in surveys if not s.release}, release)
@@ -247,7 +249,8 @@ class Adding:
         programs = found.lacks if found.arch else ()
         if names := [*([f"Shoal {package.release}"] if package else []), *programs]:
             self._say(f"{found.name}: installing {', '.join(names)}")
-            prepare.install(machine.login, package.data if package else b"", programs, self._say)
+            data = package.data if package else b""
+            prepare.install(machine.login, data, programs, self._needed, self._say)
 
     def _check(self, machines: Sequence[Machine]) -> None:
         """Run `shoal check`. If the user agrees, open the machines' firewalls for the nodes."""

@@ -14,7 +14,8 @@ from cli.machines.login import Login
 _INSTALL_S = 3600
 _QUIET_S, _WAIT_S = 5, 900  # how long to wait for apt before the user is told, and after that
 _BUSY = "apt is busy: "
-# Arguments: the seconds to wait, the checksum of the package or "", and other packages.
+# Arguments: the seconds to wait, the checksum of the package or "", a list of packages that a node
+# can do without, and the packages that it needs.
 # apt writes to a file and ignores the end of the connection, so that Ctrl-C cannot leave dpkg half
 # done. At a first boot, cloud-init rewrites apt's sources, and other programs hold apt's locks. apt
 # can wait only for that of dpkg, not for those of its lists and downloads.
@@ -22,7 +23,7 @@ _BUSY = "apt is busy: "
 # are named, because apt silently skips a recommended one that it does not find. They come first,
 # because the daemon runs iptables when it starts.
 _INSTALL = f"""
-wait=$1 sum=$2; shift 2
+wait=$1 sum=$2 optional=$3; shift 3
 directory=$(mktemp -d) || exit
 trap 'rm -rf "$directory"' EXIT
 trap '' HUP PIPE
@@ -50,6 +51,7 @@ for _ in $(seq 300); do  # a script of the user may keep cloud-init running for 
 done
 apt update -q; mv log updated
 [ $# = 0 ] || add "$@" || fail
+for name in $optional; do add $name; done
 [ -n "$sum" ] || exit 0
 add --install-recommends "$directory/shoal.deb" || fail
 timeout 600 systemctl start shoald >log 2>&1 || {{ journalctl -n 8 -o cat -u shoald >>log; fail; }}
@@ -62,13 +64,22 @@ true
 
 
 def install(
-    login: Login, package: bytes, programs: Sequence[str], say: Callable[[str], object]
+    login: Login,
+    package: bytes,
+    programs: Sequence[str],
+    needed: Collection[str],
+    say: Callable[[str], object],
 ) -> None:
-    """Install `programs`, and `package` unless it is empty. Safe to repeat. Raises CliError."""
+    """Install `programs`, and `package` unless it is empty. Safe to repeat. Raises CliError.
+
+    A program that apt cannot install is only a warning, unless it is `needed`.
+    """
+    optional = " ".join(name for name in programs if name not in needed)
+    names = optional, *(name for name in programs if name in needed)
     checksum = hashlib.sha256(package).hexdigest() if package else ""
 
     def attempt(wait_s: int) -> None:
-        login.run(_INSTALL, str(wait_s), checksum, *programs, data=package, deadline_s=_INSTALL_S)
+        login.run(_INSTALL, str(wait_s), checksum, *names, data=package, deadline_s=_INSTALL_S)
 
     try:
         attempt(_QUIET_S)
@@ -77,11 +88,13 @@ def install(
             raise
         say(f"{error}; waiting up to {_WAIT_S // 60} minutes")
         attempt(_WAIT_S)
-    if programs and (left := " ".join(survey.lacks(login))):
-        raise CliError(
-            f"{login.name}: apt has ended, but {left} is still missing; run there: "
-            f"apt install --reinstall {left}"
-        )
+    for name in survey.lacks(login) if programs else ():
+        if name in needed:
+            raise CliError(
+                f"{login.name}: apt has ended, but {name} is still missing; run there: "
+                f"apt install --reinstall {name}"
+            )
+        say(f"warning: {login.name}: apt has not installed {name}; run there: apt install {name}")
 
 
 def check(login: Login) -> list[Finding]:

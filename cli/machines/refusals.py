@@ -45,13 +45,13 @@ def name_refusals(surveys: Sequence[Survey], nodes: Mapping[str, Any]) -> list[s
     return found
 
 
-def program_refusals(surveys: Sequence[Survey], *, has_backups: bool) -> list[str]:
+def program_refusals(surveys: Sequence[Survey], needed: Collection[str]) -> list[str]:
     """Return a line for each machine that lacks a needed program, and has no apt to install it."""
     return [
-        f"{one.name}: it lacks {' and '.join(needed)}, and has no apt; install that there"
+        f"{one.name}: it lacks {' and '.join(lacking)}, and has no apt; install that there"
         for one in surveys
         if not one.arch
-        if (needed := [name for name in one.lacks if name != "restic" or has_backups])
+        if (lacking := [name for name in one.lacks if name in needed])
     ]
 
 

@@ -2,13 +2,14 @@
 
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
 from cli.daemon.errors import ApiError, CliError
-from cli.machines import addresses, cluster, package_file
+from cli.machines import addresses, cluster, package_file, prepare
 from cli.machines.adding import first_managers
 from cli.machines.refusals import cluster_refusals, name_refusals, program_refusals, refusals
 from cli.machines.survey import Survey
@@ -128,10 +129,34 @@ def test_a_new_machine_needs_a_host_name_of_its_own() -> None:
 
 
 def test_without_apt_a_missing_program_is_refused() -> None:
-    assert program_refusals([machine(lacks=("haproxy",))], has_backups=True) == []
-    other = [machine(arch="", lacks=("haproxy", "restic"))]
-    assert "it lacks haproxy, and" in program_refusals(other, has_backups=False)[0]
-    assert "it lacks haproxy and restic" in program_refusals(other, has_backups=True)[0]
+    assert program_refusals([machine(lacks=("haproxy",))], ["haproxy"]) == []
+    other = [machine(arch="", lacks=("haproxy", "iptables", "restic"))]
+    assert "it lacks haproxy, and" in program_refusals(other, ["haproxy"])[0]
+    assert "it lacks haproxy and restic" in program_refusals(other, ["haproxy", "restic"])[0]
+
+
+def test_only_a_needed_program_must_be_installed(tmp_path: Path) -> None:
+    apt = tmp_path / "apt-get"
+    apt.write_text('#!/bin/sh\ncase "$*" in *restic*) echo "E: no restic"; exit 100;; esac')
+    apt.chmod(0o755)
+    (tmp_path / "cloud-init").symlink_to("/bin/false")
+
+    def run(script: str, *words: str, **_: object) -> str:
+        if not words:  # the survey
+            return "lacks=restic\n"
+        path = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
+        command = ["sh", "-c", script, "sh", *words]
+        done = subprocess.run(command, input=b"", env=path, capture_output=True, check=False)
+        if done.returncode:
+            raise CliError(done.stderr.decode())
+        return ""
+
+    login: Any = SimpleNamespace(name="m1", run=run)
+    said: list[str] = []
+    prepare.install(login, b"", ["haproxy", "restic"], ["haproxy"], said.append)
+    assert said == ["warning: m1: apt has not installed restic; run there: apt install restic"]
+    with pytest.raises(CliError, match="E: no restic"):
+        prepare.install(login, b"", ["haproxy", "restic"], ["haproxy", "restic"], said.append)
 
 
 @pytest.mark.parametrize(
