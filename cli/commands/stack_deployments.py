@@ -14,7 +14,7 @@ from cli.daemon.errors import CliError, HttpError
 from cli.flags.types import DURATION
 from cli.output import deployment as output
 from cli.output import format as fmt
-from cli.output.certificates import after_deployment
+from cli.output.certificates import after_deployment, warn_of_troubles
 from cli.output.command import Output, pass_client
 from cli.output.deployment import Shown, show_parts
 from cli.output.homes import show_homes
@@ -115,6 +115,8 @@ def follow(client: Client, stack: str, started: Shown, how: Waiting) -> None:
                 raise _failure(client, stack, deployment, how)
         if not how.is_quiet:
             _show_end(client, stack, deployment, parts, verbose=how.verbose)
+        elif not how.detach:
+            warn_of_troubles(client, stack)
     except CliError as caught:
         error = caught
     if how.as_json:

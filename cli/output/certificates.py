@@ -1,5 +1,6 @@
 """Asks for an authority's terms, waits for the certificates of routes, and describes them."""
 
+import contextlib
 import sys
 import time
 from collections.abc import Callable, Collection
@@ -8,6 +9,7 @@ from typing import Any
 import click
 
 from cli.daemon.client import Client
+from cli.daemon.errors import CliError, HttpError
 from cli.output import format as fmt
 from cli.output.times import moment_of
 
@@ -62,11 +64,22 @@ def after_deployment(client: Client, stack: str, services: Collection[str]) -> d
             _warn(f"certificate of {host}: {described(one)}", one.get("Remedy") or "see: shoal why")
         elif not is_declined:
             _warn(f"certificate of {host}: {described(one)}", "run: shoal certificate enable")
-        if trouble := one.get("Trouble"):
-            _warn(f"visitors cannot open https://{host}: {trouble['Reason']}", trouble["Remedy"])
-            if host in usable:
-                usable[host] += "; but visitors cannot open it"
+        if _warn_of_trouble(one) and host in usable:
+            usable[host] += "; but visitors cannot open it"
     return usable
+
+
+def warn_of_troubles(client: Client, stack: str) -> None:
+    """Warn of the stack's host names that visitors cannot open. Neither waits nor asks."""
+    with contextlib.suppress(CliError, OSError, HttpError):  # the deployment has succeeded
+        for one in client.get("/shoal/certificates", visit=stack):
+            _warn_of_trouble(one)
+
+
+def _warn_of_trouble(one: Shown) -> bool:
+    if trouble := one.get("Trouble"):
+        _warn(f"visitors cannot open https://{one['Host']}: {trouble['Reason']}", trouble["Remedy"])
+    return bool(trouble)
 
 
 def _warn(text: str, remedy: str) -> None:

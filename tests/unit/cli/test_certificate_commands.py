@@ -1,10 +1,12 @@
 """Checks when the command accepts an authority's terms in the name of the user."""
 
 import io
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
 
+from cli.commands import stack_deployments
 from cli.daemon.client import Client
 from cli.main import shoal
 from cli.output import certificates
@@ -61,3 +63,14 @@ def test_enable_keeps_the_authority_unless_another_is_named(monkeypatch, words, 
     monkeypatch.setattr(Client, "post", daemon.post)
     CliRunner().invoke(shoal, ["-H", "unix:///none", "certificate", "enable", *words], input="y\n")
     assert [(body["Directory"], body["AcceptTerms"]) for body in daemon.sent] == sent
+
+
+def test_a_quiet_deployment_warns_if_visitors_cannot_open_the_site(monkeypatch, capsys):
+    one = {"Host": "app.test", "Trouble": {"Reason": "it loops", "Remedy": "mend it"}}
+    client = SimpleNamespace(get=lambda path, visit: [one] * (visit == "shop"))
+    started = {"Deployment": {"State": "succeeded"}, "Parts": []}
+    monkeypatch.setattr(stack_deployments, "_wait", lambda *_: started["Deployment"])
+    how = SimpleNamespace(is_quiet=True, detach=False, as_json=False, _replace=dict)
+    stack_deployments.follow(client, "shop", started, how)
+    warning = "WARNING: visitors cannot open https://app.test: it loops; mend it\n"
+    assert capsys.readouterr() == ("", warning)
