@@ -18,6 +18,7 @@ from typing import Any, TypeVar, Union, get_origin
 import msgspec
 from aiohttp import web
 
+from common.apart import calculate
 from common.docker import docker_values
 from common.errors import Invalid, NotSupported
 from common.model.caller import restricted_caller
@@ -28,6 +29,8 @@ from node.api.server import api_versions
 
 T = TypeVar("T")
 
+# Commas and opening brackets in the JSON of a role below admin. Each value takes time and memory.
+VALUES_MAX = 100_000
 _NOTHING: tuple[object, ...] = (None, False, 0, -1, "", "default")
 # Fields that describe a container's existing connection to a network. Tools that copy a container
 # send these fields, too.
@@ -48,6 +51,13 @@ async def read(request: web.Request, kind: type[T]) -> T:
         # they ask the daemon for permission.
         sent = request.headers.get("Content-Type", "")[:80]
         raise Invalid(f"unsupported Content-Type header ({sent}): must be 'application/json'")
+    values = raw.count(b",") + raw.count(b"{") + raw.count(b"[")
+    if values > VALUES_MAX and restricted_caller() is not None:
+        raise Invalid(f"the request has more than {VALUES_MAX:,} values; send a smaller one")
+    return await calculate(values, lambda: _body(request, raw, kind))
+
+
+def _body(request: web.Request, raw: bytes, kind: type[T]) -> T:
     data = _without_parameters(_cleaned(_decoded(raw), kind), kind)
     body = _made(api_versions.understood(api_versions.of(request), kind, data), kind)
     if caller := restricted_caller():

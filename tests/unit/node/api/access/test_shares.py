@@ -42,6 +42,14 @@ def many(count, make):
     return [make(f"shop_n{n}") for n in range(count)]
 
 
+def volume(name):
+    return {"Source": name, "Target": f"/{name}"}
+
+
+def tmpfs(name):
+    return {"Type": "tmpfs", "Target": f"/{name}"}
+
+
 def routed(name):
     return service(
         name, labels={"shoal.route": ",".join(f"{n}.{name[5:]}.test:80" for n in range(100))}
@@ -63,6 +71,12 @@ TOO_MUCH = [
     ("routes", {"Services": many(11, routed)}),
     ("volumes", {"Services": [service(Mounts=OWN_VOLUMES) | replicas(700)]}),
     ("bytes", {"Services": [service(Env=["A=" + "a" * 100_000]) | replicas(1000)]}),
+    ("named volumes in", {"Services": [service(Mounts=many(51, volume))]}),
+    ("mounts in", {"Services": [service(Mounts=many(201, tmpfs))]}),
+    (
+        "rules in",
+        {"Services": [service(task={"Placement": {"Constraints": ["node.id!=a"] * 101}})]},
+    ),
     ("networks", {"Networks": many(101, network)}),
     ("addresses in", {"Networks": [network("shop_big", "10.0.0.0/9")]}),
     ("pool 10.192.0.0/10", {"Networks": [network("shop_big", "10.200.0.0/14")]}),
@@ -87,6 +101,11 @@ async def test_what_an_admin_has_given_can_stay_and_shrink(api):
     for count, status in ((3001, 403), (3000, 200), (2500, 200), (2600, 403)):
         found = await api.update("deploy", "shop_new", lambda s, n=count: s.update(replicas(n)))
         assert found[0] == status, found
+
+
+async def test_a_request_with_very_many_values_is_not_decoded(api):
+    status, text = await api.deploy(service(Mounts=[{}] * 60_000))
+    assert (status, "100,000 values" in text) == (400, True)
 
 
 async def test_chosen_subnets_add_up(api):
