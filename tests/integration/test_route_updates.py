@@ -193,3 +193,5 @@ def test_reloads_in_a_row_and_one_that_hangs_lose_no_request(lab: Cluster) -> No
         wait_until(lambda: counts["4"], "the fourth version answers", 30)
         wait_until(lambda: running(lab, "app_web") == 1, "the old task has stopped", 30)
     assert set(counts) <= {"1", "2", "3", "4"}
+    # A lost reload costs no request either, but holds up the update until the daemon gives up.
+    assert not any("has not loaded its files" in one.log_tail(10_000) for one in lab.machines)
