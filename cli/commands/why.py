@@ -15,7 +15,7 @@ from cli.output import format as fmt
 from cli.output.backup_lists import try_overview
 from cli.output.command import Output, pass_client
 from cli.output.safe_terminal import draw
-from cli.output.wrap import wrapped
+from cli.output.wrap import wrapped, wrapped_parts
 
 WIDTH_MAX = 100  # maximum number of columns to use, because longer lines are hard to read
 EVENTS = 10  # maximum number of events to show with a service
@@ -101,17 +101,26 @@ def lines_of(problem: dict[str, Any]) -> list[str]:
     since = problem.get("Since")
     head = f"{problem['Name']}: {problem['Text']}" + (f", for {fmt.ago(since)}" if since else "")
     severity = problem["Severity"]
-    lines = wrapped(fmt.printable(head), _width(), f"{severity} ", "  ")
+    lines = wrapped_parts([(fmt.printable(head), False)], _width(), f"{severity} ", "  ")
     lines[0] = click.style(severity, fg=_COLOURS.get(severity)) + lines[0].removeprefix(severity)
-    parts = [("why", reason) for reason in problem["Reasons"]]
-    # Each alternative begins a line, so that fewer commands are wrapped.
-    first, *others = problem["Remedy"].split("; or ")
-    parts += [("tried", problem["Tried"]), ("do", first), *(("or", other) for other in others)]
-    parts.append(("also", problem.get("Also", "")))
-    for title, text in parts:
-        if text:
-            lines += wrapped(fmt.printable(text), _width(), f"  {title + ':':<7}", " " * 9)
-    return lines
+    rows = [("why", [{"Text": reason}]) for reason in problem["Reasons"]]
+    rows += [("tried", [{"Text": problem["Tried"]}]), ("do", [])]
+    for part in problem.get("RemedyParts", ()):
+        if part.get("Separates"):
+            rows.append(("or", []))
+        else:
+            rows[-1][1].append(part)
+    for title, parts in rows:
+        lines += _row(title, parts)
+    # Before release 0.4.0, a daemon does not say where the commands are, and a break may hit one.
+    if problem["Remedy"] and "RemedyParts" not in problem:
+        lines.append(f"  do:    {fmt.printable(problem['Remedy'])}")
+    return lines + _row("also", [{"Text": problem.get("Also", "")}])
+
+
+def _row(title: str, parts: list[dict[str, Any]]) -> list[str]:
+    texts = ((fmt.printable(part["Text"]), "Command" in part) for part in parts)
+    return wrapped_parts(texts, _width(), f"  {title + ':':<7}", " " * 9)
 
 
 def event_line(event: dict[str, Any], *, named: bool = False) -> str:

@@ -1,10 +1,15 @@
 """Breaks long lines of a message between words. Does no I/O."""
 
 import re
+from collections.abc import Iterable
 
-# A command ends with its sentence, or is in backticks. It is not broken, so that it can be pasted
-# into a shell.
+import click
+
+# In a message, a command ends with its sentence, or is in backticks. It is not broken, so that it
+# can be pasted into a shell. This guess decides only where lines end.
 _PIECE = re.compile(r" *(?:(?<=: )shoal .*?(?:[;.](?= )|$)|`[^`]+`[^ ]*|[^ ]+)")
+_WORD = re.compile(r" *[^ ]+")
+_GLUE = "\0"  # stands for a space at which no line ends
 
 
 def wrapped(text: str, width: int, first: str = "", indent: str = "") -> list[str]:
@@ -12,9 +17,24 @@ def wrapped(text: str, width: int, first: str = "", indent: str = "") -> list[st
 
     A word or command that is longer than a line stays whole.
     """
+    return _lines(_PIECE.findall(text), width, first, indent)
+
+
+def wrapped_parts(
+    parts: Iterable[tuple[str, bool]], width: int, first: str = "", indent: str = ""
+) -> list[str]:
+    """Like `wrapped`, for printable texts that each say whether they are a command, shown bold."""
+    text = "".join(
+        click.style(part.replace(" ", _GLUE), bold=True) if is_command else part
+        for part, is_command in parts
+    )
+    return [line.replace(_GLUE, " ") for line in _lines(_WORD.findall(text), width, first, indent)]
+
+
+def _lines(pieces: list[str], width: int, first: str, indent: str) -> list[str]:
     lines: list[str] = []
-    for piece in _PIECE.findall(text):
-        if lines and len(lines[-1]) + len(piece) <= width:
+    for piece in pieces:
+        if lines and len(click.unstyle(lines[-1] + piece)) <= width:
             lines[-1] += piece
         else:
             lines.append((indent if lines else first) + piece.lstrip(" "))

@@ -16,6 +16,8 @@ export interface Cluster {
   services: ReadonlyMap<string, ServiceRow>;
   nodes: ReadonlyMap<string, NodeRow>;
   problems: readonly Problem[];
+  /** Whether some routes have not been tried yet, so that there may be more problems. */
+  isTryingRoutes: boolean;
   /** The name of the cluster, and the node whose daemon the console uses. */
   connection?: { cluster: string; node: string; nodeId: string };
 }
@@ -27,6 +29,7 @@ let cluster: Cluster = {
   services: new Map(),
   nodes: new Map(),
   problems: [],
+  isTryingRoutes: false,
 };
 const listeners = new Set<() => void>();
 
@@ -52,6 +55,7 @@ export function applyChanges(before: Cluster, changes: Changes): Cluster {
     services,
     nodes,
     problems: changes.Problems ?? before.problems,
+    isTryingRoutes: changes.TryingRoutes ?? (!changes.Complete && before.isTryingRoutes),
   };
 }
 

@@ -12,6 +12,7 @@ from yarl import URL
 
 from common.model import extension_labels, routes
 from common.model.base import Model
+from common.model.remedy import OR, Words, command
 from manager.certificates.lookup import NoAddress, addresses_of
 from manager.certificates.redirects import CDN_NO_TLS, CDN_UNREACHED, Reply, follow
 from manager.certificates.remedies import ORIGIN
@@ -28,7 +29,7 @@ class Trouble(Model, frozen=True):
     """Why visitors cannot use a host name."""
 
     reason: str
-    remedy: str
+    remedy: Words
 
 
 async def troubles(whole: View, services: Container[str]) -> dict[str, Trouble]:
@@ -69,7 +70,7 @@ def judged(reply: Reply) -> Trouble | None:
         return Trouble(
             f"its CDN gets no certificate from the cluster that it accepts (status {reply.status})",
             "the name needs a valid one from a public authority, or one of the CDN with "
-            f"{extension_labels.ROUTE_CERT}; see: shoal certificate ls",
+            f"{extension_labels.ROUTE_CERT}; see: " + command("certificate", "ls"),
         )
     if reply.status in CDN_UNREACHED:
         return Trouble(f"its CDN cannot reach the cluster (status {reply.status})", ORIGIN)
@@ -85,8 +86,16 @@ def judged(reply: Reply) -> Trouble | None:
         return Trouble(
             "it redirects to itself endlessly: a CDN or load balancer passes HTTPS requests on to "
             'port 80 ("Flexible" at Cloudflare), where the proxy redirects them to HTTPS',
-            f"{_STRICT}; or name its addresses: shoal service update --label-add "
-            f"{extension_labels.ROUTE_TRUSTED}=RANGES {routes.PROXY}",
+            _STRICT
+            + OR
+            + "name its addresses: "
+            + command(
+                "service",
+                "update",
+                "--label-add",
+                f"{extension_labels.ROUTE_TRUSTED}=RANGES",
+                routes.PROXY,
+            ),
         )
     return Trouble(
         f"it redirects to itself endlessly (status {reply.status}), as a program does that takes "

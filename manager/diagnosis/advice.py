@@ -1,10 +1,10 @@
 """Defines what a diagnosis says about a cause, and builds the texts that all causes need."""
 
-import shlex
 from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from common.model.remedy import OR, Words, command, joined, program
 from common.model.service import Service
 from manager.specs import defaults, extensions
 from manager.specs.local_volumes import has_local_data
@@ -20,12 +20,12 @@ class Advice(msgspec.Struct, frozen=True):
     """
 
     reasons: tuple[str, ...] = ()
-    ways: tuple[str, ...] = ()
+    ways: tuple[Words, ...] = ()
     passes: bool = False
 
     @property
-    def remedy(self) -> str:
-        return "; or ".join(self.ways)
+    def remedy(self) -> Words:
+        return joined(OR, self.ways)
 
 
 def all_of(steps: Sequence[Advice]) -> Advice:
@@ -34,27 +34,27 @@ def all_of(steps: Sequence[Advice]) -> Advice:
         return steps[0]
     return Advice(
         tuple(reason for step in steps for reason in step.reasons),
-        ("; then ".join(step.ways[0] for step in steps),),
+        (joined("; then ", (step.ways[0] for step in steps)),),
         all(step.passes for step in steps),
     )
 
 
-def command(*words: object) -> str:
-    """Return a `shoal` command that can be pasted into a shell."""
-    return shlex.join(["shoal", *map(str, words)])
-
-
-def update(service: Service, *flags: object) -> str:
+def update(service: Service, *flags: object) -> Words:
     """Return the command that changes `service` with `flags`."""
     return command("service", "update", *flags, service.spec.name)
 
 
-def start(node: str) -> str:
+def start(node: str) -> Words:
     """Return the way to get a node back that is down."""
-    return f"start {node}; if it runs, see there: systemctl status shoald; journalctl -u shoald"
+    return (
+        f"start {node}; if it runs, see there: "
+        + program("systemctl", "status", "shoald")
+        + "; "
+        + program("journalctl", "-u", "shoald")
+    )
 
 
-def fewer(service: Service, missing: int) -> tuple[str, ...]:
+def fewer(service: Service, missing: int) -> tuple[Words, ...]:
     """Return the way to do without `missing` tasks, unless they have files or none would remain."""
     spec = service.spec
     if spec.mode.replicated is None or has_local_data(spec.task_template):
@@ -62,7 +62,7 @@ def fewer(service: Service, missing: int) -> tuple[str, ...]:
     left = defaults.replicas(spec) - missing
     if left < 1 or extensions.parse_stored(spec).autoscale is not None:
         return ()
-    return (f"run fewer tasks: {update(service, '--replicas', left)}",)
+    return ("run fewer tasks: " + update(service, "--replicas", left),)
 
 
 def listed(names: Iterable[str], most: int = NAMES_MAX) -> str:

@@ -6,9 +6,9 @@ from functools import partial
 
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, version_of
 from common.model.base import ZERO_TIME
+from common.model.remedy import command
 from manager.backups import coverage, schedule
 from manager.backups.repository import plan_of
-from manager.diagnosis.advice import command
 from manager.diagnosis.problems import Problem
 from manager.store.view import View
 
@@ -27,7 +27,9 @@ def backup_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
             name=CLUSTER,
             text="the restore of the cluster has not ended, so no task starts",
             since=plan.created_at,
-            remedy="wait for it, or run it again: shoal node add --new-cluster --restore KIT …",
+            remedy="wait for it, or run it again: "
+            + command("node", "add", "--new-cluster", "--restore", "KIT")
+            + " …",
         )
         return
     found = coverage.targets(view)
@@ -51,7 +53,7 @@ def _problems(
             severity="warning",
             text="expired versions cannot be removed",
             reasons=(status.error,),
-            remedy=f"correct that, and run: {run}",
+            remedy="correct that, and run: " + run,
         )
     elif status.error:
         yield problem(
@@ -59,7 +61,7 @@ def _problems(
             text="the backup has failed",
             since=min(due, status.failed_at or due),
             reasons=(status.error, last),
-            remedy=f"correct that, and run: {run}",
+            remedy="correct that, and run: " + run,
         )
     elif now > due + LATE and status.id != REPOSITORY:
         yield problem(
@@ -67,7 +69,7 @@ def _problems(
             text="the backup is overdue",
             since=due,
             reasons=("it is still running, or waits for another backup, a move or a restore", last),
-            remedy=f"see what it waits for: {run}",
+            remedy="see what it waits for: " + run,
         )
     if status.warning:
         yield problem(
@@ -75,7 +77,7 @@ def _problems(
             text="the last backup needs a look",
             since=made_at,
             reasons=(status.warning,),
-            remedy=f"if that is intended or corrected, run: {run}",
+            remedy="if that is intended or corrected, run: " + run,
         )
     if status.check_error:
         yield problem(
@@ -83,12 +85,12 @@ def _problems(
             text="the check of the backup has failed",
             since=status.check_failed_at,
             reasons=(status.check_error,),
-            remedy=f"correct that, and run: {run}; then: {check}",
+            remedy="correct that, and run: " + run + "; then: " + check,
         )
     elif now - CHECK_LATE > (check_at := schedule.check_at(plan, status)):
         yield problem(
             severity="warning",
             text="the check of the backup is overdue",
             since=check_at,
-            remedy=f"run: {check}",
+            remedy="run: " + check,
         )

@@ -4,16 +4,16 @@ import datetime as dt
 from collections.abc import Iterator, Sequence
 
 from common.model.certificates import ACCOUNT_ID, AcmeAccount
+from common.model.remedy import OR, command
 from common.model.service import Service
-from manager.certificates import schedule
+from manager.certificates import remedies, schedule
 from manager.certificates.hosts import routed_hosts, shown
 from manager.certificates.visits import troubles
-from manager.diagnosis.advice import command
 from manager.diagnosis.problems import Problem
 from manager.routes.listing import routes_of
 from manager.store.view import View
 
-_ENABLE = "shoal certificate enable"
+_ENABLE = command("certificate", "enable")
 
 
 def certificate_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
@@ -30,15 +30,21 @@ def certificate_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
         if end is not None:
             text = f"the certificate of {one.host} {'ends' if now < end else 'ended'} on {_at(end)}"
         if one.state == "failing":
-            reason, remedy = one.reason, one.remedy
+            reason, remedy = one.reason, remedies.remedy(one.host, one.reason)
         elif one.state == "own" and end is not None and is_urgent:
             reason = f"it is in secret {one.secret}, which the cluster does not renew"
-            remedy = f"store a new one: {command('secret', 'update', one.secret)} FILE"
+            remedy = "store a new one: " + command("secret", "update", one.secret, "FILE")
         elif one.state == "off" and account is None:
             is_urgent, reason = False, "nobody has accepted the terms of a certificate authority"
-            remedy = f"get certificates: {_ENABLE}; or do without them: shoal certificate disable"
+            remedy = (
+                "get certificates: "
+                + _ENABLE
+                + OR
+                + "do without them: "
+                + command("certificate", "disable")
+            )
         elif one.state == "off" and end is not None and is_urgent:
-            reason, remedy = "renewals are switched off", f"switch them on: {_ENABLE}"
+            reason, remedy = "renewals are switched off", "switch them on: " + _ENABLE
         else:
             continue
         for service in routed.services:

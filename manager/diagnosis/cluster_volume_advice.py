@@ -1,8 +1,9 @@
 """Explains why nodes cannot have the cluster volumes of a task."""
 
+from common.model.remedy import command
 from common.model.task import Task
 from common.model.volume import ClusterVolume
-from manager.diagnosis.advice import Advice, all_of, command, fewer, listed
+from manager.diagnosis.advice import Advice, all_of, fewer, listed
 from manager.diagnosis.survey import Case
 from manager.scheduler import volume_set
 from manager.specs.cluster_volumes import GROUP, holds, mounts
@@ -17,9 +18,10 @@ def unusable(case: Case) -> Advice:
         group = source.removeprefix(GROUP) if source.startswith(GROUP) else None
         own = [v for v in volumes if v.spec.group == group or v.name.lower() == source.lower()]
         if not own:
-            named = ("--group", group, "NAME") if group is not None else (source,)
+            end = ["--"] if source.startswith("-") else []  # a name must not become a flag
+            named = ["--group", group, "NAME"] if group is not None else [*end, source]
             create = command("volume", "create", "--driver", "PLUGIN", "--type", "mount", *named)
-            found.append(Advice((f"there is no volume {source}",), (f"create it: {create}",)))
+            found.append(Advice((f"there is no volume {source}",), ("create it: " + create,)))
         elif all(advice := [_volume(case, volume) for volume in own]):
             found += filter(None, advice[:1])
     if found:
@@ -39,7 +41,7 @@ def _volume(case: Case, volume: ClusterVolume) -> Advice | None:
             way = f"start the plugin {volume.driver} on the managers, or correct its error"
             return Advice(reasons, (way,))
         allow = command("volume", "update", "--availability", "active", name)
-        return Advice(reasons, (f"allow its use: {allow}",))
+        return Advice(reasons, ("allow its use: " + allow,))
     if volume_set.info_of(volume, node) is None:
         reason = f"the plugin {volume.driver} of volume {name} is missing on {name_of(node)}"
         return Advice((reason,), (f"start the plugin {volume.driver} on {name_of(node)}",))

@@ -7,8 +7,9 @@ import datetime as dt
 from collections.abc import Iterator
 
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment
+from common.model.remedy import OR, command, joined
 from manager.deployments import history, progress
-from manager.diagnosis.advice import command, listed
+from manager.diagnosis.advice import listed
 from manager.diagnosis.problems import Problem
 from manager.store.view import View
 
@@ -41,9 +42,9 @@ def _problems(
             return
     elif latest.state != RUNNING and not held:
         return
-    again = f"deploy again: {command('stack', 'deploy', latest.stack)}"
+    again = "deploy again: " + command("stack", "deploy", latest.stack)
     back = (
-        [f"go back to deployment {good.number}: {command('stack', 'rollback', latest.stack)}"]
+        [f"go back to deployment {good.number}: " + command("stack", "rollback", latest.stack)]
         if good
         else []
     )
@@ -57,5 +58,5 @@ def _problems(
         text=f"deployment {latest.number} {state}",
         since=latest.finished_at or latest.created_at,
         reasons=tuple(text for text in reasons if isinstance(text, str) and text),
-        remedy="; or ".join([*back, f"correct the cause, and {again}"]),
+        remedy=joined(OR, [*back, "correct the cause, and " + again]),
     )

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from common.apart import calculate
 from common.model.alert import Alert
 from common.model.node import Node
+from common.model.remedy import OR, command
 from common.model.service import Service
 from common.model.task import Task
 from manager.api.manager_status import ManagerInfo
-from manager.diagnosis.advice import command
 from manager.diagnosis.backup_problems import backup_problems
 from manager.diagnosis.certificate_problems import certificate_problems, visit_problems
 from manager.diagnosis.deployment_problems import deployment_problems
@@ -40,11 +40,16 @@ async def every_problem(
     )
     found += other_problems(view, now)
     routed = [only] if only else view.find(Service, routed=True)
+    found += await request_problems(whole, routed, own_id)
+    return sorted(found, key=lambda problem: problem.severity)
+
+
+async def request_problems(whole: View, routed: Sequence[Service], own_id: str) -> list[Problem]:
+    """Return the problems that only requests to the routes of `routed` show. It takes seconds."""
     inside, outside = await asyncio.gather(
         tried_routes(whole, routed, own_id), visit_problems(whole, routed)
     )
-    found += inside + outside
-    return sorted(found, key=lambda problem: problem.severity)
+    return inside + outside
 
 
 def other_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
@@ -62,6 +67,9 @@ def other_problems(view: View, now: dt.datetime) -> Iterator[Problem]:
                 name=alert.name,
                 text="the alert cannot be delivered",
                 reasons=(alert.error,),
-                remedy=f"correct that, and run: {command('alert', 'test', alert.name)}; or remove "
-                f"it: {command('alert', 'rm', alert.name)}",
+                remedy="correct that, and run: "
+                + command("alert", "test", alert.name)
+                + OR
+                + "remove it: "
+                + command("alert", "rm", alert.name),
             )

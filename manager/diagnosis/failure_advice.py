@@ -8,10 +8,11 @@ import re
 
 from common.docker.image_reference import SHARED_LOST
 from common.errors import PortTaken
+from common.model.remedy import OR, Words, command, program
 from common.model.routes import is_proxy
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
-from manager.diagnosis.advice import command, update
+from manager.diagnosis.advice import update
 from manager.diagnosis.placement_advice import other_ports
 from manager.scheduler.task_demand import demand
 
@@ -22,11 +23,11 @@ _NO_IMAGE = re.compile(
 )
 
 
-def ways_out(service: Service, task: Task, node: str) -> tuple[str, ...]:
+def ways_out(service: Service, task: Task, node: str) -> tuple[Words, ...]:
     """Return the ways to prevent the end that `task` had on the node named `node`."""
     error = task.status.err
-    logs = "see what the containers print: "
-    logs += command("service", "logs", "--tail", 50, service.spec.name)
+    tail = command("service", "logs", "--tail", 50, service.spec.name)
+    logs = "see what the containers print: " + tail
     if task.status.state is TaskState.COMPLETE:
         return ("keep its command in the foreground; what should run only once is a job", logs)
     if _OUT_OF_MEMORY.match(error):
@@ -36,21 +37,22 @@ def ways_out(service: Service, task: Task, node: str) -> tuple[str, ...]:
         check = container.healthcheck if container is not None else None
         seconds = max(2 * check.start_period // SECOND if check is not None else 0, 60)
         longer = update(service, "--health-start-period", f"{seconds}s")
-        return logs, f"give them more time to start: {longer}"
+        return logs, "give them more time to start: " + longer
     if error.startswith("task: ") and 'exec: "' not in error:
         return (logs,)
     return _not_started(service, task, node)
 
 
-def _more_memory(service: Service, task: Task, node: str) -> str:
+def _more_memory(service: Service, task: Task, node: str) -> Words:
     limits = task.spec.resources.limits if task.spec.resources is not None else None
     if limits is None or not limits.memory_bytes:
-        return f"it has no limit, so {node} itself lacks memory; see what uses it: shoal top"
+        cause = f"it has no limit, so {node} itself lacks memory"
+        return f"{cause}; see what uses it: " + command("top")
     limit = -(-limits.memory_bytes // _MIB)
-    return f"raise its limit of {limit} MiB: {update(service, '--limit-memory', f'{2 * limit}M')}"
+    return f"raise its limit of {limit} MiB: " + update(service, "--limit-memory", f"{2 * limit}M")
 
 
-def _not_started(service: Service, task: Task, node: str) -> tuple[str, ...]:
+def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
     """Return the ways out if the node could not pull the image, or start the container."""
     error, container = task.status.err.lower(), task.spec.container_spec
     if container is not None and container.image:  # a name may contain any of the words below
@@ -61,20 +63,26 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[str, ...]:
         ports = set(demand(task).ports)
         named = {port for port in ports if re.search(rf"\b{port[1]}\b", error)} or ports
         other = (other_ports(service, task, named),) if named and not is_proxy(task) else ()
-        return f"stop the program that has the port on {node}; to find it: ss -tulpn", *other
+        find = program("ss", "-tulpn")
+        return f"stop the program that has the port on {node}; to find it: " + find, *other
     if "has no program haproxy" in error:
         image = update(service, "--image", "haproxy:lts")
-        return f"run on {node}: apt install haproxy", f"use an image on all nodes: {image}"
+        install = program("apt", "install", "haproxy")
+        return f"run on {node}: " + install, "use an image on all nodes: " + image
     if "bind source path" in error:
         return (f"put the directory on {node}, with its files if another node has them",)
     if SHARED_LOST in error:
-        return ("start a manager that has the image; or deploy again, or share the image again",)
+        return (
+            "start a manager that has the image" + OR + "deploy again, or share the image again",
+        )
     if "cannot reach registry" in error:
         return (f"check the image's name, and whether {node} can reach its registry",)
-    image = f"correct the image's name or tag: {update(service, '--image', 'IMAGE')}"
+    image = "correct the image's name or tag: " + update(service, "--image", "IMAGE")
     if re.search("unauthorized|authentication|access.*denied|denied: ", error):
         # Registries also answer like this for a repository that does not exist.
-        return f"log in to the registry, then: {update(service, '--with-registry-auth')}", image
+        return "log in to the registry, then: " + update(service, "--with-registry-auth"), image
     if _NO_IMAGE.search(error):
         return (image,)
-    return (f"correct what the error names; {node} logs more: journalctl -u shoald",)
+    return (
+        f"correct what the error names; {node} logs more: " + program("journalctl", "-u", "shoald"),
+    )

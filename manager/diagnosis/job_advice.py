@@ -4,9 +4,10 @@ import datetime as dt
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from common.model.remedy import Words, command
 from common.model.service import JobStatus, Service
 from common.model.task import Task, TaskState
-from manager.diagnosis.advice import Advice, command, counted, update
+from manager.diagnosis.advice import Advice, counted, update
 from manager.diagnosis.placement_advice import nowhere
 from manager.diagnosis.survey import Survey
 from manager.diagnosis.task_advice import advice_for, after_end, start_again, waits
@@ -86,7 +87,7 @@ def _failure(
         if tasks and not open_slots:
             break
         if age and not _is_unfinished(tasks) and schedule and schedule.overlap == "replace":
-            wait = f"let each run end: {update(service, '--schedule-overlap', 'forbid')}"
+            wait = "let each run end: " + update(service, "--schedule-overlap", "forbid")
             reason = "the next run was due, and the rule for overlaps is replace"
             advice = Advice((reason,), (_logs(service), wait))
             return Finding("its last run was stopped before its end", advice)
@@ -94,7 +95,7 @@ def _failure(
 
 
 def _interrupted(service: Service, task: Task) -> Finding:
-    now = f"wait for the next run, or start one now: {update(service, '--force')}"
+    now = "wait for the next run, or start one now: " + update(service, "--force")
     advice = Advice((task.status.err,), (now,))
     return Finding("its last run was stopped before its end", advice, task.updated_at, "warning")
 
@@ -104,7 +105,7 @@ def _too_slow(service: Service, task: Task) -> Finding:
     ways = [_logs(service)]
     if limit:
         longer = f"{2 * limit.total_seconds():.0f}s"
-        ways.append(f"give it more time: {_change(service, '--time-limit', longer, '--force')}")
+        ways.append("give it more time: " + _change(service, "--time-limit", longer, "--force"))
     ways.append(start_again(service))
     since = task.status.timestamp if task.status.state.has_ended else task.updated_at
     advice = Advice((task.status.err,), tuple(ways))
@@ -120,28 +121,28 @@ def _skipped(
         advice = Advice(reasons, _against_hanging(service))
         # A single skipped run may be a slow day.
         return Finding("skips its runs", advice, first, "error" if skipped > first else "warning")
-    now = f"wait for the next run, or start one now: {update(service, '--force')}"
+    now = "wait for the next run, or start one now: " + update(service, "--force")
     advice = Advice((f"the run of {_time(began)} had not ended by then",), (now,))
     return Finding(f"has skipped its run of {_time(skipped)}", advice, severity="warning")
 
 
-def _against_hanging(service: Service) -> tuple[str, ...]:
-    limit = f"stop runs that take too long: {_change(service, '--time-limit', 'DURATION')}"
+def _against_hanging(service: Service) -> tuple[Words, ...]:
+    limit = "stop runs that take too long: " + _change(service, "--time-limit", "DURATION")
     schedule = extensions.parse_stored(service.spec).schedule
     if schedule is not None and schedule.overlap == "allow":  # a forced run would stop no other
         return _logs(service), limit
-    return _logs(service), f"stop it, and start a new run: {update(service, '--force')}", limit
+    return _logs(service), "stop it, and start a new run: " + update(service, "--force"), limit
 
 
-def _change(service: Service, *flags: str) -> str:
+def _change(service: Service, *flags: str) -> Words:
     """Return how to change a job. The cluster would undo a change of one of its backup jobs."""
     if of := extensions.parse_stored(service.spec).backup_of:
         return f"set {' '.join(flags[:2])} on the job that --backup-by of {of} names"
     return update(service, *flags)
 
 
-def _logs(service: Service) -> str:
-    return f"see how far it got: {command('service', 'logs', '--tail', 50, service.spec.name)}"
+def _logs(service: Service) -> Words:
+    return "see how far it got: " + command("service", "logs", "--tail", 50, service.spec.name)
 
 
 def _run(task: Task) -> int:

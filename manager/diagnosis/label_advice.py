@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from common.errors import Invalid
 from common.model.node import Node
+from common.model.remedy import Words, command
 from common.model.service import Service
 from common.model.task import Task
 from common.node_labels import Slip, slips
-from manager.diagnosis.advice import NAMES_MAX, Advice, command, listed, update
+from manager.diagnosis.advice import NAMES_MAX, Advice, listed, update
 from manager.specs import constraint
 from manager.specs.constraint import NODE_LABEL
 from manager.specs.task_dirty import constraints
@@ -31,7 +32,7 @@ def slips_of(view: View, node: Node) -> list[Slip]:
     ]
 
 
-def correction(node: Node, found: Iterable[Slip]) -> str:
+def correction(node: Node, found: Iterable[Slip]) -> Words:
     """Return the command that corrects the labels `found` of `node`."""
     flags = (flag for slip in found for flag in slip.flags)
     return command("node", "update", *flags, name_of(node))
@@ -55,11 +56,11 @@ def unmet(
     for node in (node for node in nodes if any(slips(node.spec.labels))):
         if (found := slips_of(view, node)) and constraint.fits(texts, _corrected(node, found)):
             reasons += [f"on {name_of(node)}, {slip.text}" for slip in found]
-            return Advice(tuple(reasons), (f"correct the label: {correction(node, found)}",))
+            return Advice(tuple(reasons), ("correct the label: " + correction(node, found),))
     ways = (way for node in closest[:_TRIED_MAX] for way in _labelling(view, node, texts))
     first = next(ways, "")
     removal = update(service, *(word for text in wrong for word in ("--constraint-rm", text)))
-    rest = f"drop the constraint: {removal}" if may_move else ""
+    rest = "drop the constraint: " + removal if may_move else ""
     if not first:
         first, rest = rest, "add a node that meets it"
     return Advice(tuple(reasons), tuple(filter(None, (first, rest))))
@@ -85,7 +86,7 @@ def _values(view: View, text: str) -> str:
     return f"it needs {text}; no node has this label" + (f", only {others}" if others else "")
 
 
-def _labelling(view: View, node: Node, texts: Sequence[str]) -> Iterator[str]:
+def _labelling(view: View, node: Node, texts: Sequence[str]) -> Iterator[Words]:
     """Yield the way to let `node` meet all constraints by its labels, if there is a safe one."""
     labels, flags = dict(node.spec.labels), list[str]()
     for text in texts:
@@ -104,7 +105,7 @@ def _labelling(view: View, node: Node, texts: Sequence[str]) -> Iterator[str]:
                 break
     changed = _with_labels(node, labels)
     if constraint.fits(texts, changed) and _keeps_tasks(view, changed):
-        yield f"label a node that suits: {command('node', 'update', *flags, name_of(node))}"
+        yield "label a node that suits: " + command("node", "update", *flags, name_of(node))
 
 
 def _corrected(node: Node, found: Iterable[Slip]) -> Node:

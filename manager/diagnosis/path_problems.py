@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from common.model.cluster import Cluster
 from common.model.node import SHARED_MTU_MIN, LostPath, Node, NodeState
+from common.model.remedy import Words, command, program
 from common.model.service import Service
 from common.protocol.path_checks import PathReport
 from common.releases import numbers
@@ -16,7 +17,7 @@ from manager.store.view import View
 NETWORK = "network"  # name of the problems that concern all services with networks or ports
 _NAMED_MAX = 5
 _SETTINGS = "/etc/shoal/shoald.toml"
-_RESTART = "systemctl restart shoald"
+_RESTART = program("systemctl", "restart", "shoald")
 
 
 class Finding(NamedTuple):
@@ -26,7 +27,7 @@ class Finding(NamedTuple):
     name: str
     text: str
     reasons: Sequence[str]
-    remedy: str
+    remedy: Words
 
 
 class _Pair(NamedTuple):
@@ -115,9 +116,11 @@ def _closed(pairs: Sequence[_Pair], port: int) -> Finding:
         NETWORK,
         f"overlay networks and published ports fail between some nodes: {port}/udp is blocked",
         _some([f"no packet passes {pair}" for pair in pairs]),
-        f"open {port}/udp between these addresses, in both directions: at your provider, and on "
-        "the machines (run there: shoal check). On VMware with a vmxnet3 interface, also run: "
-        "ethtool -K INTERFACE tx-checksum-ip-generic off",
+        f"open {port}/udp between these addresses, in both directions: at your provider, "
+        "and on the machines (run there: "
+        + command("check")
+        + "). On VMware with a vmxnet3 interface, also run: "
+        + program("ethtool", "-K", "INTERFACE", "tx-checksum-ip-generic", "off"),
     )
 
 
@@ -135,8 +138,9 @@ def _refused(pairs: Sequence[_Pair], port: int) -> Finding:
         "no node has",
         _some(reasons),
         f"if {source} is your router, switch its masquerading off for {port}/udp, or add "
-        f'data_path_sources = ["{source}"] to {_SETTINGS} on {name} and run there: {_RESTART}. '
-        f"Otherwise, open {port}/udp between the nodes",
+        f'data_path_sources = ["{source}"] to {_SETTINGS} on {name} and run there: '
+        + _RESTART
+        + f". Otherwise, open {port}/udp between the nodes",
     )
 
 
@@ -149,7 +153,7 @@ def _narrow(pairs: Sequence[_Pair], port: int) -> Finding:
         NETWORK,
         f"large packets to {port}/udp are lost between some nodes, so large answers hang",
         _some([f"{pair.path.largest} bytes pass {pair}, but not the full size" for pair in pairs]),
-        f"add mtu = {size} to {_SETTINGS} on {where} and run there: {_RESTART}",
+        f"add mtu = {size} to {_SETTINGS} on {where} and run there: " + _RESTART,
     )
 
 
@@ -163,7 +167,9 @@ def _conntrack(nodes: Sequence[Node]) -> Iterator[Finding]:
             "the conntrack table of some nodes is full or nearly so; the kernel then drops new "
             "connections",
             _some([f"{_name(node)} has room for {size} connections" for node, size in full]),
-            f"run there: sysctl -w {setting}; to keep it, add it to a file in /etc/sysctl.d",
+            "run there: "
+            + program("sysctl", "-w", setting)
+            + "; to keep it, add it to a file in /etc/sysctl.d",
         )
 
 
@@ -180,7 +186,7 @@ def _clocks(nodes: Sequence[Node]) -> Iterator[Finding]:
             "the clocks of the nodes differ: logs are out of order, and new certificates may be "
             "refused",
             _some(reasons),
-            "run on these nodes and on the leader: timedatectl set-ntp true",
+            "run on these nodes and on the leader: " + program("timedatectl", "set-ntp", "true"),
         )
 
 

@@ -4,11 +4,12 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from common.model.node import Availability, Node, NodeState
+from common.model.remedy import Words, alternatives, command, joined, program
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import is_path
 from manager.diagnosis import cluster_volume_advice, label_advice, resource_advice, volume_problems
-from manager.diagnosis.advice import Advice, all_of, command, fewer, listed, start, update
+from manager.diagnosis.advice import Advice, all_of, fewer, listed, start, update
 from manager.diagnosis.survey import Case, Refusal, Survey
 from manager.orchestrator.reconcile_state import key_of
 from manager.orchestrator.update import is_under_way, starts_first
@@ -36,9 +37,9 @@ def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
     """Return the advice for `tasks`, which have the same spec and wait for the scheduler."""
     view, task = survey.view, tasks[0]
     if survey.is_spent:
-        return Advice((), (f"see what the nodes lack: {command('why', service.spec.name)}",))
+        return Advice((), ("see what the nodes lack: " + command("why", service.spec.name),))
     if task.id and (finding := volume_problems.waiting(view, service, task)):
-        return Advice(finding.reasons, tuple(finding.remedy.split("; or ")))
+        return Advice(finding.reasons, alternatives(finding.remedy))
     located = homes.locate_all(view, service, task.slot, task.spec)
     home = next((location for location in located if location.node_id), None)
     if home is not None and is_path(home.volume) and not fits(view, home.node_id, task.spec):
@@ -71,7 +72,7 @@ def without_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
         reasons.append(f"its files are on {name_of(files_on)}")
     ways = dict.fromkeys(way for each in found for way in each.ways)
     if home is not None and not is_path(home.volume) and not found[0].passes:
-        ways[f"move the files: {command('volume', 'move', home.volume, 'NODE')}"] = None
+        ways["move the files: " + command("volume", "move", home.volume, "NODE")] = None
     return Advice(tuple(dict.fromkeys(reasons)), tuple(ways), found[0].passes)
 
 
@@ -117,7 +118,7 @@ def _blocked_by_own_task(survey: Survey, service: Service, task: Task) -> Advice
             is_back = service.update_status and service.update_status.state == "rollback_started"
             order = update(service, f"--{'rollback' if is_back else 'update'}-order", "stop-first")
             reason = f"the old task on {name_of(node)} has what the new one needs, and stops last"
-            return Advice((reason,), (f"let the old task stop first: {order}",))
+            return Advice((reason,), ("let the old task stop first: " + order,))
     return None
 
 
@@ -125,17 +126,17 @@ def _not_ready(case: Case) -> Advice:
     node = case.nodes[0]
     name, state = name_of(node), node.status.state
     what = obstacle(case.view, node.id, case.task.spec)
-    steps = []
+    steps: list[Words] = []
     if state is not NodeState.READY:
         steps.append(start(name) if state is NodeState.DOWN else f"wait until {name} has connected")
     if node.spec.availability is not Availability.ACTIVE:
         activate = command("node", "activate", to_type(case.view, node.id))
-        steps.append(f"let {name} take tasks: {activate}")
+        steps.append(f"let {name} take tasks: " + activate)
     but = " would fit, but" if len(case.refusals[0].failed) == 1 else ""
     others = listed(map(name_of, case.nodes[1:]))
     return Advice(
         (f"{name}{but} {what}" + (f" (also {others})" if others else ""),),
-        ("; then ".join(steps),),
+        (joined("; then ", steps),),
         passes=state is NodeState.UNKNOWN and len(steps) == 1,
     )
 
@@ -157,7 +158,7 @@ def _plugins(case: Case) -> Advice:
     wanted = spec.log_driver.name if spec.log_driver is not None else ""
     return Advice(
         (f"{name_of(node)} has no log driver {wanted}, only {listed(logs, 10)}",),
-        (f"use another one: {update(case.service, '--log-driver', 'json-file')}",),
+        ("use another one: " + update(case.service, "--log-driver", "json-file"),),
     )
 
 
@@ -171,7 +172,7 @@ def _rights(case: Case) -> Advice:
         (f"it needs {' and '.join(sorted(wanted))}, which is not allowed on {case.names}",),
         (
             f"on {name_of(node)}, set service_rights = [{rights}] in shoald.toml, and run: "
-            "systemctl reload shoald",
+            + program("systemctl", "reload", "shoald"),
         ),
     )
 
@@ -185,7 +186,7 @@ def _network_configs(case: Case) -> Advice:
     )
     return Advice(
         (f"the network configuration {listed(missing)} is missing on {case.names}",),
-        (f"create it on {name_of(node)}, with that node's settings: {'; '.join(create)}",),
+        (f"create it on {name_of(node)}, with that node's settings: " + joined("; ", create),),
     )
 
 
@@ -197,7 +198,7 @@ def _platform(case: Case) -> Advice:
     return Advice(
         (f"its image is for {listed(wanted)}; {nodes}",),
         (
-            f"use an image for these nodes: {update(case.service, '--image', 'IMAGE')}",
+            "use an image for these nodes: " + update(case.service, "--image", "IMAGE"),
             "add a node that fits the image",
         ),
     )
@@ -207,7 +208,12 @@ def _encryption(case: Case) -> Advice:
     networks = listed(a.network_name for a in case.task.networks_attachments if a.encrypted)
     return Advice(
         (f"the network {networks} is encrypted, and WireGuard is missing on {case.names}",),
-        (f"on {name_of(case.nodes[0])}, run: modprobe wireguard; systemctl restart shoald",),
+        (
+            f"on {name_of(case.nodes[0])}, run: "
+            + program("modprobe", "wireguard")
+            + "; "
+            + program("systemctl", "restart", "shoald"),
+        ),
     )
 
 
@@ -238,14 +244,14 @@ def _host_ports(case: Case) -> Advice:
     return Advice(reasons, (*ways, *fewer(case.service, len(case.tasks))))
 
 
-def other_ports(service: Service, task: Task, taken: set[tuple[str, int]]) -> str:
+def other_ports(service: Service, task: Task, taken: set[tuple[str, int]]) -> Words:
     """Return the way to replace the host-mode ports `taken` (protocol, number) of `task`."""
     flags: list[str] = []
     for port in task.ports:
         if (port.protocol, port.published_port) in taken:
             flags += ["--publish-rm", f"{port.target_port}/{port.protocol}", "--publish-add"]
             flags.append(f"mode=host,target={port.target_port},protocol={port.protocol}")
-    return f"let each node choose a free port: {update(service, *flags)}"
+    return "let each node choose a free port: " + update(service, *flags)
 
 
 def _max_replicas(case: Case) -> Advice:
@@ -256,7 +262,7 @@ def _max_replicas(case: Case) -> Advice:
     return Advice(
         (f"its limit of {most} per node is reached on {case.names}",),
         (
-            f"raise the limit: {update(case.service, '--replicas-max-per-node', limit)}",
+            "raise the limit: " + update(case.service, "--replicas-max-per-node", limit),
             *case.more_nodes,
             *fewer(case.service, len(case.tasks)),
         ),
@@ -279,16 +285,18 @@ def _affinity(case: Case) -> Advice:
     # A rule to stay apart also binds the service that it names.
     pairs = [(case.service, other)]
     pairs += [(other, case.service)] if rule.apart and other and other.id != case.service.id else []
-    changes = "; ".join(c for owner, named in pairs for c in _softened(owner, named, case.filter))
-    ways = [f"make the rule a preference: {changes}"]
+    changes = joined(
+        "; ", (c for owner, named in pairs for c in _softened(owner, named, case.filter))
+    )
+    ways: list[Words] = ["make the rule a preference: " + changes]
     if rule.apart:
         ways += [*case.more_nodes, *fewer(case.service, len(case.tasks))]
     elif other is not None and not where:
-        ways.insert(0, f"get {rule.name} running; see: {command('why', other.spec.name)}")
+        ways.insert(0, f"get {rule.name} running; see: " + command("why", other.spec.name))
     return Advice((reason,), tuple(ways))
 
 
-def _softened(owner: Service, named: Service | None, filter: Filter) -> Iterator[str]:
+def _softened(owner: Service, named: Service | None, filter: Filter) -> Iterator[Words]:
     """Yield the command that turns the rules of `owner` about `named` into preferences."""
     assert filter.rule is not None
     found, word = extensions.parse_stored(owner.spec), "apart" if filter.rule.apart else "near"

@@ -10,6 +10,7 @@ import msgspec
 from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.model.base import Model
 from common.model.node import HAS_COPY, Node, NodeState, Role
+from common.model.remedy import OR, Part, Words, command, parts_of, program
 from common.model.service import Service
 from common.model.stack_run import is_run
 from common.model.task import Task
@@ -24,7 +25,7 @@ from manager.diagnosis import (
     update_advice,
     volume_problems,
 )
-from manager.diagnosis.advice import Advice, command, counted, listed
+from manager.diagnosis.advice import Advice, counted, listed
 from manager.diagnosis.placement_advice import nowhere
 from manager.diagnosis.survey import Survey
 from manager.diagnosis.task_advice import advice_for, waits
@@ -40,7 +41,8 @@ from manager.volume_rules.nodes import successor, to_type
 
 REASONS_MAX = 5  # maximum number of reasons shown for one problem
 CLOCKS_APART = dt.timedelta(seconds=5)  # tasks have the times of nodes, events those of the leader
-_KEEP = "do not remove it before its files are rescued or restored; see: shoal volume homes"
+_HOMES = command("volume", "homes")
+_KEEP = "do not remove it before its files are rescued or restored; see: " + _HOMES
 
 
 class Problem(Model, frozen=True, kw_only=True):
@@ -55,8 +57,15 @@ class Problem(Model, frozen=True, kw_only=True):
     reasons: tuple[str, ...] = msgspec.field(default_factory=lambda: ())
     # What the cluster has already done about the problem
     tried: str = msgspec.field(default_factory=str)
-    remedy: str = msgspec.field(default_factory=str)
+    # A `Remedy` becomes prose here. Clients find its commands only in `remedy_parts`.
+    remedy: Words = msgspec.field(default_factory=str)
+    remedy_parts: tuple[Part, ...] = ()
     waits_for: tuple[str, ...] = ()  # names of the services for which this service waits
+
+    def __post_init__(self) -> None:
+        if not self.remedy_parts:
+            msgspec.structs.force_setattr(self, "remedy_parts", parts_of(self.remedy))
+            msgspec.structs.force_setattr(self, "remedy", str(self.remedy))
 
 
 def all_problems(
@@ -102,15 +111,17 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
     if voters and not any(one.leader for one in managers):
         # Without a leader, a manager cannot report its pause. But it has warned before.
         full = [_name(node) for node in known if node.role is Role.MANAGER and _of_full_disk(node)]
-        free = f"free space on {listed(full)}, whose disk was full; or " if full else ""
+        free = f"free space on {listed(full)}, whose disk was full" + OR if full else ""
         yield Problem(
             severity="error",
             kind="cluster",
             name="managers",
             text="there is no leader; nothing in the cluster can be changed",
             reasons=(f"a leader needs {quorum} of the {len(voters)} managers",),
-            remedy=f"{free}start the other managers. If they are permanently lost, see what one of "
-            "the remaining managers has: shoal swarm init --force-new-cluster --dry-run",
+            remedy=free
+            + "start the other managers. If they are permanently lost, see what one of the "
+            "remaining managers has: "
+            + command("swarm", "init", "--force-new-cluster", "--dry-run"),
         )
         return
     if not lost:
@@ -134,8 +145,10 @@ def manager_problems(managers: Sequence[ManagerInfo], nodes: Iterable[Node]) -> 
         name="managers",
         text=f"{len(voters) - len(lost)} of {len(voters)} managers can be reached{effect}",
         reasons=tuple(reasons),
-        remedy=f"{', and '.join(ways)}; or promote other nodes in their place, after: "
-        f"{command('node', 'demote', *typed)}",
+        remedy=", and ".join(ways)
+        + OR
+        + "promote other nodes in their place, after: "
+        + command("node", "demote", *typed),
     )
 
 
@@ -205,8 +218,12 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
                 *(f"its last warning: {one}" for one in (*full, *others)[:REASONS_MAX]),
             ),
             tried="its tasks run on other nodes, where the services allow that",
-            remedy="on that machine, see: systemctl status shoald; journalctl -u shoald. If it is "
-            f"permanently gone: {_KEEP if kept else _removal(view, node)}",
+            remedy="on that machine, see: "
+            + program("systemctl", "status", "shoald")
+            + "; "
+            + program("journalctl", "-u", "shoald")
+            + ". If it is permanently gone: "
+            + (_KEEP if kept else _removal(view, node)),
         )
         return
     if full:
@@ -218,7 +235,7 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             text="has a full disk",
             reasons=tuple(full[:REASONS_MAX]),
             remedy="free space on that machine; nothing has to be restarted. To see what uses it, "
-            "run there: shoal system df --verbose",
+            "run there: " + command("system", "df", "--verbose"),
         )
     if others:
         warnings = tuple(others[:REASONS_MAX])
@@ -230,15 +247,16 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             name=name,
             text="has a copy" if has_copy else "reports what does not work there",
             reasons=warnings,
-            remedy=f"run on the copy, not on {node.status.addr}: shoal swarm leave --force"
+            remedy=f"run on the copy, not on {node.status.addr}: "
+            + command("swarm", "leave", "--force")
             if has_copy
-            else "run on that machine: shoal check",
+            else "run on that machine: " + command("check"),
         )
 
 
-def _removal(view: View, node: Node) -> str:
+def _removal(view: View, node: Node) -> Words:
     name = to_type(view, node.id)
-    demote = f"{command('node', 'demote', name)}; " if node.role is Role.MANAGER else ""
+    demote = command("node", "demote", name) + "; " if node.role is Role.MANAGER else ""
     return demote + command("node", "rm", "--force", name)
 
 

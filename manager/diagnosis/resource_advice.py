@@ -49,7 +49,7 @@ def too_little(case: Case) -> Advice:
         if amount < resource.asked:
             flags += resource.flags(amount)
         room = _room(free, room, amount)
-    ways = (f"reserve less: {update(service, *flags)}",) if flags else ()
+    ways = ("reserve less: " + update(service, *flags),) if flags else ()
     others = f"let other services reserve less on {case.names}"
     return Advice(tuple(reasons), (*ways, *case.more_nodes, others))
 

@@ -6,8 +6,9 @@ Tasks that do not run are reported with their service, and so are those of the p
 from collections.abc import Iterable, Iterator
 
 from common.model import extension_labels, routes
+from common.model.remedy import OR, Words, command
 from common.model.service import Service
-from manager.diagnosis.advice import command, listed, update
+from manager.diagnosis.advice import listed, update
 from manager.diagnosis.problems import Problem
 from manager.routes import proxy_service
 from manager.routes.listing import routes_of
@@ -24,7 +25,7 @@ async def tried_routes(view: View, services: Iterable[Service], own_id: str) -> 
 
 def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem]:
     """Yield one problem for each service and cause."""
-    alike: dict[tuple[str, str, str], list[RouteStatus]] = {}
+    alike: dict[tuple[str, str, Words], list[RouteStatus]] = {}
     for route in found:
         service = view.get(Service, route.service_id)
         if service is not None and (cause := _cause(view, service, route)):
@@ -41,16 +42,17 @@ def route_problems(view: View, found: Iterable[RouteStatus]) -> Iterator[Problem
         )
 
 
-def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, str] | None:
+def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words] | None:
     """Return the reason why `route` does not answer, and the remedy; or None."""
     if proxy_service.find(view) is None:
-        return f"service {routes.PROXY} was removed", f"create it again: {update(service)}"
+        return f"service {routes.PROXY} was removed", "create it again: " + update(service)
     if not route.proxies:
-        return "no proxy runs on any node", f"see why: {command('why', routes.PROXY)}"
+        return "no proxy runs on any node", "see why: " + command("why", routes.PROXY)
     if route.answer == routes.NO_TASK:
         return (
             f"its tasks run, but the proxy cannot connect to their port {route.port}",
-            f"let the program listen at 0.0.0.0:{route.port}, not at 127.0.0.1; or name its port "
-            f"in the label {extension_labels.ROUTE}",
+            f"let the program listen at 0.0.0.0:{route.port}, not at 127.0.0.1"
+            + OR
+            + f"name its port in the label {extension_labels.ROUTE}",
         )
     return None

@@ -5,6 +5,7 @@ delay, the pull, and the health check.
 """
 
 import datetime as dt
+import shlex
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 
@@ -12,11 +13,12 @@ from common import volume_wait
 from common.model import extension_labels, port_wait
 from common.model.network import Network
 from common.model.node import Node, NodeState
+from common.model.remedy import OR, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.control.chunked import by_age
 from manager.diagnosis import failure_advice, placement_advice
-from manager.diagnosis.advice import Advice, command, counted, fewer, listed, start, update
+from manager.diagnosis.advice import Advice, counted, fewer, listed, start, update
 from manager.diagnosis.survey import Survey
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import (
@@ -90,7 +92,7 @@ def _before_node(survey: Survey, service: Service, tasks: Sequence[Task]) -> Adv
             return Advice((), ("correct the cause of this error; the move then continues",))
         follow = command("volume", "wait", move.volumes[0])
         return Advice(
-            (), (f"wait: the tasks start when the volume is ready; see: {follow}",), passes=True
+            (), ("wait: the tasks start when the volume is ready; see: " + follow,), passes=True
         )
     if task.waits_for:
         return for_dependencies(survey.view, service)
@@ -108,8 +110,8 @@ def for_dependencies(view: View, service: Service) -> Advice:
         return Advice((), (f"correct the command --backup-before of service {wishes.backup_of}",))
     unmet = dict(dependencies.unmet(view, service))
     kept = ",".join(f"{d.name}:{d.condition}" for d in wishes.depends_on if d not in unmet)
-    without = f"do not wait for it: {update(service, '--depends-on', kept)}"
-    if missing := listed(dep.name for dep, found in unmet.items() if found is None):
+    without = "do not wait for it: " + update(service, "--depends-on", kept)
+    if missing := listed(shlex.quote(dep.name) for dep, found in unmet.items() if found is None):
         return Advice((), (f"create the service {missing}", without))
     queue, seen = deque(filter(None, unmet.values())), {service.id}
     while queue and len(seen) <= CHAIN_MAX:
@@ -120,7 +122,7 @@ def for_dependencies(view: View, service: Service) -> Advice:
         further = [found for _, found in dependencies.unmet(view, other)]
         if None in further or _is_stuck(view, other):
             name = other.spec.name
-            way = f"mend {name} first; see: {command('why', name)}"
+            way = f"mend {name} first; see: " + command("why", name)
             # Without its migration, new code would run against the old data.
             is_needed = any(dep.condition == "completed" for dep in unmet)
             ways = (way,) if is_needed else (way, without)
@@ -152,8 +154,8 @@ def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> A
                 command("network", "create", "--driver", "overlay", new),
                 update(service, "--network-rm", name, "--network-add", new),
             )
-            way = (
-                f"move it, and the services that it talks to, to a new network: {'; '.join(steps)}"
+            way = "move it, and the services that it talks to, to a new network: " + joined(
+                "; ", steps
             )
             if network.allocation_error:
                 return Advice((), (f"remove the network that is in the way of {name}", way))
@@ -169,7 +171,7 @@ def _without_addresses(view: View, service: Service, tasks: Sequence[Task]) -> A
         if port.publish_mode != "host" and (port.protocol, port.published_port) in used:
             target = f"{port.target_port}/{port.protocol}"
             change = update(service, "--publish-rm", target, "--publish-add", target)
-            return Advice((), (f"let the cluster choose a free port: {change}",))
+            return Advice((), ("let the cluster choose a free port: " + change,))
     return Advice((), ("free what is named, or change the service's networks or ports",))
 
 
@@ -180,7 +182,7 @@ def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Itera
     if down := [name_of(n) for n in nodes if n is not None and n.status.state is NodeState.DOWN]:
         ways = [start(down[0])]
         if service.spec.mode.replicated and not has_local_data(service.spec.task_template):
-            ways.append(f"replace them without waiting: {update(service, '--loss-grace', '0s')}")
+            ways.append("replace them without waiting: " + update(service, "--loss-grace", "0s"))
         yield Advice((f"it has tasks on a node that is down: {listed(down)}",), tuple(ways))
 
 
@@ -202,13 +204,15 @@ def last_ended(view: View, service: Service, tasks: Sequence[Task]) -> Task | No
     return max(ended, key=lambda task: task.status.timestamp, default=None)
 
 
-def start_again(service: Service) -> str:
+def start_again(service: Service) -> Words:
     """Return how to start a service or job that has given up."""
     of = extensions.parse_stored(service.spec).backup_of
     if of and service.spec.name == restore_name(of):  # by itself, it would replace no volume
         remove = command("service", "rm", service.spec.name)
-        return f"if the cause is gone, repeat the restore of {of}; or leave it at that: {remove}"
-    return f"if the cause is gone, start it again: {update(service, '--force')}"
+        return (
+            f"if the cause is gone, repeat the restore of {of}" + OR + "leave it at that: " + remove
+        )
+    return "if the cause is gone, start it again: " + update(service, "--force")
 
 
 def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) -> Advice:
@@ -231,11 +235,11 @@ def after_end(view: View, service: Service, tasks: Sequence[Task], ended: Task) 
     delays = [t.start_after - t.created_at for t in slot.active if t.start_after and waits(t)]
     if has_given_up(context, slot):
         if is_done:  # as its restart policy wants it
-            return Advice(tuple(reasons), (f"to run it again: {again}",), passes=True)
+            return Advice(tuple(reasons), ("to run it again: " + again,), passes=True)
         ways += (start_again(service),)
     elif delays and delays[0] >= LONG_DELAY and slot.latest.desired_state is TaskState.READY:
         reasons.append(f"the next task waits for the restart delay of {_seconds(delays[0])}")
-        ways += (f"if the cause is gone, start it now: {again}",)
+        ways += ("if the cause is gone, start it now: " + again,)
     return Advice(tuple(reasons), ways)
 
 
@@ -262,8 +266,8 @@ def _step(view: View, task: Task) -> str:
     return f"{state.value} {where}"
 
 
-def _watch(service: Service) -> str:
-    return f"wait a moment, or watch them: {command('service', 'ps', service.spec.name)}"
+def _watch(service: Service) -> Words:
+    return "wait a moment, or watch them: " + command("service", "ps", service.spec.name)
 
 
 def _seconds(time: dt.timedelta) -> str:

@@ -3,10 +3,11 @@
 from collections.abc import Sequence
 
 from common.model.node import Node
+from common.model.remedy import Words, command
 from common.model.service import Service
 from common.model.task import Task
 from manager.diagnosis import failure_advice, task_advice
-from manager.diagnosis.advice import Advice, command, update
+from manager.diagnosis.advice import Advice, update
 from manager.diagnosis.survey import Survey
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import has_exited
@@ -21,12 +22,12 @@ def paused(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice:
     view, status = survey.view, service.update_status
     new = [task for task in tasks if not is_dirty(service, task, view.get(Node, task.node_id))]
     reasons: tuple[str, ...] = (status.message,) if status is not None and status.message else ()
-    ways: tuple[str, ...] = ()
+    ways: tuple[Words, ...] = ()
     if failed := max(filter(has_exited, new), key=lambda t: t.status.timestamp, default=None):
         ways = failure_advice.ways_out(service, failed, _place(view, failed))
     elif not (found := task_advice.advice_for(survey, service, new)).passes:
         reasons, ways = (*reasons, *found.reasons), found.ways
-    again = f"if the cause is gone, try again: {update(service, '--force')}"
+    again = "if the cause is gone, try again: " + update(service, "--force")
     return Advice(reasons, (*ways, again, *_back(service)))
 
 
@@ -44,14 +45,14 @@ def stuck(survey: Survey, service: Service, tasks: Sequence[Task]) -> Advice | N
     return None if found.passes else Advice(found.reasons, (*found.ways, *_back(service)))
 
 
-def _back(service: Service) -> tuple[str, ...]:
+def _back(service: Service) -> tuple[Words, ...]:
     """Return the way back, if there is one. That of a rollback would lead to the failed spec."""
     status = service.update_status
     if service.previous_spec is None or status is None or status.rebalancing:
         return ()
     if status.state not in ("updating", "paused"):
         return ()
-    return (f"go back: {command('service', 'rollback', service.spec.name)}",)
+    return ("go back: " + command("service", "rollback", service.spec.name),)
 
 
 def _place(view: View, task: Task) -> str:

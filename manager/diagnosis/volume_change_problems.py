@@ -1,11 +1,12 @@
 """Finds moves and restores of volumes that have failed, or that run without a task to show it."""
 
+import shlex
 from collections.abc import Iterator
 
+from common.model.remedy import OR, command, program
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume_outcome import VolumeOutcome
-from manager.diagnosis.advice import command
 from manager.diagnosis.problems import Problem
 from manager.local_volumes import changes, outcomes
 from manager.store.view import View
@@ -26,7 +27,8 @@ def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:
     volume = outcome.volumes[0]
     services = [one for name in outcome.services for one in view.find(Service, name=name.lower())]
     subjects = [("service", one.id, one.spec.name) for one in services]
-    again = f"try again: {outcome.command}" if outcome.command else "repeat the command"
+    words = shlex.split(outcome.command)  # the cluster has stored it with `shlex.join`
+    again = "try again: " + program(*words) if words else "repeat the command"
     for kind, id, name in subjects or [("volume", outcome.id, volume)]:
         yield Problem(
             severity="warning",
@@ -36,7 +38,7 @@ def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:
             text=f"the {outcome.title} has failed",
             since=outcome.created_at,
             reasons=(outcome.error,),
-            remedy=f"{again}; or leave it at that: {command('volume', 'cancel', volume)}",
+            remedy=again + OR + "leave it at that: " + command("volume", "cancel", volume),
         )
 
 
@@ -51,5 +53,5 @@ def _running(service: Service, change: changes.Change) -> Problem:
         reasons=(change.error,) if change.error else (),
         remedy=f"correct the cause of this error; the {change.noun} then continues"
         if change.error
-        else f"wait for it: {command('volume', 'wait', volume)}",
+        else "wait for it: " + command("volume", "wait", volume),
     )

@@ -1,10 +1,9 @@
 """Explains what the homes of local volumes mean for a service, with remedies that lose no data."""
 
-from shlex import quote
-
 from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
 from common.model import extension_labels
 from common.model.node import Availability, Node, NodeState
+from common.model.remedy import OR, Remedy, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
 from common.model.volume import VolumeCopy, is_path
@@ -67,40 +66,42 @@ def _taken_by_replica(view: View, service: Service, task: Task, at: Location) ->
         return None
     return Finding(
         f"waits for {at.hostname}, which has its volume {at.volume} and runs another replica",
-        f"if each node may have its own files: {hazards.label(service, local_volumes.PER_NODE)}",
+        "if each node may have its own files: " + hazards.label(service, local_volumes.PER_NODE),
         (f"the first replica runs at the home, and {setting} keeps the replicas apart",),
     )
 
 
-def _choose(view: View, service: Service, location: Location, in_the_way: list[VolumeCopy]) -> str:
+def _choose(
+    view: View, service: Service, location: Location, in_the_way: list[VolumeCopy]
+) -> Words:
     volume, record = location.volume, records.get(view, location.volume)
     # What is on the node of a lost copy is a new, empty volume.
     copies = [copy for copy in location.copies if not copy.is_lost]
     present = (c for c in copies if not nodes.successor(view, c.node_id, c.hostname))
     ids = [copy.node_id for copy in present if hazards.can_be_home(view, volume, copy.node_id)]
     ways = [hazards.set_home(view, volume, id) for id in ids[:SHOWN_MAX]]
-    use = f"use the files of one node: {'; or '.join(ways)}; or " if ways else ""
+    use = "use the files of one node: " + joined(OR, ways) + OR if ways else ""
     if not location.doubt:
         node = nodes.reference(view, in_the_way[0])
-        return f"{use}delete them: shoal volume rm --node {node} {volume}"
-    use += "".join(f"{way}; or " for way in _undoings(view, volume))
+        return use + "delete them: " + command("volume", "rm", "--node", node, volume)
+    use += joined("", (way + OR for way in _undoings(view, volume)))
     is_unseen = record.is_outdated and all(copy.generation < record.latest for copy in copies)
     if is_unseen and not all(nodes.is_ready(view, node.id) for node in view.all(Node)):
-        use = f"start the other nodes; or {use}"
+        use = "start the other nodes" + OR + use
     if hazards.can_restore(view, service, volume):
-        use += f"{hazards.from_backup(view, service, volume)}; or "
+        use += hazards.from_backup(view, service, volume) + OR
     services = users.services_of(view, volume)
     tasks = (task for one in services for task in users.tasks_with(view, one, volume))
-    forget = f"shoal volume forget {quote(volume)}"
+    forget = command("volume", "forget", volume)
     if placed := [task for task in tasks if nodes.is_placed(task)]:  # `forget` would refuse
         if hazards.can_be_home(view, volume, node_id := placed[0].node_id):
-            return f"{use}keep the present files: {hazards.set_home(view, volume, node_id)}"
+            return use + "keep the present files: " + hazards.set_home(view, volume, node_id)
         running = [one for one in services if any(task.service_id == one.id for task in placed)]
-        return f"{use}start empty: {hazards.while_stopped(running, forget)}"
-    return f"{use}start empty: {forget}"
+        return use + "start empty: " + hazards.while_stopped(running, forget)
+    return use + "start empty: " + forget
 
 
-def _bring_together(view: View, service: Service, known: list[Location]) -> str:
+def _bring_together(view: View, service: Service, known: list[Location]) -> Words:
     """Return how to get one of the volumes `known` to the node of another one."""
 
     def cost(at: Location, to: Location) -> tuple[bool, ...]:
@@ -116,7 +117,7 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> str:
     for at in known:
         copy = records.get(view, at.volume).on(at.node_id)
         if copy is not None and copy.is_missing and nodes.is_ready(view, at.node_id):
-            return f"{at.hostname} has no files of it: shoal volume forget {at.volume}"
+            return f"{at.hostname} has no files of it: " + command("volume", "forget", at.volume)
     pairs = ((at, to) for to in known for at in known if at.node_id != to.node_id)
     at, to = min(pairs, key=lambda pair: cost(*pair))
     if not nodes.is_ready(view, at.node_id):
@@ -125,19 +126,23 @@ def _bring_together(view: View, service: Service, known: list[Location]) -> str:
     if is_unfit:
         return _reach_home(view, service, [to])
     node = nodes.to_type(view, to.node_id)
-    move = f"shoal volume move --from {nodes.to_type(view, at.node_id)} {at.volume} {node}"
+    move = command("volume", "move", "--from", nodes.to_type(view, at.node_id), at.volume, node)
     if service.update_status is not None and "completed" not in service.update_status.state:
         move = hazards.while_stopped([service], move)  # a move does not interrupt an update
     if not has_copy:
         return move
     return (
         f"use the other files of {at.volume} that {to.hostname} has: "
-        f"{hazards.set_home(view, at.volume, to.node_id)}; or replace them: shoal volume rm --node "
-        f"{node} {at.volume}; {move}"
+        + hazards.set_home(view, at.volume, to.node_id)
+        + OR
+        + "replace them: "
+        + command("volume", "rm", "--node", node, at.volume)
+        + "; "
+        + move
     )
 
 
-def _undoings(view: View, volume: str) -> list[str]:
+def _undoings(view: View, volume: str) -> list[Remedy]:
     """Return the ways back to copies that moves and restores have set aside, if these are whole."""
     if len(records.in_use(view, records.get(view, volume))) > 1:
         return []
@@ -162,30 +167,32 @@ def _undoings(view: View, volume: str) -> list[str]:
     ][:SHOWN_MAX]
 
 
-def _reach_home(view: View, service: Service, known: list[Location]) -> str:
+def _reach_home(view: View, service: Service, known: list[Location]) -> Words:
     home, volume = known[0].hostname, known[0].volume
     node, record = view.get(Node, known[0].node_id), records.get(view, volume)
-    move = f"move the files: shoal volume move {volume} NODE"
+    move = "move the files: " + command("volume", "move", volume, "NODE")
     if record.is_path:
-        move = f"if another node has the files: shoal volume set-home {quote(volume)} NODE"
+        move = "if another node has the files: " + command("volume", "set-home", volume, "NODE")
     if node is not None and node.status.state is NodeState.UNKNOWN:
         return f"wait until {home} has connected to the new leader"
     if node is not None and node.status.state is NodeState.READY:
         if node.spec.availability is not Availability.ACTIVE:
-            return f"shoal node activate {nodes.to_type(view, node.id)}; or {move}"
+            return command("node", "activate", nodes.to_type(view, node.id)) + OR + move
         unmet = nodes.unmet(node, service.spec.task_template)
         flags = (word for text in unmet for word in ("--constraint-rm", text))
-        drop = f"; or drop it: {update(service, *flags)}" if unmet else ""
-        return f"let {home} meet the constraint again{drop}; or {move}"
+        drop = OR + "drop it: " + update(service, *flags) if unmet else ""
+        return f"let {home} meet the constraint again" + drop + OR + move
     if node is not None and any(w.startswith(_OF_DISKS) for w in node.description.warnings):
         return f"free space on the disk of {home}, and start it"
     others = [copy for copy in records.existing(record) if nodes.is_ready(view, copy.node_id)]
     again = nodes.successor(view, known[0].node_id, home)
-    ways = [f"start {home}" if node is not None else f"let {home} join again with its disk"]
+    ways: list[Words] = [
+        f"start {home}" if node is not None else f"let {home} join again with its disk"
+    ]
     # Directories, and the volumes of release 0.3.0, have no marks that would show it.
     if again is not None and (record.is_path or any(c.node_id == again.id for c in others)):
         use = hazards.set_home(view, volume, again.id)
-        ways, others = [f"{home} has joined again; use its files: {use}"], []
+        ways, others = [f"{home} has joined again; use its files: " + use], []
     elif again is not None:
         ways = []
     if hazards.can_restore(view, service) and not record.is_path:
@@ -196,8 +203,8 @@ def _reach_home(view: View, service: Service, known: list[Location]) -> str:
             + hazards.set_home(view, volume, others[0].node_id)
         )
     ways += [move] if record.is_path else _undoings(view, volume)
-    ways.append(f"start empty: shoal volume forget {' '.join(quote(k.volume) for k in known)}")
-    return "; or ".join(ways)
+    ways.append("start empty: " + command("volume", "forget", *(k.volume for k in known)))
+    return joined(OR, ways)
 
 
 def _kept_by_constraints(view: View, service: Service, task: Task) -> Finding | None:
@@ -219,10 +226,12 @@ def _kept_by_constraints(view: View, service: Service, task: Task) -> Finding | 
     is_up = node.status.state is NodeState.READY
     if is_up and node.spec.availability is Availability.ACTIVE:
         return None  # the constraint has the id that the machine had before it joined again
-    remedy = f"shoal node activate {typed}" if is_up else f"start {name}"
+    remedy = command("node", "activate", typed) if is_up else f"start {name}"
     plain = [v.name for v in local_volumes.volumes_of(service, task.slot) if v.is_plain]
     if is_up and plain:
-        remedy += f"; or move the files: shoal volume move --from {typed} {plain[0]} NODE"
+        remedy += (
+            OR + "move the files: " + command("volume", "move", "--from", typed, plain[0], "NODE")
+        )
     return Finding(
         f"waits for {name}, which {why}; on another node it would lack its files", remedy
     )

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from common.model import extension_labels
 from common.model.mounts import Mount
+from common.model.remedy import OR, Words
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskSpec
 from manager.specs.local_volumes import ANYWHERE
@@ -22,7 +23,7 @@ class Loss(NamedTuple):
 
     text: str
     reason: str
-    remedy: str
+    remedy: Words
 
 
 def warnings(view: View, service: Service) -> list[str]:
@@ -31,7 +32,7 @@ def warnings(view: View, service: Service) -> list[str]:
 
 
 def worded(spec: ServiceSpec, found: Iterable[Loss]) -> list[str]:
-    return [f"{spec.name} {one.text}: {one.reason}; {one.remedy}" for one in found]
+    return [f"{spec.name} {one.text}: {one.reason}; {one.remedy!s}" for one in found]
 
 
 def of_tasks(spec: ServiceSpec, tasks: Sequence[Task]) -> list[Loss]:
@@ -94,7 +95,7 @@ def _reason(path: str, own: Mount | None, above: Mount | None) -> str:
     return "its image declares a VOLUME there"
 
 
-def _remedy(spec: ServiceSpec, path: str, mounts: dict[str, Mount]) -> str:
+def _remedy(spec: ServiceSpec, path: str, mounts: dict[str, Mount]) -> Words:
     service = spec.name.removeprefix(f"{spec.labels[extension_labels.STACK]}_")
     # With the whole path, the name is unlikely to be that of another volume.
     name = "-".join([service, *re.findall(r"[A-Za-z0-9_.]+", path)])
@@ -105,8 +106,9 @@ def _remedy(spec: ServiceSpec, path: str, mounts: dict[str, Mount]) -> str:
     if any(mount.source and not mount.read_only for mount in mounts.values()):
         scratch = f'if the files are scratch, write "tmpfs: {written}" in the service{instead}'
     return (
-        f'write "- {name}:{written}" in the volumes of the service{instead}, and "{name}:" in '
-        f"those of the file (it starts empty, so first copy out what you need); or {scratch}"
+        f'write "- {name}:{written}" in the volumes of the service{instead}, and '
+        f'"{name}:" in those of the file (it starts empty, so first copy out what you '
+        "need)" + OR + scratch
     )
 
 

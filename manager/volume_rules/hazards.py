@@ -2,9 +2,7 @@
 
 import datetime as dt
 import re
-import shlex
 from collections.abc import Iterator
-from shlex import quote
 
 import msgspec
 from msgspec.structs import replace
@@ -13,6 +11,7 @@ from common.byte_count import byte_count
 from common.model import extension_labels
 from common.model.backups import BackupStatus
 from common.model.node import Node
+from common.model.remedy import OR, Remedy, Words, command, joined
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord, is_path
@@ -26,7 +25,7 @@ from manager.volume_rules.users import Rivalry
 
 SHOWN_MAX = 5  # copies, and volumes of slots, that one message names
 _PIN = re.compile(r"\s*node\.(id|hostname)\s*==", re.IGNORECASE)
-_FINISH = "shoal swarm update --upgrade finish; "
+_FINISH = command("swarm", "update", "--upgrade", "finish")
 _SEVERAL_WRITERS = "has several replicas that all write to the files of volume "
 
 
@@ -34,7 +33,7 @@ class Finding(msgspec.Struct, frozen=True):
     """What is wrong with a service's volumes, and what to do. `text` follows the service's name."""
 
     text: str
-    remedy: str
+    remedy: Words
     reasons: tuple[str, ...] = ()
     severity: str = "error"
 
@@ -64,15 +63,15 @@ def warnings(view: View, service: Service) -> list[str]:
     if users.is_visitor(service.spec):  # the cluster puts it next to the files
         return []
     found = [*lasting(view, service), *_of_change(view, service)][: 2 * SHOWN_MAX]
-    return [f"{service.spec.name} {one.text}; {one.remedy}" for one in found]
+    return [f"{service.spec.name} {one.text}; {one.remedy!s}" for one in found]
 
 
-def label(service: Service, value: str) -> str:
+def label(service: Service, value: str) -> Words:
     """Return how to give `service` the label shoal.volumes."""
     name = extension_labels.VOLUMES
     if users.stack_of(service.spec):
         return f"write {name}: {value} under deploy: labels:"
-    return f"shoal service update --label-add {name}={value} {service.spec.name}"
+    return command("service", "update", "--label-add", f"{name}={value}", service.spec.name)
 
 
 def described(copy: VolumeCopy) -> str:
@@ -86,16 +85,16 @@ def described(copy: VolumeCopy) -> str:
     return f"{copy.hostname}: {', '.join(facts)}"
 
 
-def while_stopped(services: list[Service], command: str) -> str:
-    """Return the commands that stop `services`, run `command`, and start them again."""
+def while_stopped(services: list[Service], step: Words) -> Remedy:
+    """Return the commands that stop `services`, run `step`, and start them again."""
     counts = {s.spec.name: defaults.replicas(s.spec) for s in services if s.spec.mode.replicated}
-    before = (f"shoal service scale {name}=0" for name in counts)
-    after = (f"shoal service scale {name}={count}" for name, count in counts.items())
-    return "; ".join((*before, command, *after))
+    before = (command("service", "scale", f"{name}=0") for name in counts)
+    after = (command("service", "scale", f"{name}={count}") for name, count in counts.items())
+    return joined("; ", (*before, step, *after))
 
 
-def unhindered(view: View, volume: str, command: str) -> str:
-    """Return `command`, a restore or its undoing, with the stops that it needs."""
+def unhindered(view: View, volume: str, step: Words) -> Remedy:
+    """Return `step`, a restore or its undoing, with the stops that it needs."""
     home, stopped = records.get(view, volume).home, []
     for one in users.services_of(view, volume):
         places = {t.node_id for t in users.tasks_with(view, one, volume) if t.desired_state.to_run}
@@ -103,7 +102,7 @@ def unhindered(view: View, volume: str, command: str) -> str:
         may_spread = "" in places and not sharing.stays(view, one)
         if users.is_active(one) and (places - {home, ""} or is_updating or may_spread):
             stopped.append(one)
-    return while_stopped(stopped, command)
+    return while_stopped(stopped, step)
 
 
 def can_restore(view: View, service: Service, volume: str = "") -> bool:
@@ -121,10 +120,11 @@ def _is_in_repository(view: View, volumes: list[str]) -> bool:
     return any((status := view.get(BackupStatus, name)) and status.made_at for name in volumes)
 
 
-def from_backup(view: View, service: Service, volume: str, to: str = " --to NODE") -> str:
+def from_backup(view: View, service: Service, volume: str, *, needs_node: bool = True) -> Remedy:
     group = "backup" if _is_in_repository(view, local_volumes.names_of(service)) else "volume"
-    restore = f"shoal {group} restore {service.spec.name}{to}"
-    return f"from a backup: {unhindered(view, volume, restore)}"
+    to = ("--to", "NODE") if needs_node else ()
+    restore = command(group, "restore", service.spec.name, *to)
+    return "from a backup: " + unhindered(view, volume, restore)
 
 
 def can_be_home(view: View, volume: str, node_id: str) -> bool:
@@ -142,7 +142,7 @@ def can_be_home(view: View, volume: str, node_id: str) -> bool:
     )
 
 
-def set_home(view: View, volume: str, node_id: str, copy: str = "") -> str:
+def set_home(view: View, volume: str, node_id: str, copy: str = "") -> Remedy:
     """Return the commands that give `volume` the files on a node, or those set aside as `copy`."""
     steps, record = [] if earlier_homes.are_stored(view) else [_FINISH], records.get(view, volume)
     node = view.get(Node, node_id)
@@ -151,10 +151,10 @@ def set_home(view: View, volume: str, node_id: str, copy: str = "") -> str:
         if copy:  # the undo of a move changes a constraint that followed it
             unmet = [text for text in unmet if not _PIN.match(text)]
         if unmet and sharing.of(view, service, record) is not Sharing.EACH:
-            flags = shlex.join(word for text in unmet for word in ("--constraint-rm", text))
-            steps.append(f"shoal service update --detach {flags} {service.spec.name}; ")
-    flag, to = f"--copy {copy} " if copy else "", nodes.to_type(view, node_id)
-    return f"{''.join(steps)}shoal volume set-home {flag}{quote(volume)} {to}"
+            flags = (word for text in unmet for word in ("--constraint-rm", text))
+            steps.append(command("service", "update", "--detach", *flags, service.spec.name))
+    flag, to = ("--copy", copy) if copy else (), nodes.to_type(view, node_id)
+    return joined("; ", (*steps, command("volume", "set-home", *flag, volume, to)))
 
 
 def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Finding]:
@@ -173,8 +173,8 @@ def _of_files(view: View, service: Service, record: VolumeRecord) -> Iterator[Fi
     if record.is_outdated and not is_told:
         known = (c for c in records.existing(record) if view.get(Node, c.node_id) is not None)
         newest = max(known, key=lambda copy: copy.generation, default=None)
-        way = f"start empty: shoal volume forget {quote(volume)}"
-        way = f"choose the files: {set_home(view, volume, newest.node_id)}" if newest else way
+        way = "start empty: " + command("volume", "forget", volume)
+        way = "choose the files: " + set_home(view, volume, newest.node_id) if newest else way
         reasons = tuple(map(described, records.existing(record)[:SHOWN_MAX]))
         text = f"has newer files in its volume {volume} than the cluster's backup knew"
         yield Finding(text, way, reasons)
@@ -244,13 +244,13 @@ def _split_finding(
         and can_be_home(view, record.id, copy.node_id)
     ]
     allowed.sort(key=lambda copy: bool(nodes.obstacle(view, copy.node_id, TaskSpec())))
-    ways = []
+    ways: list[Words] = []
     if can_meet and allowed:
         choose = set_home(view, record.id, allowed[0].node_id)
-        if not records.are_stored(view) and not choose.startswith(_FINISH):
-            choose = _FINISH + choose  # homes cannot hold the choice for several replicas
-        ways.append(f"copy what you need to one node, and use only its files: {choose}")
-    ways.append(f"if each node may have its own files: {label(service, PER_NODE)}")
+        if not records.are_stored(view) and _FINISH.parts[0] not in choose.parts:
+            choose = _FINISH + "; " + choose  # homes cannot hold the choice for several replicas
+        ways.append("copy what you need to one node, and use only its files: " + choose)
+    ways.append("if each node may have its own files: " + label(service, PER_NODE))
     text = f"has different files in its volume {record.id} on {names_of(copies[:SHOWN_MAX])}"
     reasons = tuple(map(described, copies[:SHOWN_MAX]))
     for at in homes.locate_all(view, service, 1):
@@ -258,7 +258,7 @@ def _split_finding(
             reasons += (f"its backups have only the files on {at.hostname}",)
     if len(ways) > 1 and _has_several_writers(service, record.id):
         reasons += ("after set-home, all replicas write to one directory: scale a database to 1",)
-    return Finding(text, "; or ".join(ways), reasons, "warning")
+    return Finding(text, joined(OR, ways), reasons, "warning")
 
 
 def _lost(
@@ -267,14 +267,16 @@ def _lost(
     has_another = any(users.name_of(service) in c.users for c in record.copies if c != copy)
     is_own = users.name_of(service) in copy.users or not has_another
     has_backups = is_own and can_restore(view, service, record.id)
-    to = " --to NODE" if nodes.obstacle(view, copy.node_id, service.spec.task_template) else ""
-    restore = f"{from_backup(view, service, record.id, to)}; or " if has_backups else ""
+    is_barred = bool(nodes.obstacle(view, copy.node_id, service.spec.task_template))
+    restore = (
+        from_backup(view, service, record.id, needs_node=is_barred) + OR if has_backups else ""
+    )
     whole = (one for one in records.in_use(view, record) if not one.is_lost)
     other = next((one for one in whole if can_be_home(view, record.id, one.node_id)), None)
     if other is not None or not copy.is_missing:
-        keep = f"keep the present files: {set_home(view, record.id, (other or copy).node_id)}"
+        keep = "keep the present files: " + set_home(view, record.id, (other or copy).node_id)
     else:
-        keep = f"start empty: shoal volume forget {quote(record.id)}"
+        keep = "start empty: " + command("volume", "forget", record.id)
     return Finding(
         text=f"has lost the files of its volume {record.id}"
         + (", and starts with an empty one" if starts else f" on {copy.hostname}"),
@@ -283,7 +285,7 @@ def _lost(
             + ", and the policy for volumes is anywhere" * starts,
             *["it gets no backups meanwhile, because they would replace good ones"] * has_backups,
         ),
-        remedy=restore * (other is None or copy.node_id == record.home) + keep,
+        remedy=restore + keep if other is None or copy.node_id == record.home else keep,
     )
 
 
@@ -297,16 +299,17 @@ def _left(
     )
     ready = (copy for copy in left if not nodes.obstacle(view, copy.node_id, TaskSpec()))
     back = next((copy for copy in ready if can_be_home(view, volume, copy.node_id)), None)
-    ways = [f"go back to them: {set_home(view, volume, back.node_id)}"] if back is not None else []
+    ways = ["go back to them: " + set_home(view, volume, back.node_id)] if back is not None else []
     if view.get(Node, now.node_id) is not None and not now.is_missing:
-        ways.append(f"keep the present ones: {set_home(view, volume, now.node_id)}")
-    ways = ways or [f"start empty: shoal volume forget {quote(volume)}"]
-    wait = ". To let tasks wait for their files from now on: shoal swarm update --volumes home"
+        ways.append("keep the present ones: " + set_home(view, volume, now.node_id))
+    ways = ways or ["start empty: " + command("volume", "forget", volume)]
+    policy = command("swarm", "update", "--volumes", "home")
+    wait = ". To let tasks wait for their files from now on: " + policy
     return Finding(
         text=f"runs on {now.hostname}, but the earlier files of its volume {volume} are on "
         f"{names_of(left[:SHOWN_MAX])}",
         reasons=(why, *map(described, (now, *left)[:SHOWN_MAX])),
-        remedy="; or ".join(ways if may_leave else reversed(ways)) + wait * may_leave,
+        remedy=joined(OR, ways if may_leave else reversed(ways)) + (wait if may_leave else ""),
         severity="error" if may_leave else "warning",
     )
 
@@ -317,14 +320,18 @@ def _of_spec(view: View, service: Service, record: VolumeRecord) -> Iterator[Fin
     kind = Sharing.EACH if records.is_elsewhere(record) else sharing.of(view, service, record)
     if kind is Sharing.UNSAID and len(_split(view, record)) <= 1 and not _has_own_files(service):
         one, each = label(service, HOME), label(service, PER_NODE)
-        own = f"if each node may have its own files: {each}"
+        own = "if each node may have its own files: " + each
         yield Finding(
             f"has several replicas with volume {volume}: on different nodes they do not share its "
             "files, and on one node they all write to them",
             own
             if record.is_path or sharing.spread_by(view, service, ())
-            else f"to keep them in one directory on one node: {one}; or {own}; or run a database "
-            "with one replica",
+            else "to keep them in one directory on one node: "
+            + one
+            + OR
+            + own
+            + OR
+            + "run a database with one replica",
             severity="warning",
         )
     if not users.is_active(service) or not users.written(service, volume) or record.is_path:
@@ -334,7 +341,10 @@ def _of_spec(view: View, service: Service, record: VolumeRecord) -> Iterator[Fin
     if is_alone and _has_several_writers(service, volume):
         yield Finding(
             _SEVERAL_WRITERS + volume,
-            f"if they can share them: {label(service, HOME)}; or run a database with one replica",
+            "if they can share them: "
+            + label(service, HOME)
+            + OR
+            + "run a database with one replica",
             severity="warning",
         )
 
@@ -358,8 +368,11 @@ def _of_writers(view: View, service: Service, record: VolumeRecord) -> Iterator[
             yield Finding(
                 f"writes to volume {volume}, and so does service {other.spec.name}"
                 + ", with the same program" * (rivalry is not Rivalry.NONE),
-                f"if they can share the files: {label(service, SHARED)}; or, if one only reads "
-                "them, add :ro; or remove one of them",
+                "if they can share the files: "
+                + label(service, SHARED)
+                + "; or, if one only reads them, add :ro"
+                + OR
+                + "remove one of them",
                 ("two servers on the same files destroy a database",),
                 "warning",
             )
@@ -386,11 +399,13 @@ def _places(view: View, service: Service) -> set[str]:
     return placed or {node.id for node in view.all(Node) if nodes.fits(view, node.id, spec)}
 
 
-def allow_twin(service: Service, other: Service) -> str:
+def allow_twin(service: Service, other: Service) -> Remedy:
     """Return the remedy for a task of `service` that waits for `other` to stop."""
     return (
-        f"if {service.spec.name} replaces it: shoal service rm {other.spec.name}; or, if both can "
-        f"write to the same files: {label(service, SHARED)}"
+        f"if {service.spec.name} replaces it: "
+        + command("service", "rm", other.spec.name)
+        + "; or, if both can write to the same files: "
+        + label(service, SHARED)
     )
 
 
@@ -450,7 +465,7 @@ def _of_first_start(view: View, service: Service) -> Iterator[Finding]:
             yield Finding(
                 f"starts without the files of volume {at.volume} on {names_of(rest[:SHOWN_MAX])}, "
                 f"and with those on {at.hostname}",
-                f"if it needs the others: {set_home(view, at.volume, rest[0].node_id)}",
+                "if it needs the others: " + set_home(view, at.volume, rest[0].node_id),
             )
 
 
@@ -506,7 +521,7 @@ def _of_directories(view: View, service: Service) -> Iterator[Finding]:
                 f"writes to the directory {name.partition(':')[2]}, which is another one on each "
                 f"node, so it may not share the files with {(*others, 'its other replicas')[0]}",
                 "to share them, use a named volume; or, if it only reads them, add :ro; or, if "
-                f"each node may have its own files: {label(service, PER_NODE)}",
+                "each node may have its own files: " + label(service, PER_NODE),
             )
             return
 
@@ -527,7 +542,7 @@ def _of_sharing(
         yield Finding(
             f"does not share the files of volume {volume}{whose}: because of {why}, it runs on "
             "nodes that have a volume of their own",
-            f"if that is meant: {label(service, PER_NODE)}",
+            "if that is meant: " + label(service, PER_NODE),
         )
     elif kind is Sharing.ONE and sharing.sharers(view, service, volume):
         before = service.previous_spec

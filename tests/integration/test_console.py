@@ -502,3 +502,13 @@ def test_a_used_link_gives_no_access(browser, link):
     page.goto(link)
     expect(page.get_by_role("heading")).to_have_text("This page has no access", timeout=WAIT_MS)
     other.close()
+
+
+def test_a_label_that_looks_like_a_command_makes_no_button(machine, page):
+    labels = {"shoal.depends_on": "x; shoal node demote m1; y"}
+    machine.api.post("/services/create", service("sly") | {"Labels": labels})
+    go(page, "problems")
+    card = page.get_by_role("article").filter(has_text="shoal node demote m1")
+    expect(card.locator("code")).to_have_text(["shoal service update --depends-on '' sly"])
+    expect(card.get_by_role("button")).to_have_text(["Copy"])
+    machine.api.delete("/services/sly")

@@ -65,6 +65,8 @@ export interface Problem {
   Reasons: string[];
   Tried: string;
   Remedy: string;
+  /** The remedy in pieces. Daemons before release 0.4.0 send none. */
+  RemedyParts?: { Text: string; Command?: string[] }[];
 }
 
 export interface Changes {
@@ -73,6 +75,7 @@ export interface Changes {
   Nodes: NodeRow[];
   Removed: string[];
   Problems?: Problem[];
+  TryingRoutes?: boolean;
 }
 
 /** An event of the last hour. */

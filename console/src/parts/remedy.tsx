@@ -3,21 +3,18 @@
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
 import { useCluster, type Cluster } from "../cluster";
-import type { Role } from "../daemon/types";
+import type { Problem, Role } from "../daemon/types";
 import { useRights } from "../rights";
 import { NodeChange, type NodeAction } from "./node_change";
 import { plain } from "./plain_text";
 import { ServiceChange } from "./service_change";
 import { StackRollback } from "./stack_rollback";
 
-// A command follows a colon, a semicolon or a bracket, and ends where the sentence goes on.
-const COMMAND = /(?<=^|[:;] |\(|\n *)((?:shoal|systemctl|journalctl|docker) .*?)(?=[;)\n]|[,.]\s|\.?$)/;
-const NODE_COMMAND = /^shoal node (activate|demote|rm --force) (\S+)$/;
-const NODE_ACTIONS: Record<string, [NodeAction, string]> = {
-  activate: ["active", "Activate"],
-  demote: ["demote", "Demote"],
-  "rm --force": ["remove", "Remove"],
-};
+const NODE_ACTIONS: [string[], NodeAction, string][] = [
+  [["activate"], "active", "Activate"],
+  [["demote"], "demote", "Demote"],
+  [["rm", "--force"], "remove", "Remove"],
+];
 
 interface Action {
   title: string;
@@ -25,38 +22,48 @@ interface Action {
   dialog(onClose: () => void): JSX.Element;
 }
 
-function actionsOf(command: string, { services, nodes }: Cluster): Action[] {
-  const rolledBack = /^shoal service rollback (\S+)$/.exec(command)?.[1];
+/** Return the last argument of `command`, if the others are exactly `shoal` and `words`. */
+function subjectOf(command: string[], ...words: string[]): string | undefined {
+  const start = ["shoal", ...words];
+  const fits = command.length === start.length + 1 && start.every((word, place) => word === command[place]);
+  return fits ? command.at(-1) : undefined;
+}
+
+function actionsOf(command: string[], { services, nodes }: Cluster): Action[] {
+  const rolledBack = subjectOf(command, "service", "rollback");
   const service = rolledBack && [...services.values()].find((row) => row.Name === rolledBack);
   if (service) {
     const dialog: Action["dialog"] = (onClose) => <ServiceChange id={service.ID} kind="rollback" onClose={onClose} />;
     return [{ title: `Roll back ${service.Name}`, role: "deploy", dialog }];
   }
   // Only the bare command: with a flag such as --to, it means another rollback than the dialog's.
-  const stack = /^shoal stack rollback (\S+)$/.exec(command)?.[1];
+  const stack = subjectOf(command, "stack", "rollback");
   if (stack !== undefined && [...services.values()].some((row) => row.Stack === stack)) {
     const dialog: Action["dialog"] = (onClose) => <StackRollback stack={stack} onClose={onClose} />;
     return [{ title: `Roll back stack ${stack}`, role: "deploy", dialog }];
   }
-  const [, verb = "", name] = NODE_COMMAND.exec(command) ?? [];
+  const found = NODE_ACTIONS.find(([words]) => subjectOf(command, "node", ...words) !== undefined);
+  if (found === undefined) return [];
+  const [, kind, title] = found;
+  const name = command.at(-1);
   // Host names need not be unique, and a button must not guess.
   const [node, other] = [...nodes.values()].filter((row) => row.Name === name || row.ID === name);
   if (node === undefined || other !== undefined) return [];
-  const [kind, title] = NODE_ACTIONS[verb]!;
   if (kind === "remove" && node.Role === "manager") return []; // it has to be demoted first
   const dialog: Action["dialog"] = (onClose) => <NodeChange node={node} kind={kind} onClose={onClose} />;
   return [{ title: `${title} ${node.Name}`, role: "admin", dialog }];
 }
 
-export function Remedy({ text }: { text: string }): JSX.Element {
+export function Remedy({ problem }: { problem: Problem }): JSX.Element {
   const cluster = useCluster();
   const { may } = useRights();
   const [chosen, setChosen] = useState<Action>();
-  const parts = text.split(COMMAND); // every second part is a command
-  const actions = parts.flatMap((part, place) => (place % 2 === 1 ? actionsOf(part, cluster) : []));
+  // Prose may contain what users wrote, so only a part with arguments is a command.
+  const parts = problem.RemedyParts ?? [{ Text: problem.Remedy }];
+  const actions = parts.flatMap((part) => (part.Command ? actionsOf(part.Command, cluster) : []));
   return (
     <>
-      <p>{parts.map((part, place) => (place % 2 === 1 ? <Command key={place} text={part} /> : part))}</p>
+      <p>{parts.map((part, place) => (part.Command ? <Command key={place} text={part.Text} /> : part.Text))}</p>
       {actions.length > 0 && (
         <div class="buttons">
           {actions.map((action) =>

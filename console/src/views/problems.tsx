@@ -15,11 +15,12 @@ import { hrefOf } from "../route";
 const LAST_LINES = 5;
 
 export function Problems(): JSX.Element {
-  const { problems } = useCluster();
+  const { problems, isTryingRoutes } = useCluster();
+  const none = isTryingRoutes ? "Trying the routes …" : "No problems";
   return (
     <>
       <header class="head">
-        <h1>{problems.length === 0 ? "No problems" : counted(problems.length, "problem")}</h1>
+        <h1>{problems.length === 0 ? none : counted(problems.length, "problem")}</h1>
       </header>
       {problems.length === 0 && <Empty>All nodes are up, and all services have their tasks.</Empty>}
       <ProblemCards problems={problems} />
@@ -67,7 +68,7 @@ function ProblemCard({ problem }: { problem: Problem }): JSX.Element {
           ["Cause", problem.Reasons.join("\n")],
           ["Log", log],
           ["Tried", problem.Tried],
-          ["Remedy", problem.Remedy && <Remedy text={problem.Remedy} />],
+          ["Remedy", problem.Remedy && <Remedy problem={problem} />],
         ]}
       />
     </article>

@@ -38,7 +38,10 @@ class CertificateRoutes:
             names = {route.service.spec.name for route in own}
             with acting_as(None):  # the proxy belongs to no stack
                 whole = store.view()
-            failing = await troubles(whole, names)
+            failing = {
+                host: replace(trouble, remedy=str(trouble.remedy))
+                for host, trouble in (await troubles(whole, names)).items()
+            }
             found = [replace(one, trouble=failing.get(one.host)) for one in found]
         return json_response(found)
 

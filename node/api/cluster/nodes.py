@@ -123,7 +123,7 @@ class NodeRoutes:
                 "Tried": list(reports),
                 "Silent": [node.id for node in nodes if node.id not in reports],
                 "Problems": [
-                    {"Text": one.text, "Reasons": one.reasons, "Remedy": one.remedy}
+                    {"Text": one.text, "Reasons": one.reasons, "Remedy": str(one.remedy)}
                     for one in in_reports(manager.store.view(), nodes, reports)
                 ],
             }

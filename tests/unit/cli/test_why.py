@@ -2,9 +2,15 @@
 
 import datetime as dt
 
+import msgspec
 import pytest
 
 from cli.commands.why import event_line, grouped, lines_of
+from common.model.remedy import OR, command, parts_of
+
+
+def remedy(words):
+    return {"Remedy": str(words), "RemedyParts": msgspec.to_builtins(parts_of(words))}
 
 
 @pytest.fixture(autouse=True)
@@ -17,7 +23,7 @@ def test_a_problem_is_shown_with_its_reason_and_remedy():
     problem = {
         "Severity": "error", "Kind": "service", "Name": "web", "Text": "1 of 3 tasks running",
         "Since": since, "Reasons": ["no suitable node (\x1b[2Jconstraint x on 2 nodes)"],
-        "Tried": "", "Remedy": "label a node so that it fits, or remove the constraint",
+        "Tried": "", **remedy("label a node so that it fits, or remove the constraint"),
     }  # fmt: skip
     assert lines_of(problem) == [
         "\x1b[31merror\x1b[0m web: 1 of 3 tasks running, for 12 minutes",
@@ -49,9 +55,27 @@ def test_a_problem_of_many_services_is_shown_once():
 def test_each_alternative_of_a_remedy_has_its_own_line():
     problem = {
         "Severity": "error", "Name": "db", "Text": "waits for m2", "Reasons": [], "Tried": "",
-        "Remedy": "start m2; or start empty: shoal volume forget shop_data",
+        **remedy("start m2" + OR + "start empty: " + command("volume", "forget", "shop_data")),
     }  # fmt: skip
     assert lines_of(problem)[1:] == [
         "  do:    start m2",
-        "  or:    start empty: shoal volume forget shop_data",
+        "  or:    start empty: \x1b[1mshoal volume forget shop_data\x1b[0m",
     ]
+
+
+DOWN = {"Severity": "error", "Name": "db", "Text": "is down", "Reasons": [], "Tried": ""}
+
+
+def test_only_built_commands_are_bold_and_stay_whole():
+    long = command("service", "update", "--constraint-rm", "node.labels.a == b; or c", "db")
+    words = "create x: shoal node demote m2; or y, then: " + long + "; wait"
+    assert lines_of(DOWN | remedy(words))[1:] == [
+        "  do:    create x: shoal node demote m2; or y, then:",
+        f"         \x1b[1m{long!s}\x1b[0m;",
+        "         wait",
+    ]
+
+
+def test_the_remedy_of_an_older_daemon_is_not_broken():
+    prose = "start m2; or start empty: shoal volume forget a_volume_with_a_long_name"
+    assert lines_of(DOWN | {"Remedy": prose})[1:] == [f"  do:    {prose}"]

@@ -97,7 +97,7 @@ async def test_the_probe_goes_where_the_authority_goes(net, page, cause, advice)
     found = await probe(APP, "answer")
     assert found.endswith(cause)
     assert found.startswith("the name leads to 127.0.0.1, ") == bool(cause)
-    assert advice in remedy(APP, found)
+    assert advice in str(remedy(APP, found))
     assert all(url.endswith(PROBE_PATH) for url in net.asked)
 
 
@@ -118,8 +118,8 @@ def test_a_silent_address_does_not_stop_an_order_but_a_stranger_does():
 
 def test_a_cdn_is_recognized_in_the_words_of_the_authority():
     said = f"the authority could not verify the name: 192.0.2.1: Invalid response from {APP}: "
-    assert "Always Use HTTPS" in remedy(APP, said + "526")
-    assert remedy(APP, said + "404") == f"mend the cause, then: shoal certificate renew {APP}"
+    assert "Always Use HTTPS" in str(remedy(APP, said + "526"))
+    assert str(remedy(APP, said + "404")) == f"mend the cause, then: shoal certificate renew {APP}"
 
 
 def wants_cookie(request):
@@ -148,5 +148,5 @@ async def test_a_visit_finds_only_what_keeps_all_visitors_out(net, page, said):
     net.pages |= {f"https://{APP}/": page, f"https://{WWW}/": to(f"https://{APP}/")}
     route = ServiceRoute(host=APP, path="", port=80, service=None, cert="")
     found = await visits._visit(route, {APP, WWW})
-    assert said in f"{found.reason} {found.remedy}" if said else found is None
+    assert said in f"{found.reason} {found.remedy!s}" if said else found is None
     assert set(net.asked) <= net.pages.keys()

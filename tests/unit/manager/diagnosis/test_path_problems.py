@@ -25,4 +25,4 @@ async def test_many_pairs_are_one_problem():
 
 async def test_an_mtu_that_nodes_do_not_follow_has_to_be_set_on_all():
     [found] = await problems(losing("m1", "m2", 1280), build.node("m2"))
-    assert "mtu = 1280 to /etc/shoal/shoald.toml on every node" in found.remedy
+    assert "mtu = 1280 to /etc/shoal/shoald.toml on every node" in str(found.remedy)

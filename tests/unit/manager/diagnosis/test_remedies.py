@@ -1,7 +1,5 @@
 """Causes each problem, runs the commands of each of its remedies, and sees the problem go."""
 
-import re
-
 import msgspec
 import pytest
 from aiohttp.test_utils import TestServer
@@ -346,7 +344,12 @@ async def cause(cluster, steps):
 
 def ways(problem):
     """Return the commands of each way out that changes something."""
-    found = (re.findall(r"\bshoal ([^;]+)", way) for way in problem["Remedy"].split("; or "))
+    found = [[]]
+    for part in problem["RemedyParts"]:
+        if part.get("Separates"):
+            found.append([])
+        elif part.get("Command", [""])[0] == "shoal":
+            found[-1].append(part["Text"].removeprefix("shoal "))
     changing = ([line for line in way if not line.startswith((*SHOWING, MOVING))] for way in found)
     return [way for way in changing if way]
 
