@@ -83,6 +83,8 @@ class Changes(Model, frozen=True, kw_only=True):
     # Ids of removed services and nodes.
     removed: tuple[str, ...] = msgspec.field(default_factory=lambda: ())
     problems: tuple[Problem, ...] | None = None  # all current problems; None: the same as before
+    # Whether routes are being tried for the first time; None: the same as before
+    trying_routes: bool | None = None
 
     @property
     def says_something(self) -> bool:
@@ -104,6 +106,7 @@ class Overview:
         self._shown: tuple[Problem, ...] | None = None
         self._volumes: set[str] = set()  # names of volumes whose services are concerned, too
         self._is_new = True
+        self._trying_routes = False
         self._down: set[str] = set()  # ids of the nodes that were down at the last update
 
     def observe(self, events: Iterable[Event]) -> None:
@@ -131,6 +134,8 @@ class Overview:
         managers: Sequence[ManagerInfo],
         history: Sequence[TimelineEntry],
         others: Iterable[Problem] = (),
+        *,
+        trying_routes: bool = False,
     ) -> Changes:
         """Return the rows that may have changed since the last call. The first call returns all.
 
@@ -173,12 +178,14 @@ class Overview:
         shown = tuple(in_order(sorted(problems, key=attrgetter("name"))))
         is_same, self._shown = shown == self._shown, shown
         is_new, self._is_new = self._is_new, False
+        was_trying, self._trying_routes = self._trying_routes, trying_routes
         return Changes(
             complete=is_new,
             services=tuple(services),
             nodes=tuple(machines),
             removed=tuple(removed),
             problems=None if is_same else shown,
+            trying_routes=None if trying_routes == was_trying else trying_routes,
         )
 
     def _update_service(

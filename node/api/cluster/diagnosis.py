@@ -3,6 +3,7 @@
 import asyncio
 import datetime as dt
 from collections.abc import AsyncGenerator
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -103,29 +104,36 @@ class DiagnosisRoutes:
 
         Each line is one JSON object. The stream ends when this manager no longer leads.
         """
-        changes = _changes(leading_manager(self._daemon), self._daemon.clock)
+        manager = leading_manager(self._daemon)
+        changes = _changes(manager, self._daemon.clock, self._daemon.swarm.node_id)
         return await json_objects(request, changes, _LINES)
 
 
-async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, None]:
+async def _changes(manager: "Manager", clock: Clock, own_id: str) -> AsyncGenerator[object, None]:
     """Yield an overview of the cluster, and then each change, while `manager` leads."""
     # Imported on first use, because only managers need them.
     from manager.api.manager_status import managers_of
     from manager.diagnosis.every_problem import other_problems
     from manager.diagnosis.overview import KINDS, Overview
+    from manager.diagnosis.route_watch import RouteWatch
     from manager.store.watch import WatchLagged
 
-    with manager.store.watch(kinds=KINDS) as watcher:
+    with manager.store.watch(kinds=KINDS) as watcher, closing(RouteWatch(own_id)) as routes:
         overview = Overview(manager.store.view())
         while manager.is_leader:
             managers, history = managers_of(manager.raft.status), _timeline(manager)
             view = manager.store.view()
-            others = [*other_problems(view, clock.now())]
-            changes = await overview.update(view, managers, history, others)
+            with acting_as(None):  # the proxy belongs to no stack
+                whole = manager.store.view()
+            now = clock.now()
+            others = [*other_problems(view, now), *routes.problems(view, whole, now)]
+            changes = await overview.update(
+                view, managers, history, others, trying_routes=routes.has_untried
+            )
             if changes.says_something:
                 yield changes
             await asyncio.sleep(PAUSE_S)
-            await watcher.wait(LOOK_S)
+            await watcher.wait(PAUSE_S if routes.has_untried else LOOK_S)
             try:
                 overview.observe(_visible(manager, watcher.take()))
             except WatchLagged:

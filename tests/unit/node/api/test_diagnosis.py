@@ -1,10 +1,15 @@
 """Tests the API for problems of the cluster, and for the events of the last hour."""
 
+import asyncio
+import datetime as dt
+
 import msgspec
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
+from common.model.remedy import command
 from common.model.task import TaskState
+from manager.certificates.visits import Trouble
 from node.api.app import make_app
 from tests.support import build
 from tests.support.api_daemon import api_daemon
@@ -44,3 +49,31 @@ async def test_recent_events_are_listed_for_the_cluster_or_for_a_service(daemon)
         [entry] = await (await client.get("/shoal/history")).json()
         assert (entry["Name"], entry["Text"]) == ("db", "created with image web:1")
         assert await (await client.get("/shoal/history?service=web")).json() == []
+
+
+async def test_the_live_view_has_what_visits_find_and_says_when_it_does_not_know_yet(
+    daemon, monkeypatch
+):
+    may_answer = asyncio.Event()
+    found = {"app.test": Trouble("it redirects endlessly", "see: " + command("certificate", "ls"))}
+
+    async def troubles(whole, services):
+        await may_answer.wait()
+        return found
+
+    monkeypatch.setattr("manager.diagnosis.certificate_problems.troubles", troubles)
+    monkeypatch.setattr("manager.diagnosis.route_watch.PAUSE_AFTER_PROBLEM", dt.timedelta())
+    monkeypatch.setattr("node.api.cluster.diagnosis.LOOK_S", 0.01)
+    site = build.service("site", labels={"shoal.route": "app.test:80"})
+    await daemon.manager.store.update(lambda tx: tx.put(site))
+    async with TestClient(TestServer(make_app(daemon))) as client:
+        stream = (await client.get("/shoal/watch")).content
+        assert msgspec.json.decode(await stream.readline())["TryingRoutes"] is True
+        may_answer.set()
+        tried = msgspec.json.decode(await stream.readline())
+        assert tried["TryingRoutes"] is False
+        assert "it redirects endlessly" in str(tried["Problems"])
+        listed = await (await client.get("/shoal/problems")).json()
+        assert sorted(map(str, tried["Problems"])) == sorted(map(str, listed))
+        found.clear()
+        assert "endlessly" not in str(msgspec.json.decode(await stream.readline())["Problems"])

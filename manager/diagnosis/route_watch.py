@@ -1,0 +1,44 @@
+"""Keeps the problems of routes for a console, which must not wait for the requests."""
+
+import asyncio
+import datetime as dt
+
+from common.model.base import ZERO_TIME
+from common.model.service import Service
+from manager.diagnosis.every_problem import request_problems
+from manager.diagnosis.problems import Problem
+from manager.store.view import View
+
+PAUSE = dt.timedelta(seconds=30)  # each try sends requests to the users' programs
+PAUSE_AFTER_PROBLEM = dt.timedelta(seconds=5)
+
+
+class RouteWatch:
+    """Tries the routes in the background, at intervals and when their services have changed."""
+
+    def __init__(self, own_id: str) -> None:
+        self._own_id = own_id
+        self._found: list[Problem] = []
+        self._tried: dict[str, int] = {}  # service id -> its version at the last finished try
+        self._trying: dict[str, int] = {}
+        self._task: asyncio.Task[list[Problem]] | None = None
+        self._began = ZERO_TIME
+        self.has_untried = False  # whether some service with routes has no result yet
+
+    def problems(self, view: View, whole: View, now: dt.datetime) -> list[Problem]:
+        """Return the last results for the services in `view`. Begin the next try if it is due."""
+        if self._task is not None and self._task.done():
+            self._found, self._tried, self._task = self._task.result(), self._trying, None
+        routed = view.find(Service, routed=True)
+        versions = {service.id: service.version.index for service in routed}
+        is_due = abs(now - self._began) >= (PAUSE_AFTER_PROBLEM if self._found else PAUSE)
+        if routed and self._task is None and (is_due or versions != self._tried):
+            requests = request_problems(whole, routed, self._own_id)
+            self._task = asyncio.create_task(requests)  # noqa: TID251  # `result` raises its error
+            self._trying, self._began = versions, now
+        self.has_untried = not versions.keys() <= self._tried.keys()
+        return [problem for problem in self._found if problem.id in versions]
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
