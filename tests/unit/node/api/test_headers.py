@@ -27,3 +27,16 @@ async def test_every_answer_has_the_api_version_and_server_headers(
     ):
         told = [answer.headers[name] for name in ("Api-Version", "Ostype", "Server")]
         assert (answer.status, *told) == (status, api_versions.NEWEST, "linux", "Shoal")
+
+
+async def test_a_ping_says_if_the_manager_has_no_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with (
+        api_daemon(tmp_path, monkeypatch) as daemon,
+        TestClient(TestServer(make_app(daemon))) as client,
+    ):
+        for leads, address, said in ((True, "", None), (False, "m2:1", None), (False, "", "none")):
+            daemon.manager.is_leader, daemon.manager.leader_address = leads, address
+            async with client.get("/_ping") as answer:
+                assert answer.headers.get("Shoal-Leader") == said
