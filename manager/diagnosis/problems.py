@@ -164,7 +164,16 @@ def _is_paused(node: Node) -> bool:
 
 
 def between_nodes(view: View, nodes: Sequence[Node]) -> Iterator[Problem]:
-    """Yield the problems of `path_problems.py`."""
+    """Yield host names that ready nodes share, and the problems of `path_problems.py`."""
+    names = Counter(_name(node) for node in nodes if node.status.state is NodeState.READY)
+    for name in sorted(name for name, count in names.items() if count > 1):
+        yield Problem(
+            severity="warning",
+            kind="cluster",
+            name="host names",
+            text=f"{names[name]} nodes are called {name}, so commands need their ids",
+            remedy="give each machine a host name of its own, and restart shoald there",
+        )
     for severity, name, text, reasons, advice in path_problems.findings(view, nodes):
         yield Problem(
             severity=severity,

@@ -34,6 +34,11 @@ async def test_a_healthy_cluster_has_no_problems():
     assert await problems(build.node("m1"), web, running) == []
 
 
+async def test_nodes_with_one_host_name_are_reported():
+    [problem] = await problems(build.node("m", id="a"), build.node("m", id="b"), build.node("n"))
+    assert (problem.severity, problem.text[:20]) == ("warning", "2 nodes are called m")
+
+
 async def test_a_service_without_a_suitable_node_is_reported():
     web = build.service("web", replicas=3, memory=5 * build.GIB)
     error = "no suitable node (insufficient resources on 2 nodes: 1 GiB of memory asked for)"
