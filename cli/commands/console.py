@@ -74,7 +74,7 @@ async def _serve(client: Client, port: int, open_it: bool) -> None:
     is_local = client.host.startswith("unix://")
     daemon = contextlib.nullcontext(client.host) if is_local else bridged(client)
     async with daemon as host, Upstream(host) as upstream:
-        server = ConsoleServer(client, upstream)
+        server = ConsoleServer(client, upstream, PAGE)
         runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.5)
         await runner.setup()
         try:
