@@ -92,11 +92,10 @@ def _of_service(view: View, service: Service, tasks: int) -> Iterator[_Use]:
     yield "tasks", 2000, 0 if is_global else tasks
     yield "global services", 50, is_global
     yield "routes", 1000, len(routes_of(service))
-    yield (
-        "volumes",
-        2000,
-        sum(max(tasks, 1) if "{{" in m.source else 1 for m in volume_mounts(task)),
-    )
+    for mount in volume_mounts(task):
+        # With a template, each slot can have a volume of its own.
+        is_each = "{{" in mount.source and not is_global
+        yield "volumes", 500, max(tasks, 1) if is_each else 1
     for port in defaults.endpoint_ports(service.spec):
         yield "published ports", 2000, 1
         if not port.published_port or DYNAMIC_FIRST <= port.published_port <= DYNAMIC_LAST:
@@ -114,6 +113,7 @@ def _lists(spec: ServiceSpec) -> Iterator[_Use]:
     """Yield the lists of a service for which the leader's work grows faster than their length."""
     task = spec.task_template
     container, placement = task.container_spec or ContainerSpec(), task.placement or Placement()
+    yield "labels", 500, len(spec.labels)
     yield "mounts", 200, len(container.mounts)
     yield "named volumes", 50, len(list(volume_mounts(task)))
     yield "secrets and configs", 200, len(container.secrets) + len(container.configs)

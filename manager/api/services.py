@@ -48,6 +48,7 @@ from manager.routes import checks as route_checks
 from manager.routes import proxy_service
 from manager.specs import api_socket, defaults, extensions, pull_credentials, revisions
 from manager.specs.backup_names import backup_name, restore_name
+from manager.specs.local_volumes import most_tasks, volume_mounts
 from manager.specs.lookup import check_version, find_network, resolve
 from manager.specs.node_release import (
     ACCESS,
@@ -63,6 +64,7 @@ from manager.store.store import Store, Tx, View
 
 PREDEFINED = ("bridge", "host", "none", "null")
 HOST = "host"
+_STEPS_A_VOLUME = 200
 _FAILED = revisions.FAILED_UPDATE
 
 
@@ -106,6 +108,12 @@ class Services:
         view = self._store.view()
         service = view.get(Service, id)
         return service_warnings.warnings(view, service) if service is not None else ()
+
+    async def calculated_warnings(self, service: Service) -> Sequence[str]:
+        """Return `warnings`, apart from the event loop if the service has many volumes."""
+        mounts = volume_mounts(service.spec.task_template)
+        volumes = sum(most_tasks(service) if "{{" in mount.source else 1 for mount in mounts)
+        return await calculate(volumes * _STEPS_A_VOLUME, lambda: self.warnings(service.id))
 
     def history(self, ref: str) -> Sequence[tuple[Revision, ServiceSpec]]:
         """Return the revisions of a service, newest first.

@@ -65,7 +65,7 @@ class ServiceRoutes:
             _, write = await api.services.creation(spec)
             return json_response(await api.planner.plan(write))
         created = await api.services.create(spec, auth)
-        warnings = api.services.warnings(created.id) or None
+        warnings = await api.services.calculated_warnings(created) or None
         return json_response({"ID": created.id, "Warnings": warnings}, status=201)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
@@ -113,7 +113,7 @@ class ServiceRoutes:
             write = await api.services.change(*asked, back_to)
             return json_response(await api.planner.plan(write))
         changed = await api.services.update(*asked, back_to, auth, auth_from)
-        return json_response({"Warnings": api.services.warnings(changed.id) or None})
+        return json_response({"Warnings": await api.services.calculated_warnings(changed) or None})
 
     async def rebalance(self, request: web.Request) -> web.StreamResponse:
         """Begin to move tasks of the service to nodes with fewer tasks, and return the moves.

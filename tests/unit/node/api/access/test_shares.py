@@ -69,7 +69,7 @@ TOO_MUCH = [
     ("published ports", {"Services": [service() | ports(*range(10_000, 12_001))]}),
     ("ports from 30000", {"Services": [service() | ports(*[0] * 257)]}),
     ("routes", {"Services": many(11, routed)}),
-    ("volumes", {"Services": [service(Mounts=OWN_VOLUMES) | replicas(700)]}),
+    ("volumes", {"Services": [service(Mounts=OWN_VOLUMES) | replicas(200)]}),
     ("bytes", {"Services": [service(Env=["A=" + "a" * 100_000]) | replicas(1000)]}),
     ("named volumes in", {"Services": [service(Mounts=many(51, volume))]}),
     ("mounts in", {"Services": [service(Mounts=many(201, tmpfs))]}),
