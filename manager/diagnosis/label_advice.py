@@ -16,7 +16,7 @@ from manager.specs import constraint
 from manager.specs.constraint import NODE_LABEL
 from manager.specs.task_dirty import constraints
 from manager.store.view import View
-from manager.volume_rules.nodes import name_of
+from manager.volume_rules.nodes import name_of, to_type
 
 _WORDS = re.compile(r"[^\s<>=~!(),]+")
 _TRIED_MAX = 20  # maximum number of nodes for which labels are tried
@@ -32,10 +32,10 @@ def slips_of(view: View, node: Node) -> list[Slip]:
     ]
 
 
-def correction(node: Node, found: Iterable[Slip]) -> Words:
+def correction(view: View, node: Node, found: Iterable[Slip]) -> Words:
     """Return the command that corrects the labels `found` of `node`."""
     flags = (flag for slip in found for flag in slip.flags)
-    return command("node", "update", *flags, name_of(node))
+    return command("node", "update", *flags, to_type(view, node.id))
 
 
 def unmet(
@@ -56,7 +56,7 @@ def unmet(
     for node in (node for node in nodes if any(slips(node.spec.labels))):
         if (found := slips_of(view, node)) and constraint.fits(texts, _corrected(node, found)):
             reasons += [f"on {name_of(node)}, {slip.text}" for slip in found]
-            return Advice(tuple(reasons), ("correct the label: " + correction(node, found),))
+            return Advice(tuple(reasons), ("correct the label: " + correction(view, node, found),))
     ways = (way for node in closest[:_TRIED_MAX] for way in _labelling(view, node, texts))
     first = next(ways, "")
     removal = update(service, *(word for text in wrong for word in ("--constraint-rm", text)))
@@ -105,7 +105,9 @@ def _labelling(view: View, node: Node, texts: Sequence[str]) -> Iterator[Words]:
                 break
     changed = _with_labels(node, labels)
     if constraint.fits(texts, changed) and _keeps_tasks(view, changed):
-        yield "label a node that suits: " + command("node", "update", *flags, name_of(node))
+        yield "label a node that suits: " + command(
+            "node", "update", *flags, to_type(view, node.id)
+        )
 
 
 def _corrected(node: Node, found: Iterable[Slip]) -> Node:

@@ -198,7 +198,7 @@ def node_problems(view: View, node: Node) -> Iterator[Problem]:
             name=name,
             text="has a label that looks mistyped",
             reasons=tuple(slip.text for slip in found[:REASONS_MAX]),
-            remedy=label_advice.correction(node, found),
+            remedy=label_advice.correction(view, node, found),
         )
     if node.status.state is NodeState.DOWN:
         kept = listed(homes.only_on(view, node), REASONS_MAX)

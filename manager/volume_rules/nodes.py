@@ -1,5 +1,6 @@
 """Names nodes in messages about volumes, and says why one takes no task."""
 
+import re
 from collections.abc import Iterable
 
 from common.model.node import Availability, Node, NodeState
@@ -27,10 +28,11 @@ def reference(view: View, copy: VolumeCopy) -> str:
 
 
 def to_type(view: View, node_id: str) -> str:
-    """Return the name of a node, or its id if no command would find it by that name."""
+    """Return the name of a node, or its id if that name is ambiguous, or not a plain word."""
     node = view.get(Node, node_id)
-    is_unique = node is not None and len(view.find(Node, name=name_of(node).lower())) == 1
-    return name_of(node) if node is not None and is_unique else node_id
+    name = name_of(node) if node is not None else ""
+    is_plain = re.fullmatch(r"\w[\w.-]*", name)  # neither a flag, nor anything for a shell
+    return name if is_plain and len(view.find(Node, name=name.lower())) == 1 else node_id
 
 
 def successor(view: View, node_id: str, hostname: str) -> Node | None:

@@ -158,6 +158,11 @@ async def test_text_of_users_makes_no_command_and_breaks_none(place):
     assert shown
 
 
+async def test_a_host_name_does_not_become_a_flag():
+    [problem] = await problems_with("host name", "--help")
+    assert commands(problem)[-1]["Command"] == ["shoal", "node", "rm", "--force", "m1"]
+
+
 def test_an_f_string_cannot_turn_a_command_into_text():
     with pytest.raises(TypeError, match="use \\+ or str"):
         f"see: {command('why')}"
