@@ -16,6 +16,7 @@ class Trail(msgspec.Struct):
     is_stored: bool = False  # a transaction has recorded its changes, or had none
     is_forwarded: bool = False  # the leader serves the request, and records it
     refusal: ShoalError | None = None  # came after the start of an answer with the status 200
+    aimed_at: str = ""  # what the request has named, if that exists but is hidden from its sender
 
 
 _current: ContextVar[Trail | None] = ContextVar("trail", default=None)

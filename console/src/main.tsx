@@ -48,7 +48,7 @@ const VIEWS: Record<string, View> = {
   stacks: { title: "Stacks", List: Stacks, One: Stack },
   routes: { title: "Routes", List: Routes },
   nodes: { title: "Nodes", List: Nodes, One: Node },
-  containers: { title: "Containers", List: Containers, One: ContainerLogs, role: "admin" },
+  containers: { title: "Containers", List: Containers, One: ContainerLogs },
   volumes: { title: "Volumes", List: Volumes },
   logs: { title: "Logs", List: LogChoice, One: Logs },
   timeline: { title: "Timeline", List: Timeline },

@@ -12,10 +12,11 @@ from msgspec.structs import replace
 from common.errors import Forbidden, Hidden
 from common.model import routes
 from common.model.access import AccessRole, Caller, UnprovenImages
-from common.model.base import Object
+from common.model.base import Annotations, Object
+from common.model.caller import restricted_caller
 from common.model.deployment import Deployment
 from common.model.extension_labels import APART, BACKUP_BEFORE, BACKUP_BY, BACKUP_OF, STACK
-from common.model.network import Network
+from common.model.network import Network, NetworkSpec
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack
@@ -29,6 +30,7 @@ from manager.routes import proxy_service
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.backup_template import template_of
 from manager.specs.local_volumes import volume_mounts
+from manager.specs.sight import sees
 from manager.specs.stacks import living
 from manager.store.change import Event
 from manager.store.view import View
@@ -60,6 +62,31 @@ def judge(before: View, after: View, events: Iterable[Event], caller: Caller) ->
         _check_bystander(references, before, after, service, names, caller)
     if references.claims:
         raise UnprovenImages(caller, references.claims)
+
+
+def check_names(
+    view: View, parts: Iterable[tuple[type[Object], Annotations | NetworkSpec]]
+) -> None:
+    """Raise Forbidden if the sender may not create those of `parts` that it does not have yet.
+
+    Call this before other checks, whose errors would tell whether another stack has the name.
+    """
+    caller = restricted_caller()
+    if caller is None:
+        return
+    new = [(k, spec) for k, spec in parts if not any(map(sees, view.find(k, name=spec.name)))]
+    if not new:
+        return
+    references = References(view, view, caller)
+    for kind, spec in new:
+        what, stack = kind.__name__.lower(), spec.labels.get(STACK, "")
+        if not caller.has_stack(stack):
+            raise _needs_label(caller, what)
+        references.check_name(what, spec.name, stack)
+
+
+def _needs_label(caller: Caller, what: str) -> Forbidden:
+    return Forbidden(f"{caller.limit}; give the {what} the label {STACK}={caller.stacks[0]}")
 
 
 def check_exec(view: View, task: Task, caller: Caller) -> None:
@@ -129,7 +156,7 @@ def _check_owner(view: View, object: Object, caller: Caller, *, is_new: bool) ->
         return
     if not is_new:
         raise Forbidden(f"{caller.limit}, but this changes a {what} outside of it")
-    raise Forbidden(f"{caller.limit}; give the {what} the label {STACK}={caller.stacks[0]}")
+    raise _needs_label(caller, what)
 
 
 def _check_is_new_run(job: Service, new: Object | None, caller: Caller) -> None:

@@ -4,24 +4,14 @@ from common.errors import Forbidden
 from common.model.access import Caller
 from common.model.base import Object
 from common.model.deployment import Deployment
-from common.model.extension_labels import BACKUP_OF, OPEN_TO, STACK
-from common.model.network import Network
-from common.model.secret import Config, Secret
-from common.model.service import Service, ServiceSpec
+from common.model.extension_labels import BACKUP_OF, STACK
+from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import Task
-from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
+from common.model.volume import VolumeHome, VolumeRecord
+from manager.specs.sight import is_open_to, labels_of, stack_of_service
 from manager.store.view import View
 from manager.volume_rules import users
-
-
-def labels_of(object: Object) -> dict[str, str]:
-    match object:
-        case Service() | Network() | Secret() | Config():
-            return object.spec.labels
-        case ClusterVolume():
-            return object.labels
-    return {}
 
 
 def stack_of(view: View, object: Object) -> str:
@@ -38,23 +28,6 @@ def stack_of(view: View, object: Object) -> str:
     if isinstance(object, Service):
         return stack_of_service(object.spec)
     return labels_of(object).get(STACK, "")
-
-
-def stack_of_service(spec: ServiceSpec) -> str:
-    """Return the stack of a service, or of a job that the cluster has created for backups.
-
-    Only the containers of such a job have the stack's label, so that no deployment prunes the job.
-    """
-    container = spec.task_template.container_spec
-    if BACKUP_OF in spec.labels and container is not None:
-        return container.labels.get(STACK, "")
-    return spec.labels.get(STACK, "")
-
-
-def is_open_to(object: Object, stacks: tuple[str, ...]) -> bool:
-    """Whether the label shoal.open_to lets services of one of `stacks` use `object`."""
-    named = {name.strip() for name in labels_of(object).get(OPEN_TO, "").split(",")} - {""}
-    return "*" in named or not named.isdisjoint(stacks)
 
 
 def may_use(view: View, caller: Caller, object: Object, stack: str) -> bool:

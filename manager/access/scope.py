@@ -22,7 +22,8 @@ from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from manager.access import fields
-from manager.access.ownership import is_open_to, stack_of
+from manager.access.ownership import stack_of
+from manager.specs.sight import is_open_to
 from manager.store.view import View
 
 O = TypeVar("O", bound=Object)  # noqa: E741 - the stored kind, as usual for a type variable

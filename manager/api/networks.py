@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
 from common.ids import Ids
 from common.model.attachment import ContainerAttachment
+from common.model.caller import restricted_caller
 from common.model.cluster import Cluster, node_numbers
 from common.model.network import (
     ENCRYPTED,
@@ -23,12 +24,14 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
 from common.numbers import is_number
+from manager.access.judge import check_names
 from manager.allocator import ipam
 from manager.allocator.allocations import SUBNETS_MAX, is_allocated
 from manager.allocator.host_networks import host_networks
 from manager.allocator.vni import VNI_LAST, VNI_LOWEST, requested_vni
 from manager.api import ingress, validate
 from manager.api.services import PREDEFINED
+from manager.specs import sight
 from manager.specs.lookup import find_network
 from manager.store.store import Store, Tx, View
 
@@ -93,12 +96,17 @@ class Networks:
         If its subnet overlaps with a network of a node, the node has perhaps just removed that
         network, and not reported this yet. So wait for news from the nodes, and try again.
         """
+
+        def write(tx: Tx) -> None:
+            check_names(tx, [(Network, spec)])
+            put_new(tx, id, spec)
+
         loop = asyncio.get_running_loop()
         until = loop.time() + NEWS_S
         with self._store.watch(kinds=frozenset({Node})) as news:
             while True:
                 try:
-                    await self._store.update(lambda tx: put_new(tx, id, spec))
+                    await self._store.update(write)
                 except NodeNetworkOverlap:
                     left = until - loop.time()
                     if left <= 0 or not await news.wait(left):
@@ -294,7 +302,7 @@ def _check_vni(view: View, vni: int) -> None:
     for network in _live(view) if vni else ():
         if vni in (network.vni, requested_vni(network.spec)):
             raise Conflict(
-                f"VXLAN identifier {vni} is in use by network {network.spec.name}; choose another"
+                f"VXLAN identifier {vni} is in use by {sight.named(network)}; choose another"
             )
 
 
@@ -308,7 +316,7 @@ def _check_overlap(view: View, subnets: Sequence[ipam.Range]) -> None:
     for network in _live(view):
         asked = network.spec.ipam.config if network.spec.ipam is not None else ()
         ranges = {config.subnet for config in (*network.ipam.config, *asked) if config.subnet}
-        taken += [(range, f"network {network.spec.name}") for range in sorted(ranges)]
+        taken += [(range, sight.named(network)) for range in sorted(ranges)]
     for subnet in subnets:
         for range, owner in taken:
             if subnet.overlaps(ipaddress.ip_network(range, strict=False)):
@@ -339,15 +347,17 @@ def _check_unused(view: View, network: Network) -> None:
     for service in view.find(Service, network=network.id):
         if not service.pending_delete:
             raise Conflict(
-                f"network {network.spec.name} is in use by service {service.spec.name}; "
+                f"network {network.spec.name} is in use by {sight.named(service)}; "
                 "remove the service first"
             )
     for task in view.find(Task, network_id=network.id):
         if task.desired_state.to_run and not task.status.state.has_ended:
             service_left = view.get(Service, task.service_id)
             if service_left is None or not service_left.pending_delete:
+                is_seen = service_left is None or sight.sees(service_left)
+                user = f"task {task.name}" if is_seen else "a task"
                 raise Conflict(
-                    f"network {network.spec.name} is in use by task {task.name}; "
+                    f"network {network.spec.name} is in use by {user}; "
                     "try again when it has stopped"
                 )
     check_no_containers(view, network)
@@ -358,8 +368,9 @@ def check_no_containers(view: View, network: Network) -> None:
     for item in view.find(ContainerAttachment, network_id=network.id):
         node = view.get(Node, item.node_id)
         host = _hostname(node) if node is not None else item.node_id
+        user = "a container" if restricted_caller() else f"container {item.name}"
         raise Conflict(
-            f"network {network.spec.name} is in use by container {item.name} on node {host}; "
+            f"network {network.spec.name} is in use by {user} on node {host}; "
             "disconnect it first, with --force if its node is down"
         )
 

@@ -25,10 +25,11 @@ from common.model.secret import (
     SecretSpec,
 )
 from common.model.service import Service
+from manager.access.judge import check_names
 from manager.api.list_filters import Filters, Test, select
 from manager.orchestrator import secret_versions
 from manager.routes import checks as route_checks
-from manager.specs import cluster_volumes
+from manager.specs import cluster_volumes, sight
 from manager.specs.lookup import outdated, resolve
 from manager.store.store import Store, Tx, View
 
@@ -104,7 +105,12 @@ class SecretsAndConfigs(Generic[K, S]):
         removed the object.
         """
         await calculate(_effort(spec), lambda: self.check(spec))
-        made = await self._store.update(lambda tx: self.put(tx, None, spec))
+
+        def write(tx: Tx) -> Renewed:
+            check_names(tx, [(self.kind, spec)])
+            return self.put(tx, None, spec)
+
+        made = await self._store.update(write)
         found = self._store.view().get(self.kind, made.id)
         if found is None:  # another client removed the object just after its creation
             raise NotFound(f"{self._what} {made.id} not found")
@@ -218,18 +224,18 @@ class SecretsAndConfigs(Generic[K, S]):
         def write(tx: Tx) -> None:
             found = self._find(tx, ref)
             users = [
-                service.spec.name
+                sight.name(service)
                 for service in tx.find(Service)
                 if found.id in secret_versions.references(service.spec)
                 and not service.pending_delete
             ]
             if isinstance(found, Secret):
-                users += (service.spec.name for service in route_checks.users_of(tx, found))
+                users += map(sight.name, route_checks.users_of(tx, found))
             if users:
                 many = "services" if len(users) > 1 else "service"
                 raise Invalid(
                     f"{self._what} '{found.spec.name}' is in use by the following {many}: "
-                    f"{', '.join(users)}"
+                    f"{', '.join(dict.fromkeys(users))}"
                 )
             _check_volumes(tx, found)
             tx.delete(self.kind, found.id)
@@ -244,7 +250,7 @@ class SecretsAndConfigs(Generic[K, S]):
         return resolve(
             self._what,
             ref,
-            view.find(self.kind),
+            filter(sight.sees, view.find(self.kind)),
             lambda item: () if item.needed_by else (item.spec.name,),
         )
 

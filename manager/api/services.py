@@ -39,6 +39,7 @@ from common.model.task import (
     Task,
     TaskState,
 )
+from manager.access.judge import check_names
 from manager.api import ingress, service_warnings, validate
 from manager.api.list_filters import Filters, Test, one_of, select
 from manager.orchestrator import secret_versions, update
@@ -46,7 +47,7 @@ from manager.orchestrator.conflicts import check_among_others
 from manager.orchestrator.cron_jobs import run_again
 from manager.routes import checks as route_checks
 from manager.routes import proxy_service
-from manager.specs import api_socket, defaults, extensions, pull_credentials, revisions
+from manager.specs import api_socket, defaults, extensions, pull_credentials, revisions, sight
 from manager.specs.backup_names import backup_name, restore_name
 from manager.specs.local_volumes import most_tasks, volume_mounts
 from manager.specs.lookup import check_version, find_network, resolve
@@ -155,6 +156,7 @@ class Services:
         id = self._ids.new()
 
         def write(tx: Tx) -> None:
+            check_names(tx, [(Service, spec)])
             check_among_others(tx, put_new(tx, id, spec, self._clock.now(), auth))
 
         return id, write
@@ -260,7 +262,7 @@ def find_service(view: View, ref: str) -> Service:
     """
     if (found := view.get(Service, ref)) is not None and not found.pending_delete:
         return found
-    return resolve("service", ref, _live(view), lambda service: (service.spec.name,))
+    return resolve("service", ref, filter(sight.sees, _live(view)), lambda one: (one.spec.name,))
 
 
 def put_removed(tx: Tx, service: Service) -> None:
@@ -468,6 +470,7 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     if extension_labels.TIME_LIMIT in spec.labels:
         check_managers(view, TIME_LIMITS, "time limits of jobs")
     route_checks.check_releases(view, spec, view.get(Service, service_id))
+    route_checks.check_secrets_are_seen(view, spec, view.get(Service, service_id))
     if extensions.has_newer_times(spec.labels):
         check_managers(view, TIMES, "time zones, and durations such as 2d,")
     api_socket.check_releases(view, spec, view.get(Service, service_id))
@@ -476,7 +479,7 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     spec = secret_versions.resolved(view, spec, service_id)
     wanted = spec.task_template.networks or spec.networks
     validate.networks(wanted)
-    networks = _resolve_networks(view, wanted)
+    networks = _resolve_networks(view, wanted, view.get(Service, service_id))
     if defaults.endpoint_ports(spec) and any(wish.target == HOST for wish in networks):
         raise Invalid("a service on network host uses the node's ports directly: publish none")
     networks = proxy_service.networks(view, spec, networks, view.get(Service, service_id))
@@ -577,8 +580,9 @@ def _with_task_counts(mode: ServiceMode) -> ServiceMode:
 
 
 def _resolve_networks(
-    view: View, wishes: Iterable[NetworkAttachmentConfig]
+    view: View, wishes: Iterable[NetworkAttachmentConfig], old: Service | None
 ) -> tuple[NetworkAttachmentConfig, ...]:
+    kept = {wish.target for wish in old.spec.task_template.networks} if old else ()
     found: dict[str, NetworkAttachmentConfig] = {}
     for wish in wishes:
         if wish.target == INGRESS:
@@ -586,7 +590,11 @@ def _resolve_networks(
         if wish.target in ON_EVERY_NODE:
             found[wish.target] = wish
             continue
-        network = find_network(view, wish.target)
+        try:
+            network = find_network(view, wish.target, kept)
+        except NotFound as error:
+            hint = "" if str(error).endswith("?") else sight.how_to_open()
+            raise NotFound(f"{error}{hint}") from None
         if network.id in found:
             raise Invalid(f"network {network.spec.name} is given twice; name it once")
         found[network.id] = replace(wish, target=network.id)

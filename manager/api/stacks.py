@@ -29,13 +29,14 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackPart, StackSpec
 from common.model.stack_run import is_run
 from common.spec_diff import described
+from manager.access.judge import check_names
 from manager.api import networks, services, validate
 from manager.api.list_filters import Filters, Test, select
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.orchestrator import conflicts, secret_versions
 from manager.routes import checks as route_checks
 from manager.routes.proxy_service import with_start_first
-from manager.specs import cluster_volumes, pull_credentials
+from manager.specs import cluster_volumes, pull_credentials, sight
 from manager.specs.lookup import not_found
 from manager.specs.stacks import KINDS, P, Part, living, names, of_stack
 from manager.specs.swarm_reading import as_swarm_reads
@@ -145,6 +146,13 @@ class Stacks:
         def remove_others(kind: type[P], wanted: Iterable[PartSpec]) -> Iterable[StackPart]:
             return _remove_others(tx, spec.name, kind, wanted) if prune else ()
 
+        check_names(
+            tx,
+            [(Service, one) for one in spec.services]
+            + [(Network, one) for one in spec.networks]
+            + [(Secret, one) for one in spec.secrets]
+            + [(Config, one) for one in spec.configs],
+        )
         # New versions of secrets and configs also change services, so remember the services as
         # they were before.
         before = {old.spec.name.lower(): old for old in of_stack(tx, spec.name, Service)}
@@ -189,7 +197,7 @@ class Stacks:
                 tx.delete(Deployment, deployment.id)
             parts = [part for kind in KINDS for part in _remove_others(tx, name, kind, ())]
             if not parts:
-                raise not_found("stack", name, filter(None, names(tx)))
+                raise not_found("stack", name, filter(None, names(self._store.shown(tx))))
             for stack in tx.find(Stack, name=name):
                 tx.delete(Stack, stack.id)
             return tuple(parts)
@@ -368,9 +376,7 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
     if isinstance(part, Secret):
         found += route_checks.users_of(view, part)
     users = [
-        f"service {service.spec.name}"
-        for service in found
-        if not (service.pending_delete or is_run(service))
+        sight.named(service) for service in found if not (service.pending_delete or is_run(service))
     ]
     if isinstance(part, Secret):
         volumes = cluster_volumes.volumes_with(view, part.spec.name)
@@ -378,7 +384,8 @@ def _check_unused(view: View, part: Network | Secret | Config) -> None:
     if users:
         raise Conflict(
             f"{type(part).__name__.lower()} {part.spec.name} is in use by "
-            f"{', '.join(users)}, so it cannot leave the stack; change or remove that first"
+            f"{', '.join(dict.fromkeys(users))}, so it cannot leave the stack; change or remove "
+            "that first"
         )
 
 

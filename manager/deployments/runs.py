@@ -29,7 +29,7 @@ from common.model.task import (
 )
 from common.model.task_template import context, expand_source
 from common.releases import is_older
-from manager.specs import databases, defaults, local_volumes
+from manager.specs import databases, defaults, local_volumes, sight
 from manager.specs.lookup import not_found
 from manager.specs.node_release import check_managers, check_release
 from manager.specs.stacks import of_stack
@@ -231,7 +231,9 @@ def _check_not_twice(
             is_rival = task.service_id == service.id or (
                 is_database and not set(written).isdisjoint(_written(other))
             )
-        user = of.name if is_rival else ""
+        if is_rival:
+            rival = view.get(Service, task.service_id)
+            user = of.name if rival is None or sight.sees(rival) else "SERVICE"
     if user:
         stop = f"; or stop the server first: shoal service scale {name}=0"
         raise Conflict(

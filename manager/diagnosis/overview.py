@@ -17,7 +17,6 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import SECOND, Task
 from common.model.volume import VolumeHome, VolumeRecord
-from manager.access.ownership import stack_of_service
 from manager.api.manager_status import ManagerInfo
 from manager.api.services import ServiceStatus, status_of
 from manager.diagnosis.problems import (
@@ -31,6 +30,7 @@ from manager.diagnosis.problems import (
 from manager.diagnosis.survey import Survey
 from manager.history.timeline import TimelineEntry
 from manager.specs import local_volumes
+from manager.specs.sight import stack_of_service
 from manager.store.store import Event
 from manager.store.view import View
 from manager.store.watch import Kinds

@@ -13,7 +13,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.task import PortConfig
 from manager.orchestrator import dependencies
 from manager.routes import checks as route_checks
-from manager.specs import defaults
+from manager.specs import defaults, sight
 from manager.specs.local_volumes import PER_NODE, SHARED, backup_obstacle
 from manager.specs.node_release import VOLUME_HOMES, VOLUME_RECORDS, check_managers
 from manager.store.view import View
@@ -82,8 +82,8 @@ def _check_ports(view: View, services: Iterable[Service]) -> None:
             users = () if _is_host(port) and key not in ingress else wanted.get(key, ())
             if any(_clash(user, asked, other, port) for user, asked in users):
                 raise Conflict(
-                    f"port {port.published_port}/{port.protocol} is already in use by service "
-                    f"{other.spec.name}; publish another port, or remove it there"
+                    f"port {port.published_port}/{port.protocol} is already in use by "
+                    f"{sight.named(other)}; publish another port, or remove it there"
                 )
 
 

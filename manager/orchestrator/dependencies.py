@@ -33,7 +33,7 @@ from common.model.task import Task, TaskState
 from manager.control.chunked import by_age
 from manager.orchestrator import update
 from manager.orchestrator.reconcile_state import has_completed, is_active, key_of, node_is_down
-from manager.specs import defaults, extensions, revisions
+from manager.specs import defaults, extensions, revisions, sight
 from manager.specs.extensions import Dependency
 from manager.specs.task_dirty import is_dirty
 from manager.store.store import View
@@ -208,7 +208,7 @@ def _cycle_error(view: View, own: Mapping[str, Service], start: Service) -> Inva
     path = [start, before[start.id]]
     while path[-1].id != start.id:
         path.append(before[path[-1].id])
-    shown = [service.spec.name for service in reversed(path)]
+    shown = [sight.name(service) for service in reversed(path)]
     if len(shown) > _MOST_NAMES:
         shown[_MOST_NAMES - 2 : -2] = ["…"]
     return Invalid(

@@ -19,7 +19,7 @@ from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.task import ConfigReference, SecretReference, Task, TaskSpec
 from manager.orchestrator import update
-from manager.specs import revisions
+from manager.specs import revisions, sight
 from manager.store.store import Tx, View
 
 K = TypeVar("K", Secret, Config)
@@ -46,17 +46,20 @@ def resolved(view: View, spec: ServiceSpec, service_id: str = "") -> ServiceSpec
 
     A reference to an old version stays only if this version is kept for the service `service_id`.
     Any other reference gets the current version. Raises Invalid if a secret or config does not
-    exist.
+    exist, or if the sender cannot see it and the service does not have it yet.
     """
+    old = view.get(Service, service_id)
+    kept = references(old.spec if old else None)
 
     def find(kind: type[Secret] | type[Config], id: str, name: str) -> str:
         found = view.get(kind, id)
+        found = found if found is not None and sight.finds(found, kept) else None
         if found is not None and (not found.needed_by or service_id in found.needed_by):
             return id
         present = view.find(kind, name=found.spec.name if found is not None else name)
-        if not present:
+        if not present or not sight.finds(present[0], kept):
             what = kind.__name__.lower()
-            raise Invalid(f"{what} {name or id} not found; create it")
+            raise Invalid(f"{what} {name or id} not found; create it{sight.how_to_open()}")
         return present[0].id
 
     return _referring(

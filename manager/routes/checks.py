@@ -5,12 +5,13 @@ from collections.abc import Iterable, Sequence
 from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
 from common.model import extension_labels, routes
+from common.model.caller import restricted_caller
 from common.model.node import Node
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, named_secret, own_secret, routes_of
-from manager.specs import defaults, extensions, route_password
+from manager.specs import defaults, extensions, route_password, sight
 from manager.specs.node_release import ROUTE_OPTIONS, check_managers, check_release
 from manager.store.view import View
 
@@ -56,6 +57,25 @@ def check_releases(view: View, spec: ServiceSpec, old: Service | None) -> None:
                 except Conflict as error:
                     needed = f"{feature} need release {ROUTE_OPTIONS} on all nodes"
                     raise Conflict(f"{needed}: {error}") from error
+
+
+def check_secrets_are_seen(view: View, spec: ServiceSpec, old: Service | None) -> None:
+    """Raise Invalid if a restricted sender newly names a secret that is missing or hidden.
+
+    The later checks of the secret's content would tell the two apart.
+    """
+    for label in (extension_labels.ROUTE_CERT, extension_labels.ROUTE_PASSWORD):
+        name = spec.labels.get(label, "").strip()
+        had = old.spec.labels.get(label, "").strip() if old else ""
+        if name in ("", had) or restricted_caller() is None:
+            continue
+        secret = named_secret(view, Service(id="", spec=spec), name)
+        if secret is None or not sight.finds(secret):
+            # The value is not shown, because it may be a password instead of a secret's name.
+            raise Invalid(
+                f"label {label} of {spec.name}: the secret is not found; create it first"
+                f"{sight.how_to_open()}"
+            )
 
 
 def _newer_features(spec: ServiceSpec) -> list[str]:
@@ -128,7 +148,7 @@ def _check_password(service: Service, secret: Secret) -> None:
         route_password.credentials(secret)
     except Invalid as error:
         raise Invalid(
-            f"label {extension_labels.ROUTE_PASSWORD} of {service.spec.name}: secret "
+            f"label {extension_labels.ROUTE_PASSWORD} of {sight.name(service)}: secret "
             f"{secret.spec.name} is unusable: {error}"
         ) from error
 
@@ -157,14 +177,17 @@ def _check_redirects(others: Sequence[ServiceRoute], own: Sequence[ServiceRoute]
         if target in redirects or (
             target not in served and routes.wildcard_of(target) in redirects
         ):
+            host = target if sight.sees(route.service) else "a host"
             raise Conflict(
-                f"label {extension_labels.ROUTE_REDIRECT} of {route.service.spec.name} leads to "
-                f"{target}, which is redirected itself; put another host first in "
+                f"label {extension_labels.ROUTE_REDIRECT} of {sight.name(route.service)} leads to "
+                f"{host}, which is redirected itself; put another host first in "
                 f"{extension_labels.ROUTE}, or remove a redirect"
             )
 
 
 def _owner(route: ServiceRoute) -> str:
+    if not sight.sees(route.service):
+        return sight.named(route.service)
     stack = f"stack {route.stack}" if route.stack else "no stack"
     return f"service {route.service.spec.name}, which belongs to {stack}"
 
@@ -223,7 +246,7 @@ def _check_ports(view: View, services: Iterable[Service], *, has_routes: bool) -
             if port.protocol == "tcp" and port.published_port in routes.PORTS:
                 spare = not any(map(routes_of, view.find(Service, routed=True)))
                 raise Conflict(
-                    f"service {service.spec.name} publishes port {port.published_port}, but routes "
+                    f"{sight.named(service)} publishes port {port.published_port}, but routes "
                     "need ports 80 and 443 of every node; publish another port, or "
                     + (f"run: shoal service rm {routes.PROXY}" if spare else "use no routes")
                 )

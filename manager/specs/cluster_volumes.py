@@ -7,6 +7,7 @@ from common.model.mounts import Mount
 from common.model.secret import Secret
 from common.model.task import Task, TaskSpec
 from common.model.volume import ClusterVolume
+from manager.specs import sight
 from manager.store.view import View
 
 CLUSTER = "cluster"  # type of mounts that use a cluster volume
@@ -54,9 +55,9 @@ def secrets_of(view: View, volume: ClusterVolume, *, complete: bool = True) -> d
 
 
 def volumes_with(view: View, secret_name: str) -> list[str]:
-    """Return the names of the volumes whose plugin gets this secret."""
+    """Return the names of the volumes whose plugin gets this secret, for an error."""
     return sorted(
-        volume.name
+        sight.name(volume)
         for volume in view.find(ClusterVolume)
         if any(wish.secret.lower() == secret_name.lower() for wish in volume.spec.secrets)
     )

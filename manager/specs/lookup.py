@@ -1,6 +1,6 @@
 """Finds an object by its id, its name, or the start of its id."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeVar
 
 from common.errors import Conflict, Invalid, NotFound
@@ -8,6 +8,7 @@ from common.model.base import Object
 from common.model.network import Network
 from common.model.node import Node, NodeState, Role
 from common.model.service import Service
+from manager.specs import sight
 from manager.store.view import View
 
 O = TypeVar("O", bound=Object)  # noqa: E741 - the stored kind, as usual for a type variable
@@ -87,10 +88,16 @@ def not_found(what: str, ref: str, names: Iterable[str]) -> NotFound:
     return NotFound(f"{what} {ref} not found" + (f"; did you mean {near[0]}?" if near else ""))
 
 
-def find_network(view: View, ref: str) -> Network:
+def find_network(view: View, ref: str, kept: Collection[str] = ()) -> Network:
     """Return the network for `ref`, as `resolve` does. Networks that are being removed are ignored.
 
-    Raises NotFound and Invalid.
+    So are those that the sender cannot see, unless their ids are in `kept`. Raises NotFound and
+    Invalid.
     """
-    live = [network for network in view.find(Network) if not network.pending_delete]
+    live = [
+        one
+        for one in view.find(Network)
+        if not one.pending_delete
+        and (sight.finds(one, kept) if ref in (one.id, one.spec.name) else sight.sees(one))
+    ]
     return resolve("network", ref, live, lambda network: (network.spec.name,))

@@ -18,7 +18,6 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from common.clock import Clock
-from common.errors import ShoalError
 from common.model.access import Caller
 from common.model.base import Object, Version
 from common.model.caller import current_caller
@@ -49,7 +48,6 @@ class Guard(Protocol):
 
     def view(self, view: View, caller: Caller) -> View: ...
     def review(self, before: View, tx: Tx, caller: Caller) -> None: ...
-    def censor(self, before: View, error: ShoalError, caller: Caller) -> None: ...
 
 
 class Store:
@@ -216,11 +214,7 @@ class Store:
         if caller is None or self._guard is None:
             return fn(tx)
         before = View(tx.fork(), tx.version)
-        try:
-            result = fn(tx)
-        except ShoalError as error:
-            self._guard.censor(before, error, caller)
-            raise
+        result = fn(tx)
         self._guard.review(before, tx, caller)
         return result
 

@@ -17,12 +17,12 @@ from common.ids import Ids
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import CopyState, VolumeHome, VolumeRecord
-from manager.access.ownership import stack_of_service
 from manager.api.services import put_changed, put_new
 from manager.control.chunked import for_each_in_chunks
 from manager.specs import extensions, local_volumes
 from manager.specs.backup_names import backup_name
 from manager.specs.backup_template import template_of
+from manager.specs.sight import stack_of_service
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.volume_backups.backup_spec import backup_job, volumes_of

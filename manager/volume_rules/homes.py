@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.errors import Conflict
+from common.model.caller import restricted_caller
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
@@ -285,10 +286,13 @@ def check_constraints(view: View, service: Service) -> None:
     spec, replicated = service.spec.task_template, service.spec.mode.replicated
     if not constraints(spec) or (replicated is not None and replicated.replicas == 0):
         return
+    caller = restricted_caller()
     for record, copy in excluded(view, service):
         node = view.get(Node, copy.node_id)
         is_stale = any(nodes.fits(view, id, spec) for id in record.moved_from if view.get(Node, id))
-        if node is None or record.is_path:
+        # The sender must not learn where the volume of another stack is.
+        is_hidden = caller is not None and copy.stack != "" and not caller.has_stack(copy.stack)
+        if node is None or record.is_path or is_hidden:
             continue
         if is_stale or sharing.policy(view, service) == HOME:
             text = next(t for t in constraints(spec) if not constraint.fits((t,), node))

@@ -5,12 +5,13 @@ from typing import Any
 from aiohttp import web
 from msgspec.structs import replace
 
-from common.errors import Hidden, NotFound
+from common.errors import Hidden, NoLeader, NotFound
+from common.model.access import Caller
 from common.model.base import Model, to_builtins
-from common.model.caller import restricted_caller
+from common.model.caller import acting_as, restricted_caller
 from common.model.extension_labels import STACK
 from common.model.volume import ClusterVolume, ClusterVolumeSpec
-from node.api.cluster.on_leader import catch_up, mark_stale, on_leader
+from node.api.cluster.on_leader import catch_up, mark_stale, on_leader, require_manager
 from node.api.cluster.services import leading_manager
 from node.api.server import api_versions, params
 from node.api.server.backend import Backend
@@ -127,6 +128,9 @@ class VolumeRoutes:
         return web.Response(status=200)
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
+        if caller := restricted_caller():
+            await self._remove_own(request, caller)
+            return web.Response(status=204)
         if FORWARDED_HEADER not in request.headers:
             name, force = request.match_info["name"], params.flag(request, "force")
             in_cluster = self._daemon.manager is not None and api_versions.has_cluster_volumes(
@@ -141,6 +145,25 @@ class VolumeRoutes:
                 if not in_cluster:
                     raise
         return await self._remove_from_cluster(request)
+
+    async def _remove_own(self, request: web.Request, caller: Caller) -> None:
+        """Remove a volume of this node that only the stacks of `caller` have."""
+        # Imported on first use, because only managers need it.
+        from manager.local_volumes.removal import chosen
+
+        name, manager = request.match_info["name"], require_manager(self._daemon)
+        if not await catch_up(manager):
+            raise NoLeader
+        try:
+            await self._of_node(name)
+        except NotFound:
+            if params.flag(request, "force"):
+                return
+            raise
+        with acting_as(None):  # services of other stacks count, too
+            view, node = manager.store.view(), self._daemon.swarm.node_id
+            chosen(view, name, node=node, stack="", caller=caller)
+            await self._daemon.engine.volumes.remove(name, force=False)
 
     async def homes(self, request: web.Request) -> web.StreamResponse:
         """List the nodes that have the local volumes of services."""

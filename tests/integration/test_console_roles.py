@@ -213,9 +213,11 @@ def test_view_gets_all_pages_of_its_stack_and_nothing_to_change(ann):
         "stacks/shop": ["Logs"],
         "audit": ["Refresh"],
     }
-    expect(ann.get_by_role("link", name="Containers")).to_have_count(0)
+    go(ann, "containers")
+    expect(ann.get_by_role("main")).to_contain_text("shop_web.1.")
+    expect(ann.get_by_role("main")).not_to_contain_text("rival")
+    expect(ann.get_by_role("button", name="Stop")).to_have_count(0)
     for place, text in {
-        "containers": "needs the role admin",
         "shell/shop_web": "needs the role deploy",
         "stacks/rival": "There is no stack rival",
     }.items():

@@ -1,4 +1,5 @@
-// Lists the containers of the connected node that belong to no service, and shows their logs.
+// Lists the containers of the connected node, and shows their logs. An admin gets those that belong to no service. Other
+// roles see only those of their stacks' tasks.
 
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
@@ -11,6 +12,7 @@ import { compare, counted, portText, shortImage } from "../parts/format";
 import { useLoaded, useTicks } from "../parts/load";
 import { LogView } from "../parts/log_view";
 import { Table } from "../parts/table";
+import { useRights } from "../rights";
 import { hrefOf } from "../route";
 
 const RELOAD_MS = 3000;
@@ -42,12 +44,13 @@ function Status({ container }: { container: ContainerSummary }): JSX.Element {
 
 export function Containers(): JSX.Element {
   const { connection } = useCluster();
+  const isAdmin = useRights().may("admin");
   const { data, error, reload } = useLoaded(
     () => get<ContainerSummary[]>("/containers/json", { all: true }),
     [useTicks(RELOAD_MS)],
   );
   const [change, setChange] = useState<{ action: Action; container: ContainerSummary }>();
-  const rows = data?.filter((container) => !isOfTask(container)).sort((a, b) => compare(nameOf(a), nameOf(b)));
+  const rows = data?.filter((container) => isOfTask(container) !== isAdmin).sort((a, b) => compare(nameOf(a), nameOf(b)));
   const tasks = data?.filter((container) => isOfTask(container) && container.State === "running").length ?? 0;
   const buttons = (container: ContainerSummary): JSX.Element => (
     <div class="buttons">
@@ -62,8 +65,8 @@ export function Containers(): JSX.Element {
     <>
       <h1>Containers on {connection?.node ?? "this node"}</h1>
       <p class="summary">
-        <span>This list has the containers that belong to no service, and none of other nodes.</span>
-        {tasks > 0 && connection !== undefined && (
+        <span>This list has the containers {isAdmin ? "that belong to no service" : "of your services"}, and none of other nodes.</span>
+        {isAdmin && tasks > 0 && connection !== undefined && (
           <a href={hrefOf("nodes", connection.node)}>
             {connection.node} also runs {counted(tasks, "task")} of services.
           </a>
@@ -75,7 +78,7 @@ export function Containers(): JSX.Element {
           name="containers"
           rows={rows}
           keyOf={(row) => row.Id}
-          empty="There are no standalone containers."
+          empty={isAdmin ? "There are no standalone containers." : "This node has no containers of your services."}
           columns={[
             { title: "Container", value: nameOf, cell: (row) => <a href={hrefOf("containers", nameOf(row))}>{nameOf(row)}</a> },
             { title: "State", value: (row) => row.State, cell: (row) => <Status container={row} /> },
@@ -87,7 +90,7 @@ export function Containers(): JSX.Element {
               cell: (row) => <Ago at={new Date(row.Created * 1000).toISOString()} />,
               isWide: true,
             },
-            { title: "", cell: buttons },
+            ...(isAdmin ? [{ title: "", cell: buttons }] : []),
           ]}
         />
       )}

@@ -3,12 +3,13 @@
 from aiohttp import web
 from msgspec.structs import replace
 
+from common.errors import NotFound
 from common.model.access import Caller, UnprovenImages
 from common.model.caller import acting_as
 from node.api.access import image_proofs
 from node.api.access.identify import identify
-from node.api.access.roles import least_role
-from node.api.access.subjects import subject_check
+from node.api.access.roles import least_role, refusal
+from node.api.access.subjects import note_read, subject_check
 from node.api.cluster.on_leader import catch_up, require_manager
 from node.api.server.backend import Backend
 from node.api.server.route import Handler, Route
@@ -45,6 +46,15 @@ def gate(daemon: Backend, route: Route, handler: Handler) -> Handler:
     role = least_role(route.method, route.path)
     checks = [subject_check(route.method, route.path, is_allowed=one) for one in (False, True)]
 
+    async def read(request: web.Request) -> web.StreamResponse:
+        try:
+            response = await handler(request)
+        except NotFound:
+            note_read(daemon, route.path, request, is_found=False)
+            raise
+        note_read(daemon, route.path, request, is_found=True)
+        return response
+
     async def serve(request: web.Request) -> web.StreamResponse:
         caller = request[CALLER]
         if caller.is_admin:
@@ -55,7 +65,9 @@ def gate(daemon: Backend, route: Route, handler: Handler) -> Handler:
                 await catch_up(manager)
             check(daemon, request)
         if not is_allowed:
-            raise caller.lacks(role)
+            raise refusal(caller, route.method, route.path)
+        if route.method == "GET":
+            return await read(request)
         try:
             return await handler(request)
         except UnprovenImages as error:

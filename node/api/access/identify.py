@@ -45,6 +45,14 @@ async def identify(request: web.Request, *, forwarded: bool) -> Caller | str:
     return sender
 
 
+def holder_of_certificate(request: web.Request) -> str:
+    """Return the name in the client's certificate of an access, also of a revoked one, or ""."""
+    tls: ssl.SSLObject | None = request.get_extra_info("ssl_object")
+    if tls is None or not fingerprint_of(tls):
+        return ""
+    return _common_name((tls.getpeercert() or {})["subject"])
+
+
 async def _at_other_end(transport: asyncio.Transport) -> Caller | str:
     tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     if tls is not None:

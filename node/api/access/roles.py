@@ -4,14 +4,17 @@ Before a route moves below admin, check its handler. What it reads from the stor
 caller's stacks, and its transactions are judged. What it takes from this node is not.
 """
 
-from common.model.access import AccessRole
+from common.errors import Forbidden, NotFound
+from common.model.access import AccessRole, Caller
+from node.api.server.own_stacks import HOW_TO_BUILD
 
 _DISCOVER = """
     GET /_ping, HEAD /_ping, GET /version, GET /info, GET /events,
     GET /nodes, GET /nodes/{id}, GET /networks, GET /networks/{id},
     GET /services, GET /services/{id}, GET /tasks, GET /tasks/{id},
     GET /secrets, GET /secrets/{id}, GET /configs, GET /configs/{id},
-    GET /shoal/stacks, GET /shoal/stacks/{name}, GET /shoal/routes, GET /shoal/whoami
+    GET /shoal/stacks, GET /shoal/stacks/{name}, GET /shoal/routes, GET /shoal/whoami,
+    GET /metrics
 """
 _VIEW = """
     GET /services/{id}/logs, GET /services/{id}/history, GET /tasks/{id}/logs,
@@ -37,7 +40,7 @@ _DEPLOY = """
     POST /containers/{id}/exec, POST /exec/{id}/start, POST /exec/{id}/resize, GET /exec/{id}/json,
     POST /auth, GET /distribution/{name:.+}/json,
     POST /build, POST /session, POST /shoal/images/share, DELETE /shoal/volumes/{name},
-    POST /shoal/backups/run, POST /shoal/backups/check
+    DELETE /volumes/{name}, POST /shoal/backups/run, POST /shoal/backups/check
 """
 _ADMIN = """
     POST /containers/create, DELETE /containers/{id}, POST /containers/{id}/start,
@@ -51,7 +54,7 @@ _ADMIN = """
     GET /images/{name:.+}/history, POST /images/{name:.+}/tag, DELETE /images/{name:.+},
     POST /grpc, POST /build/cancel,
     POST /networks/{id}/connect, POST /networks/{id}/disconnect, POST /volumes/create,
-    PUT /volumes/{name}, DELETE /volumes/{name}, PUT /shoal/volumes/{name:.+}/home,
+    PUT /volumes/{name}, PUT /shoal/volumes/{name:.+}/home,
     DELETE /shoal/volumes/{name:.+}/home, POST /shoal/volumes/{name:.+}/move,
     GET /shoal/volumes/{name}/change, DELETE /shoal/volumes/{name}/change,
     POST /shoal/volumes/{name}/return,
@@ -66,7 +69,7 @@ _ADMIN = """
     POST /shoal/network/probe, POST /shoal/certificates/{host}/renew,
     POST /shoal/acme/enable, POST /shoal/acme/disable, GET /images/search,
     POST /images/{name:.+}/push, POST /containers/prune, POST /images/prune, POST /volumes/prune,
-    POST /networks/prune, POST /build/prune, GET /system/df, GET /metrics,
+    POST /networks/prune, POST /build/prune, GET /system/df,
     POST /shoal/swarm/recover, POST /shoal/nodes/recover,
     POST /shoal/network/audit, GET /images/{name:.+}/attestations, DELETE /containers/{id}/{link},
     * /containers/{id}/checkpoints{rest:(/.*)?}, GET /plugins/privileges, POST /plugins/{rest:.+},
@@ -78,8 +81,22 @@ LEAST_ROLES = {
     for role, routes in zip(AccessRole, (_DISCOVER, _VIEW, _DEPLOY, _ADMIN), strict=True)
     for route in routes.split(",")
 }
+# `inspect NAME` asks for one kind after the other, and goes on only after 404.
+_LOOK_UPS = {
+    "GET /images/{name:.+}/json": "image",
+    "GET /plugins/{name:.+}/json": "plugin",
+    "GET /volumes/{name}": "volume",
+}
 
 
 def least_role(method: str, path: str) -> AccessRole:
     """Return the least role of a route. One that is not listed is closed, and fails a test."""
     return LEAST_ROLES.get(f"{method} {path}", AccessRole.ADMIN)
+
+
+def refusal(caller: Caller, method: str, path: str) -> Forbidden | NotFound:
+    """Return the error for a route that is above the role of `caller`."""
+    error = caller.lacks(least_role(method, path))
+    if kind := _LOOK_UPS.get(f"{method} {path}"):
+        return NotFound(f"No such {kind} for this role: {error}")
+    return Forbidden(f"{error}: {HOW_TO_BUILD}") if path == "/grpc" else error

@@ -8,6 +8,7 @@ from common.docker import docker_values
 from common.errors import Forbidden, Hidden, ShoalError
 from common.model.audit import PATH, AuditRecord, clipped
 from node.api.access.gate import CALLER
+from node.api.access.identify import holder_of_certificate
 from node.api.audit import subject
 from node.api.audit.acts import Act, act_of
 from node.api.server.backend import Backend
@@ -22,35 +23,45 @@ def recorded(daemon: Backend, route: Route, handler: Handler) -> Handler:
     act = act_of(route.method, route.path)
 
     async def serve_read(request: web.Request) -> web.StreamResponse:
+        trail = Trail()
         try:
-            return await handler(request)
-        except (Forbidden, Hidden) as error:
-            await _Request(daemon, act, request).refused(error)
+            with following(trail):
+                response = await handler(request)
+        except ShoalError as error:
+            if _is_refusal(error, trail):
+                await _Request(daemon, act, request).refused(error, trail)
             raise
+        if trail.refusal is not None:
+            await _Request(daemon, act, request).refused(trail.refusal, trail)
+        return response
 
     async def serve(request: web.Request) -> web.StreamResponse:
         if act.has_dry_run and docker_values.boolean(request.query.get("dryRun", "")):
-            return await handler(request)
+            return await serve_read(request)
         asked, trail = _Request(daemon, act, request), Trail()
         try:
             with following(trail):
                 response = await handler(request)
-        except (Forbidden, Hidden) as error:
-            await asked.refused(error)
-            raise
         except BaseException as error:
+            if isinstance(error, ShoalError) and _is_refusal(error, trail):
+                await asked.refused(error, trail)
+                raise
             # After an error that names the mistake, nothing was done. After others, it is unknown.
             status = error.http_status if isinstance(error, ShoalError) else 500
             if status == 500 and not isinstance(error, web.HTTPException):
                 await asked.served(trail, None)
             raise
         if trail.refusal is not None:
-            await asked.refused(trail.refusal)
+            await asked.refused(trail.refusal, trail)
         elif response.status < 300:
             await asked.served(trail, response)
         return response
 
     return serve if act.is_recorded else serve_read
+
+
+def _is_refusal(error: ShoalError, trail: Trail) -> bool:
+    return isinstance(error, Forbidden | Hidden) or bool(trail.aimed_at)
 
 
 class _Request:
@@ -62,12 +73,15 @@ class _Request:
         self._request = request
         self._time = daemon.clock.now()
         self._member = daemon.swarm.member
+        self._holder = holder_of_certificate(request)
         self._subject = subject.look_up(daemon, act.kind, subject.named_in(request))
 
-    async def refused(self, error: ShoalError) -> None:
+    async def refused(self, error: ShoalError, trail: Trail) -> None:
         record = replace(await self._record(None), refused=True, error=clipped(str(error)))
-        # Without a stack, only admins see it. The sender must not learn what is hidden from it.
-        await self._keep(replace(record, stack="") if isinstance(error, Hidden) else record)
+        if isinstance(error, Hidden) or trail.aimed_at:
+            # Without a stack, only admins see it. The sender must not learn what is hidden from it.
+            record = replace(record, stack="", name=record.name or clipped(trail.aimed_at))
+        await self._keep(record)
 
     async def served(self, trail: Trail, response: web.StreamResponse | None) -> None:
         if trail.is_forwarded or (trail.is_stored and not self._act.is_always_recorded):
@@ -87,8 +101,8 @@ class _Request:
             stack = caller.stacks[0] if len(caller.stacks) == 1 else ""
         return AuditRecord(
             time=self._time,
-            who=clipped(caller.signature) if caller is not None else "unknown",
-            via=caller.via if caller is not None else "",
+            who=clipped(caller.signature if caller is not None else self._holder or "unknown"),
+            via=caller.via if caller is not None else "access" if self._holder else "",
             action="import" if is_import else act.action,
             kind=act.kind,
             name=clipped(about.name),

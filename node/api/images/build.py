@@ -24,6 +24,7 @@ from node.api.images.buildkit import BuildKit, Report, remote
 from node.api.images.tenants import confined
 from node.api.server import params
 from node.api.server.backend import Backend
+from node.api.server.own_stacks import HOW_TO_BUILD
 from node.api.server.route import Route
 from node.api.server.streaming import start
 from node.listeners.http_connection import is_disconnected
@@ -49,7 +50,7 @@ class BuildRoutes:
         caller = restricted_caller()
         if request.query.get("version") == "2":
             if caller is not None:
-                raise caller.lacks(AccessRole.ADMIN)
+                raise Forbidden(f"{caller.lacks(AccessRole.ADMIN)}: {HOW_TO_BUILD}")
             return await _streamed(request, partial(self._kit.build, request, wanted))
         params.refuse(request, "outputs")
         wanted = replace(wanted, remote=remote(request))

@@ -15,6 +15,11 @@ if TYPE_CHECKING:
     from manager.access.references import References
     from manager.store.view import View
 
+HOW_TO_BUILD = (
+    "`docker build` would change the images of a node, which all stacks use; write `build:` in the "
+    "stack's file and run `shoal stack deploy`, or build on your own machine and push to a registry"
+)
+
 
 def task_of(daemon: Backend, container: Container) -> Task | None:
     """Return the task that runs in `container`, if the caller can see it."""

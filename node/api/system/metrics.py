@@ -4,6 +4,8 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from common.errors import Forbidden
+from common.model.caller import acting_as, restricted_caller
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
 
@@ -27,8 +29,13 @@ class MetricsRoutes:
         # Imported on first use, because most daemons serve no metrics.
         from node.metrics.collector import Collector, metrics_response
 
+        if (caller := restricted_caller()) and not caller.has_stack(""):
+            raise Forbidden(
+                f"{caller.limit}, but metrics name the services of all stacks; give it the stack *"
+            )
         self._collector = self._collector or Collector(self._daemon)
-        return await metrics_response(self._collector)
+        with acting_as(None):  # all clients share one text
+            return await metrics_response(self._collector)
 
     async def audit(self, request: web.Request) -> web.StreamResponse:
         """Compare the kernel's network settings with those that this node should have.

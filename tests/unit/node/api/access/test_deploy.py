@@ -124,7 +124,7 @@ async def test_each_escape_is_refused_for_a_new_service_an_update_and_a_stack(ap
             body = stack("shop") | {"Services": [service(**part)]}
             answers.append(await api.call("deploy", "POST", "/shoal/stacks/shop", body))
         for status, text in answers:
-            assert status in (403, 404, 409), (part, text)
+            assert status in (400, 403, 404, 409), (part, text)
             assert words in text, (part, text)
         assert spec_of(api, "shop_web") == old
         assert api.store.view().count(Service) == 4

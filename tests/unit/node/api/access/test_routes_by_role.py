@@ -21,6 +21,7 @@ OBJECTS = {
 }  # fmt: skip
 ENDLESS = ("/logs", "/stats", "/events", "/watch")
 CREATES = ("POST", "/shoal/stacks/rival")  # refused by its name, whether it exists or not
+LOOK_UPS = ("/images/x/json", "/plugins/x/json", "/volumes/x")  # `inspect` goes on after 404
 RESTRICTED = [AccessRole.DISCOVER, AccessRole.VIEW, AccessRole.DEPLOY]
 
 
@@ -47,9 +48,9 @@ async def test_routes_above_a_role_name_the_missing_one_and_change_nothing(api, 
     for method, path, needed, _ in requests("shop"):
         if not role.includes(needed) and not path.startswith("/exec/"):  # no such process: 404
             status, text = await api.call(role.value, method, path, {})
-            assert status == 403, (method, path, text)
+            assert status == (404 if method == "GET" and path in LOOK_UPS else 403), (path, text)
             wanted = f"ci may only {role.value} stack shop; this needs the role {needed.value}"
-            assert method == "HEAD" or json.loads(text)["message"] == wanted
+            assert method == "HEAD" or wanted in json.loads(text)["message"]
     assert specs(api.store.view().fork()) == specs(before)
 
 
@@ -82,8 +83,8 @@ async def test_no_answer_names_another_stack_and_discover_sees_no_content(api, r
     seen = ""
     for method, path, needed, has_object in requests("shop"):
         if method == "GET" and role.includes(needed) and not path.endswith(ENDLESS):
-            if path.startswith("/distribution") or path.endswith("/top"):
-                continue  # they need a registry, and a process
+            if path.startswith(("/distribution", "/metrics")) or path.endswith("/top"):
+                continue  # they need a registry, all stacks, and a process
             status, text = await api.call(
                 role.value, method, f"{path}?all=1&status=true&verbose=true"
             )

@@ -1,0 +1,33 @@
+"""What touches only the caller's stack is allowed, and a refusal says what to do instead."""
+
+from common.model.service import Service
+from node.metrics import collector
+
+
+async def test_metrics_need_all_stacks_but_no_admin(api, monkeypatch):
+    async def text(self):
+        return " ".join(one.spec.name for one in api.store.view().all(Service)).encode()
+
+    monkeypatch.setattr(collector.Collector, "text", text)
+    status, answer = await api.call("discover", "GET", "/metrics", stacks=("*",))
+    assert (status, "rival_web" in answer) == (200, True)
+    status, answer = await api.call("deploy", "GET", "/metrics")
+    assert (status, "rival" in answer) == (403, False)
+
+
+async def test_docker_build_is_told_how_a_stack_builds(api):
+    for path in ("/grpc", "/build?version=2", "/build?t=web:2"):
+        status, text = await api.call("deploy", "POST", path)
+        assert (status, "`build:`" in text) == (403, True), text
+
+
+async def test_volume_rm_removes_only_unused_volumes_of_the_stack(api):
+    assert (await api.call("deploy", "DELETE", "/volumes/rival_data"))[0] == 404
+    assert (await api.call("deploy", "DELETE", "/volumes/rival_data?force=1"))[0] == 204
+    assert (await api.call("view", "DELETE", "/volumes/shop_data"))[0] == 403
+    status, text = await api.call("deploy", "DELETE", "/volumes/shop_data?force=1")
+    assert (status, "shop_web needs volume" in text) == (409, True), text
+    await api.admin("DELETE", "/services/shop_web")
+    assert await api.call("deploy", "DELETE", "/volumes/shop_data") == (204, "")
+    left = {one["Name"] for one in (await api.admin("GET", "/volumes"))["Volumes"]}
+    assert ("shop_data" in left, "rival_data" in left) == (False, True)
