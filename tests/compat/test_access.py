@@ -132,6 +132,7 @@ def test_docker_deploys_its_stack_and_nothing_else(ci: Holder, program: str) -> 
     update = program, "service", "update", "--no-resolve-image", "-d", "shop_web"
     assert "bind mount of /" in ci.fails(*update, "--mount-add=type=bind,src=/,dst=/host")
     assert "not one of stack shop" in ci.fails(*update, "--mount-add=src=rival_data,dst=/other")
+    assert ci.does(program, "inspect", "--format={{.Spec.Name}}", "shop_web") == "shop_web"
     assert "needs the role admin" in ci.fails(program, "swarm", "join-token", "manager")
     assert "needs the role admin" in ci.fails(program, "run", "--pull=never", images.web_name(1))
 

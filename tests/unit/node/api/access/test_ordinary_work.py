@@ -1,5 +1,8 @@
 """What touches only the caller's stack is allowed, and a refusal says what to do instead."""
 
+from msgspec.structs import replace
+
+from common.model.node import EngineDescription, Node
 from common.model.service import Service
 from node.metrics import collector
 
@@ -22,6 +25,10 @@ async def test_docker_build_is_told_how_a_stack_builds(api):
 
 
 async def test_volume_rm_removes_only_unused_volumes_of_the_stack(api):
+    node = api.store.view().find(Node)[0]
+    current = replace(node.description, engine=EngineDescription(engine_version="0.4.0"))
+    await api.store.update(lambda tx: tx.put(replace(node, description=current)))
+    api.daemon.swarm.node_id = node.id
     assert (await api.call("deploy", "DELETE", "/volumes/rival_data"))[0] == 404
     assert (await api.call("deploy", "DELETE", "/volumes/rival_data?force=1"))[0] == 204
     assert (await api.call("view", "DELETE", "/volumes/shop_data"))[0] == 403
