@@ -109,6 +109,8 @@ def _place_and_cause(error: yaml.MarkedYAMLError, text: str, file: str) -> str:
         why += f", in what begins on line {first}"
     if odd := lookalike(text, line):
         why += f"; {odd}"
+    elif error.context == "while scanning an alias":
+        why += '; put a text that begins with * in quotes, as in "*.example.com"'
     return f"{file}:{line}: {why}" if line else f"{file}: {why}"
 
 

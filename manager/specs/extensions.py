@@ -5,6 +5,7 @@ An unknown label with this prefix is refused, because its user expects an effect
 
 import dataclasses
 import datetime as dt
+import difflib
 import math
 import re
 from collections.abc import Callable, Mapping
@@ -198,10 +199,10 @@ def _read(given: Mapping[str, str]) -> ServiceExtensions:
     values: dict[str, Any] = {}
     for name, text in given.items():
         if name not in _READERS:
-            raise Invalid(
-                f"label {name[:80]!r} is not known; those that begin with "
-                f"{extension_labels.PREFIX} are {', '.join(_READERS)}"
-            )
+            near = difflib.get_close_matches(name[:80], _READERS, 1, 0.9)
+            known = f"those that begin with {extension_labels.PREFIX} are {', '.join(_READERS)}"
+            remedy = f"the most similar one is {near[0]}" if near else known
+            raise Invalid(f"label {name[:80]!r} is not known; {remedy}")
         field, reader = _READERS[name]
         values[field] = reader(name, text.strip())
     values["schedule"] = _schedule(values)

@@ -110,6 +110,11 @@ def test_yaml_documents_in_one_file_are_merged() -> None:
     assert both["Services"][0]["TaskTemplate"]["ContainerSpec"] == {"Image": "a", "Args": ["b"]}
 
 
+def test_a_wildcard_without_quotes_is_explained() -> None:
+    with pytest.raises(Invalid, match=r"c.yaml:4: .* begins with \* in quotes"):
+        made(b"services:\n  a:\n    labels:\n      host: *.example.com:8000\n")
+
+
 def test_an_alias_refers_to_the_last_anchor_before_it() -> None:
     found = made(b"services:\n  a: &x {image: a}\n  b: *x\n  c: &x {image: c}\n  d: *x")
     images = [each["TaskTemplate"]["ContainerSpec"]["Image"] for each in found["Services"]]

@@ -79,11 +79,18 @@ def test_contradictory_near_and_apart_labels_are_refused() -> None:
         )
 
 
-def test_an_unknown_shoal_label_is_refused() -> None:
-    with pytest.raises(
-        Invalid, match=rf"'shoal.lossgrace' is not known.*{extension_labels.LOSS_GRACE}"
-    ):
-        validate.service(build.service(labels={"shoal.lossgrace": "1m"}).spec)
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [
+        ("shoal.lossgrace", "the most similar one is shoal.loss_grace$"),
+        ("shoal.route.pasword", "the most similar one is shoal.route.password$"),
+        ("shoal.routes", "the most similar one is shoal.route$"),
+        ("shoal.route.sticky", "those that begin with shoal. are .*shoal.route.strip"),
+    ],
+)
+def test_an_unknown_shoal_label_is_refused(name: str, remedy: str) -> None:
+    with pytest.raises(Invalid, match=f"'{name}' is not known; {remedy}"):
+        validate.service(build.service(labels={name: "1m"}).spec)
 
 
 def test_invalid_labels_in_a_stored_spec_are_ignored() -> None:
