@@ -19,7 +19,7 @@ from cli.output.command import Output, pass_client
 from cli.output.deployment import Shown, show_parts
 from cli.output.homes import show_homes
 from cli.output.plan import show_plan
-from cli.output.routes import answers, show_routes
+from cli.output.routes import WAIT_S, answers, check_routes, show_routes
 
 F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_NS = 600 * fmt.SECOND_NS
@@ -113,6 +113,9 @@ def follow(client: Client, stack: str, started: Shown, how: Waiting) -> None:
             fmt.show_warnings({"Warnings": news})
             if deployment["State"] != "succeeded":
                 raise _failure(client, stack, deployment, how)
+            if started["Deployment"]["State"] != "running":
+                # The cluster tried the routes when that deployment ended, maybe long ago.
+                check_routes(client, stack, how.timeout / fmt.SECOND_NS or WAIT_S)
         if not how.is_quiet:
             _show_end(client, stack, deployment, parts, verbose=how.verbose)
         elif not how.detach:

@@ -22,8 +22,15 @@ Shown = dict[str, Any]
 def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
     """Return the stack's routes when all that have tasks answer. Raises CliError.
 
-    Waits `timeout_s` seconds, but at most `WAIT_S`.
+    Also warns of nodes whose proxy fails.
     """
+    found = check_routes(client, stack, timeout_s)
+    _warn_of_failed_proxies(client)
+    return found
+
+
+def check_routes(client: Client, stack: str, timeout_s: float) -> list[Shown]:
+    """Try the stack's routes for `timeout_s` seconds, but at most `WAIT_S`. Raises CliError."""
     start = time.monotonic()
     answers: dict[str, str] = {}  # the leader may have no time to try all routes each time
     while True:
@@ -36,7 +43,6 @@ def wait_answering(client: Client, stack: str, timeout_s: float) -> list[Shown]:
         if is_late and failed:
             raise CliError(f"route {failed[0]['Name']} does not answer: {_reason(failed[0])}")
         if is_late or not silent:
-            _warn_of_failed_proxies(client)
             return found
         time.sleep(POLL_S)
 

@@ -68,8 +68,8 @@ def test_enable_keeps_the_authority_unless_another_is_named(monkeypatch, words, 
 def test_a_quiet_deployment_warns_if_visitors_cannot_open_the_site(monkeypatch, capsys):
     one = {"Host": "app.test", "Trouble": {"Reason": "it loops", "Remedy": "mend it"}}
     client = SimpleNamespace(get=lambda path, visit: [one] * (visit == "shop"))
-    started = {"Deployment": {"State": "succeeded"}, "Parts": []}
-    monkeypatch.setattr(stack_deployments, "_wait", lambda *_: started["Deployment"])
+    started = {"Deployment": {"State": "running"}, "Parts": []}
+    monkeypatch.setattr(stack_deployments, "_wait", lambda *_: {"State": "succeeded"})
     how = SimpleNamespace(is_quiet=True, detach=False, as_json=False, _replace=dict)
     stack_deployments.follow(client, "shop", started, how)
     warning = "WARNING: visitors cannot open https://app.test: it loops; mend it\n"
