@@ -81,8 +81,6 @@ def remove_here(client: Client, name: str, *, force: bool) -> None:
     except ApiError as error:
         if error.status == HTTPStatus.NOT_FOUND and (hint := _elsewhere(client, name)):
             raise ApiError(error.status, f"no such volume on this node: {hint}") from None
-        if error.status == HTTPStatus.FORBIDDEN and (hint := _elsewhere(client, name)):
-            raise ApiError(error.status, f"{error}, unless you name the node: {hint}") from None
         raise
     if force and (hint := _elsewhere(client, name)):  # it may have removed nothing
         click.echo(f"Note: {hint}", err=True)

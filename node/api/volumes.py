@@ -5,6 +5,7 @@ from typing import Any
 from aiohttp import web
 from msgspec.structs import replace
 
+from common.audit_trail import current_trail
 from common.errors import Hidden, NoLeader, NotFound
 from common.model.access import Caller
 from common.model.base import Model, to_builtins
@@ -156,10 +157,11 @@ class VolumeRoutes:
             raise NoLeader
         try:
             await self._of_node(name)
-        except NotFound:
-            if params.flag(request, "force"):
-                return
-            raise
+        except NotFound as error:
+            if not params.flag(request, "force"):
+                raise
+            current_trail().refusal = error if isinstance(error, Hidden) else None
+            return
         with acting_as(None):  # services of other stacks count, too
             view, node = manager.store.view(), self._daemon.swarm.node_id
             chosen(view, name, node=node, stack="", caller=caller)

@@ -66,6 +66,7 @@ async def test_each_attempt_on_another_stack_is_recorded_for_admins_only(api, se
         ("GET", listed("/services", name="rival_web"), None, "rival_web"),
         ("GET", listed("/tasks", service="rival_web"), None, "rival_web"),
         ("GET", listed("/tasks", label=f"{STACK}=rival"), None, "rival"),
+        ("DELETE", "/volumes/rival_data?force=1", None, "rival_data"),
         ("POST", "/services/create", service(**secret("rival_key")), "shop_new"),
         ("POST", "/services/create?dryRun=1", service(**on("rival_net")), "shop_new"),
     ]

@@ -1,7 +1,11 @@
 """What touches only the caller's stack is allowed, and a refusal says what to do instead."""
 
+import json
+from types import SimpleNamespace
+
 from msgspec.structs import replace
 
+from cli.output import routes
 from common.model.node import EngineDescription, Node
 from common.model.service import Service
 from node.metrics import collector
@@ -38,3 +42,19 @@ async def test_volume_rm_removes_only_unused_volumes_of_the_stack(api):
     assert await api.call("deploy", "DELETE", "/volumes/shop_data") == (204, "")
     left = {one["Name"] for one in (await api.admin("GET", "/volumes"))["Volumes"]}
     assert ("shop_data" in left, "rival_data" in left) == (False, True)
+
+
+async def test_the_command_checks_the_routes_of_a_stack_without_seeing_the_proxy(api):
+    answers = {
+        "/shoal/routes": await api.call("deploy", "GET", "/shoal/routes?stack=shop"),
+        "/services": await api.call("deploy", "GET", '/services?filters={"name":["shoal-proxy"]}'),
+        "/shoal/problems": await api.call("deploy", "GET", "/shoal/problems?service=shoal-proxy"),
+    }
+
+    def get(path, **_):
+        status, text = answers[path]
+        assert status == 200, text
+        return json.loads(text)
+
+    found = routes.answers(SimpleNamespace(get=get), "shop")
+    assert [one["Name"] for one in found] == ["shop.test"]
