@@ -15,11 +15,12 @@ from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import APART, BACKUP_BY, BACKUP_OF, OPEN_TO, STACK
 from common.model.mounts import Mount
 from common.model.network import ON_EVERY_NODE, Network
-from common.model.node import Node
+from common.model.node import Node, Role
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, NetworkAttachmentConfig
 from common.model.volume import ClusterVolume, CopyState
+from common.releases import is_older
 from manager.access import late_names
 from manager.access.late_names import LateName
 from manager.access.ownership import may_use, refusal, stack_of
@@ -29,6 +30,7 @@ from manager.store.view import View
 from manager.volume_rules import records
 
 _IMAGE_ID = re.compile(r"sha256:.*|[0-9a-f]+")
+_NAMES_OF_IMAGES = "0.4.0"  # first release whose managers confirm the names of shared images
 
 
 class References:
@@ -234,13 +236,15 @@ class References:
         if not is_shared(image):
             logins = (login for one in self._foreign for login in one.credentials)
             return any(login.repository == name.repository for login in logins)
+        # An older manager may have made the build, and cannot say under which name.
+        has_proof = not any(map(_is_old_manager, self._before.all(Node)))
         # A name without an underscore does not tell its stack.
-        is_taken = "_" not in name.path and any(
+        is_taken = not (has_proof and "_" in name.path) and any(
             one.endswith(name.digest) for one in _images_ever(self._foreign)
         )
         if not name.digest or is_taken or not self._is_own_name(name.path):
             raise Hidden(f"No such image: {image}")
-        return True
+        return has_proof
 
     def _has_had(self, image: str) -> bool:
         """Whether a rollback of one of the caller's stacks or services can bring `image` back."""
@@ -268,6 +272,11 @@ def _not_found(what: str, name: str, stack: str) -> Hidden:
     return Hidden(
         f"{what} {name} not found; one outside of the stack needs the label {OPEN_TO}={stack}"
     )
+
+
+def _is_old_manager(node: Node) -> bool:
+    release = node.description.engine.engine_version
+    return node.role is Role.MANAGER and bool(release) and is_older(release, _NAMES_OF_IMAGES)
 
 
 def _has_driver(mount: Mount) -> bool:

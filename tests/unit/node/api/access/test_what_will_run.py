@@ -7,11 +7,12 @@ import tarfile
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from common.docker.image_reference import parse
 from common.errors import Forbidden
 from common.model.extension_labels import STACK
-from common.model.node import Node, NodeDescription
+from common.model.node import EngineDescription, Node, NodeDescription, Role
 from common.model.service import Service
 from common.model.task import TaskState
 from node.listeners.leader_proxy import CALLER_HEADER
@@ -19,6 +20,8 @@ from tests.support import build
 from tests.unit.node.api.access.conftest import encoded, service, stack
 from tests.unit.node.api.access.test_backup_jobs import back_up_by
 from tests.unit.node.api.access.test_deploy import AS_BIND, BIND, spec_of, volume
+from worker.agent.container_config import plan
+from worker.network.model import ISOLATED
 
 JOB = {"Mode": {"ReplicatedJob": {}}}
 HOST_VOLUME = volume("shop_hostvol", DriverConfig=AS_BIND)
@@ -258,3 +261,22 @@ async def test_templates_of_others_leave_a_stack_its_volumes(api):
     assert (await api.update("deploy", "shop_db", image("web:2")))[0] == 200
     await create(api, service("rival_x", "rival", **nfs))
     assert (await api.update("deploy", "shop_web", image("web:2")))[0] == 200
+
+
+async def test_a_backup_job_without_a_network_stays_off_the_bridge(api):
+    assert (await api.deploy(service("shop_saver") | JOB))[0] == 201
+    job = await back_up_by(api, "saver")
+    task = replace(build.task(job), spec=job.spec.task_template, service_annotations=job.spec)
+    [bridge] = plan(task, NodeDescription()).attachments
+    assert ISOLATED in bridge.options
+
+
+@pytest.mark.parametrize(("release", "status"), [("0.3.0", 201), ("0.4.0", 404)])
+async def test_a_build_on_a_manager_that_cannot_confirm_its_name_is_deployed(api, release, status):
+    description = NodeDescription(engine=EngineDescription(engine_version=release))
+    manager = Node(id="other", role=Role.MANAGER, description=description)
+    await api.store.update(lambda tx: tx.put(manager))
+    built, theirs = (f"sha256:{digit * 64}" for digit in "12")
+    await create(api, service("rival_x", "rival", Image=f"shoal.invalid/rival_x@{theirs}"))
+    assert (await api.deploy(service(Image=f"shoal.invalid/shop_new@{theirs}")))[0] == 404
+    assert (await api.deploy(service(Image=f"shoal.invalid/shop_new@{built}")))[0] == status
