@@ -2,8 +2,8 @@
 
 `re` tries one way after the other, so `(a+)+b` takes hours for a name of forty letters, and no
 other thread runs meanwhile. Here, all ways advance together, as a set of positions. `re` only
-parses the expression and tests single characters. As in Go, there are no backreferences and no
-look-arounds.
+parses the expression and tests single characters. As in Go, there are no backreferences.
+Look-arounds work, because log options that release 0.3.0 has stored can have them.
 """
 
 import functools
@@ -87,6 +87,15 @@ def _part(operator: Any, value: Any, flags: int) -> _Part:
         return lambda state, at: {end for way in ways for end in way(state, at)}
     if operator.name in ("MAX_REPEAT", "MIN_REPEAT"):
         return functools.partial(_repeat, value[0], value[1], _sequence(value[2], flags))
+    if operator.name in ("ASSERT", "ASSERT_NOT"):
+        direction, inner = value
+        back, most = inner.getwidth() if direction < 0 else (0, 0)
+        if back != most:
+            raise re.error("look-behind requires fixed-width pattern")
+        look, is_wanted = _sequence(inner, flags), operator.name == "ASSERT"
+        return lambda state, at: {
+            n for n in at if (n >= back and bool(look(state, {n - back}))) == is_wanted
+        }
     raise re.error(f"{operator.name} is not supported")
 
 

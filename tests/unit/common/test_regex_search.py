@@ -20,6 +20,10 @@ def expression(rng: random.Random, depth: int) -> str:
         if depth and rng.random() < 0.3:
             ways = "|".join(expression(rng, depth - 1) for _ in range(rng.randint(1, 2)))
             atom = f"({rng.choice(('', '?:', '?i:'))}{ways})"
+        if depth and rng.random() < 0.15:
+            parts.append(f"(?{rng.choice('=!')}{expression(rng, depth - 1)}{rng.choice(ATOMS)})")
+        elif rng.random() < 0.05:
+            parts.append(f"(?<{rng.choice('=!')}{rng.choice(ATOMS) * rng.randint(1, 2)})")
         parts.append(
             rng.choice(("^", "$", "\\b")) if rng.random() < 0.15 else atom + rng.choice(COUNTS)
         )

@@ -339,7 +339,7 @@ def test_log_options_add_labels_variables_and_a_tag_to_each_line() -> None:
         "labels": "tier,none",
         "labels-regex": "^com\\.",
         "env": "A,B",
-        "env-regex": "OS$",
+        "env-regex": "^(?!.*PASSWORD).*OS$",
         "tag": '{{.ImageName}}/{{ .Name | upper }}/{{.ID}}{{index .ContainerLabels "com.x"}}',
     }
     made = ContainerRecord(
