@@ -6,6 +6,7 @@ The errors for networks, secrets and configs of others are those for missing one
 import re
 from collections.abc import Iterator
 
+from common.compose.builds import UNBUILT
 from common.docker.image_reference import is_shared, parse
 from common.errors import Forbidden, Hidden
 from common.model import routes
@@ -236,6 +237,9 @@ class References:
         if not is_shared(image):
             logins = (login for one in self._foreign for login in one.credentials)
             return any(login.repository == name.repository for login in logins)
+        is_planned = name.tag == UNBUILT and not name.digest  # `stack plan` builds nothing
+        if is_planned and "_" in name.path and self._is_own_name(name.path):
+            return False
         # An older manager may have made the build, and cannot say under which name.
         has_proof = not any(map(_is_old_manager, self._before.all(Node)))
         # A name without an underscore does not tell its stack.

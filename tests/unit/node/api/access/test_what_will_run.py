@@ -159,6 +159,12 @@ async def test_a_shared_image_is_known_by_the_name_that_it_was_shared_with(api):
     assert (await api.update("deploy", "shop_web", len, "&rollback=previous"))[0] == 200
 
 
+async def test_a_plan_may_name_an_image_that_its_own_stack_would_build(api):
+    for name, status in (("shop_web", 200), ("rival_web", 404), ("web", 404)):
+        spec = service(Image=f"shoal.invalid/{name}:to-be-built")
+        assert (await api.call("deploy", "POST", "/services/create?dryRun=1", spec))[0] == status
+
+
 @pytest.fixture
 def _registry(api, monkeypatch):
     async def resolve(_, auth):
