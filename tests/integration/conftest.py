@@ -42,6 +42,7 @@ LONG = (
     "test_first_day.py",
     "test_guides.py",
     "test_access.py",
+    "test_deploy_role.py",
     "test_stack_builds.py",
     "test_certificates.py",
     "test_migrate.py",
