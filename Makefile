@@ -230,6 +230,10 @@ sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, o
 volume-finder: setup ## look for commands and faults that lose files of volumes: make volume-finder SEEDS=10000, or SEEDS=500-599
 	@$(BIN)/python -m tests.support.volume_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps '$(STEPS)') $(ARGS)
 
+.PHONY: role-finder
+role-finder: packages setup ## look for ways out of a role, until Ctrl-C: make role-finder MINUTES=20, or one: SEED=7 (root)
+	@$(BIN)/python -m tests.support.role_finder $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
+
 .PHONY: chaos
 chaos: packages setup ## cause random faults on real daemons while users work: make chaos SEED=7 ARGS='--steps 40' (root)
 	@./tests/support/newest_docker.sh
