@@ -9,7 +9,7 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.output import format as fmt
-from common.model.routes import NO_TASK, PROXY
+from common.model.routes import NO_RESPONSE, NO_TASK, PROXY
 
 WAIT_S = 60.0  # without a health check, a task runs before its program listens
 SILENCE_S = 10.0  # no answer at all is no error: the leader may not be able to reach a proxy
@@ -61,7 +61,7 @@ def _with_answers(routes: list[Shown], answers: Mapping[str, str]) -> list[Shown
     working = {(one["Service"], one["Port"]) for one in routes if one["Answer"] in _SCHEMES}
     return [
         one | {"Answer": "http"}
-        if one["Answer"] in ("", NO_TASK) and (one["Service"], one["Port"]) in working
+        if one["Answer"] in ("", NO_TASK, NO_RESPONSE) and (one["Service"], one["Port"]) in working
         else one
         for one in routes
     ]
@@ -111,4 +111,6 @@ def show_routes(routes: list[Shown], certificates: Mapping[str, str]) -> None:
         if route["Answer"] not in _SCHEMES:
             state = "gave no answer in time" if route["Tasks"] else "has no tasks"
             text = f"{route['Name']} {state}"
+        if route["Answer"] == NO_RESPONSE:
+            text = f"WARNING: {text}; see: shoal why {route['Service']}"
         click.echo(fmt.printable(text + (f"; certificate {certificate}" if certificate else "")))

@@ -14,7 +14,7 @@ NETWORK_ID = "shoalroutes00000000000000"  # fixed, so that each part knows the n
 PROXY_MAC = "02:53"
 # A header of the proxy's own answers, and its values
 MARK = "Shoal-Proxy"
-NO_ROUTE, NO_TASK = "no-route", "no-task"
+NO_ROUTE, NO_TASK, NO_RESPONSE = "no-route", "no-task", "no-response"
 HEALTH_PATH = "/shoal-health"  # a proxy answers it with 200, unless the request matches a route
 WILDCARD = "*."  # a host that begins like this stands for all names with one more label
 

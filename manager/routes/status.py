@@ -23,6 +23,7 @@ from manager.specs import route_password
 from manager.store.view import View
 
 TRY_S = 5.0  # for all requests together; the proxy itself tries a closed port for 3 s
+RESPONSE_S = 4.5  # for one request, once it is sent
 _AT_ONCE = 16
 _HEAD_MAX = 1 << 17  # more than the proxy lets through
 _MARK = re.compile(rf"(?im)^{routes.MARK}: *([a-z-]+)".encode())
@@ -32,7 +33,8 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     """A route as the API shows it.
 
     `answer` is "" unless the route was tried, and a proxy has answered in time. Then it is "https"
-    or "http" if a task gave the answer, and otherwise `routes.NO_TASK` or `routes.NO_ROUTE`.
+    or "http" if a task gave the answer, and otherwise `routes.NO_TASK`, `routes.NO_ROUTE` or
+    `routes.NO_RESPONSE`.
     """
 
     name: str
@@ -118,6 +120,40 @@ async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[R
     return [replace(route, answer=answers.get(route.name, "")) for route in found]
 
 
+async def hanging_proxies(view: View) -> list[Node]:
+    """Return the nodes whose proxy takes a connection, but does not answer by itself.
+
+    A failed connection shows nothing, because a firewall may close the port to other nodes.
+    """
+    nodes, found = proxy_nodes(view), []
+    waiting = iter(random.sample(nodes, len(nodes)))
+
+    async def work() -> None:
+        for node in waiting:
+            with contextlib.suppress(OSError):
+                if await _hangs(node.status.addr):
+                    found.append(node)
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(TRY_S):
+            await asyncio.gather(*(work() for _ in range(_AT_ONCE)))
+    return sorted(found, key=lambda node: node.id)
+
+
+async def _hangs(address: str) -> bool:
+    async with asyncio.timeout(TRY_S - RESPONSE_S):
+        reader, writer = await asyncio.open_connection(address, routes.PORTS[0])
+    try:
+        writer.write(f"HEAD {routes.HEALTH_PATH} HTTP/1.0\r\n\r\n".encode())
+        async with asyncio.timeout(RESPONSE_S):
+            await reader.read(1)
+    except TimeoutError:
+        return True
+    finally:
+        transports.abort(writer.transport)
+    return False
+
+
 def _login(view: View, route: RouteStatus) -> str:
     """Return the header with the route's password. Without it, no task would be asked."""
     service = view.get(Service, route.service_id)
@@ -141,7 +177,11 @@ async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: boo
                 raise ssl.SSLError("the host has no certificate yet")
         request = f"HEAD {route.path or '/'} HTTP/1.1\r\nHost: {host}\r\n{login}"
         writer.write(f"{request}User-Agent: shoal\r\nConnection: close\r\n\r\n".encode())
-        mark = _MARK.search(await reader.readuntil(b"\r\n\r\n"))
+        try:
+            async with asyncio.timeout(RESPONSE_S):
+                mark = _MARK.search(await reader.readuntil(b"\r\n\r\n"))
+        except TimeoutError:  # the proxy itself works: it has answered the TLS handshake
+            return routes.NO_RESPONSE
     finally:
         transports.abort(writer.transport)
     return mark[1].decode() if mark else "https" if secure else "http"

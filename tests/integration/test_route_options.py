@@ -6,6 +6,7 @@ import http.client
 import itertools
 import random
 import re
+import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -182,6 +183,17 @@ def test_the_leader_tries_each_kind_of_route(
     assert (answer(wide), answer(dead), answer(dead, "a:b")) == ("http", "http", routes.NO_TASK)
     with pytest.raises(OSError, match="no certificate yet"):
         answer(dead, secure=True)
+    with socket.create_server(("127.0.0.1", 0)) as hanging:
+        at = hanging.getsockname()[1]
+        hung = routed("hung", {"": f"c.test:{at}"})
+        limited = routed("limited", {"": f"d.test:{at}", "timeout": "1s"})
+        proxy.put(hung, limited)
+        assert not asyncio.run(status._hangs("127.0.0.1"))
+        assert answer(limited) == routes.NO_RESPONSE
+        monkeypatch.setattr(status, "RESPONSE_S", 0.2)
+        assert answer(hung) == routes.NO_RESPONSE
+        monkeypatch.setattr(routes, "PORTS", (at, at))
+        assert asyncio.run(status._hangs("127.0.0.1"))
 
 
 def test_a_load_balancer_needs_no_host_name(proxy: LocalProxy, port: int) -> None:

@@ -6,7 +6,7 @@ Names that users chose are only in maps and the list of certificates, never in t
 from collections.abc import Iterator
 
 from common.model.certificates import CHALLENGE_PATH, TOKEN_PATTERN
-from common.model.routes import HEALTH_PATH, MARK, NO_ROUTE, NO_TASK, PORTS
+from common.model.routes import HEALTH_PATH, MARK, NO_RESPONSE, NO_ROUTE, NO_TASK, PORTS
 from worker.proxy.plan import (
     CRT_LIST,
     DIRECTORY,
@@ -52,6 +52,10 @@ defaults plain
   option redispatch 1
   balance roundrobin
   http-error status 503 content-type text/plain hdr {MARK} {NO_TASK} string "No task answers.\\n"
+  http-error status 502 content-type text/plain hdr {MARK} {NO_RESPONSE} \
+string "The task sent no valid response.\\n"
+  http-error status 504 content-type text/plain hdr {MARK} {NO_RESPONSE} \
+string "The task sent no response in time.\\n"
 
 backend unknown from plain
   http-request return status 200 content-type text/plain string "OK\\n" if {{ path {HEALTH_PATH} }}

@@ -207,6 +207,9 @@ async def test_the_proxy_comes_with_the_first_route_and_may_go_after_the_last(wo
     view = world.store.view()
     [problem] = route_problems(view, statuses(view, all_routes(view)))
     assert (problem.name, problem.reasons) == ("web", ("no proxy runs on any node",))
+    hung = replace(*statuses(view, all_routes(view)), proxies=1, answer="no-response")
+    [problem] = route_problems(view, [hung])
+    assert (problem.severity, "no HTTP response" in problem.reasons[0]) == ("warning", True)
     web = await services.update("web", web.version.index, replace(web.spec, labels={}))
     assert web.spec.task_template.networks == ()
     with pytest.raises(Conflict, match=f"shoal service rm {PROXY}"):
