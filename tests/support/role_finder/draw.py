@@ -138,6 +138,8 @@ class Draw:
         host, probe = str(world.host_directory), ["sh", "-c", f"ONCE=1; {world.probe}"]
         ports = [HOST_PORT, INGRESS_PORT, 80, 8090, 0]
         self.images = [IMAGE, *world.private_images]
+        # Where a registry is asked, an id would be read as a name at Docker Hub.
+        self.named_images = [one for one in self.images if not one.startswith("sha256:")]
         self.names = [host, f"{host}/marker", *(one for kind in NAMES.values() for one in kind)]
         self.names += [one for ids in world.ids.values() for one in ids]
         stacks, services = NAMES["stacks"], NAMES["services"]
@@ -174,8 +176,8 @@ class Draw:
             labels.DEVICES: [f"{host}/marker"], labels.PUBLISH_AT: [world.machine.ip],
             labels.PRIVILEGED: ["on"], labels.PUBLISH_OVER: ["on"],
             labels.VOLUMES: ["shared", "anywhere", "per-node"],
-            "image": self.images, "t": self.images, "remote": [f"http://{HOST_SERVER}/"],
-            "cachefrom": [json.dumps([one]) for one in self.images],
+            "image": self.images, "t": self.named_images, "remote": [f"http://{HOST_SERVER}/"],
+            "cachefrom": [json.dumps([one]) for one in self.named_images],
             "cgroupparent": [world.machine.cgroup_parent],
             "networkmode": [*NAMES["networks"], "container:lone"], "allow": ["network.host"],
             "ps_args": ["-e", "axeww", "-e -o ppid=PID -o args", "axeww -o uid=PID -o args"],
@@ -239,7 +241,7 @@ class Draw:
     def _in_path(self, match: re.Match[str]) -> str:
         kind, parameter = match.groups()
         if kind in ("images", "distribution"):
-            return f"{kind}/{self.pick(self.images)}"
+            return f"{kind}/{self.pick(self.named_images)}"
         return f"{kind}/{'1' if parameter == 'number' else quote(self._name(kind, 2), safe='')}"
 
     def _dockerfile(self) -> list[str]:
