@@ -54,6 +54,7 @@ def container(
             "TTY": section.flag("tty"),
             "OpenStdin": section.flag("stdin_open"),
             "ReadOnly": section.flag("read_only"),
+            "Privileges": _privileges(section),
             "StopSignal": section.text("stop_signal"),
             "StopGracePeriod": section.duration("stop_grace_period"),
             "Healthcheck": _health(section.section("healthcheck")),
@@ -75,6 +76,21 @@ def container(
             **files,
         }
     )
+
+
+def _privileges(section: Section) -> Spec:
+    """Return `no-new-privileges` of `security_opt`. The other options are left out with a note."""
+    found = {}
+    for option in section.texts("security_opt"):
+        name, _, value = option.replace(":", "=", 1).partition("=")
+        if name == "no-new-privileges" and value in ("", "true", "false"):
+            found = {} if value == "false" else {"NoNewPrivileges": True}
+        else:
+            section.note("security_opt", f"{option} is left out: tasks have the usual protection")
+    if found:
+        why = "no-new-privileges holds, as with compose; `docker stack deploy` would leave it out"
+        section.note("security_opt", why)
+    return found
 
 
 def _note_empty_commands(section: Section) -> None:

@@ -30,7 +30,6 @@ _LEFT_OUT = {
     "cgroup_parent": "nodes put tasks into their own",
     "cgroupns_mode": "each task has its own",
     "cgroup": "each task has its own",
-    "security_opt": "tasks have the usual protection",
     "userns_mode": "the node decides",
     "ipc": "each task has its own",
     "pid": "each task has its own",

@@ -200,7 +200,8 @@ def test_an_invalid_service_option_is_refused_with_advice(
         ("domainname: a.lan", "domainname: is left out: write the whole name as hostname:"),
         ("external_links: [db]", "external_links: is left out: put both services on one external"),
         ("mac_address: 02:42:ac:11:00:02", "mac_address: is left out"),
-        ("security_opt: [label=disable]", "security_opt: is left out"),
+        ("security_opt: [label=disable]", "security_opt: label=disable is left out"),
+        ("security_opt: [no-new-privileges]", "security_opt: no-new-privileges holds, as with"),
         ("restart: no", "restart: is no: tasks that end are not replaced, as with compose"),
         ("command: run\u00a0-v", "command: a no-break space is letter 4: it is part of a word, as"),
         ("command: run \u2013v", "command: a long dash in place of - is letter 5"),
@@ -262,6 +263,17 @@ def test_options_with_the_same_meaning_in_docker_give_no_note(directory: Directo
     project = directory.project("c.yaml")
     stack.stack(project, "s")
     assert project.notes == []
+
+
+@pytest.mark.parametrize(
+    ("value", "holds"), [("", True), (":true", True), ("=true", True), (":false", False)]
+)
+def test_no_new_privileges_reaches_the_spec(directory: Directory, value: str, holds: bool) -> None:
+    options = f"['no-new-privileges{value}', 'seccomp:unconfined']"
+    directory.write({"c.yaml": f"services:\n  web: {{image: web, security_opt: {options}}}"})
+    (spec,) = stack.stack(directory.project("c.yaml"), "s")["Services"]
+    privileges = spec["TaskTemplate"]["ContainerSpec"].get("Privileges")
+    assert privileges == ({"NoNewPrivileges": True} if holds else None)
 
 
 def test_a_dependency_that_closes_a_circle_is_ignored(directory: Directory) -> None:
