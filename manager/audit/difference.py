@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from common.docker.privileges import non_default_fields
 from common.model.audit import clipped
 from common.spec_diff import short_digest
 
@@ -44,6 +45,8 @@ def _of_structs(old: Any, new: Any, path: str, parent: str = "") -> Iterator[str
     for field, label, default in _fields(kind):
         before = None if old is None else getattr(old, field)
         after = None if new is None else getattr(new, field)
+        if field == "privileges":  # docker sends NoNewPrivileges: false, which adds nothing
+            before, after = (non_default_fields(one or {}) or None for one in (before, after))
         if before == after or (before is None and after == default):
             continue
         if field == "name" and parent == "spec" and old is None:

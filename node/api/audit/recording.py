@@ -16,6 +16,7 @@ from node.api.server.route import Handler, Route
 from node.host.audit_lines import log_record
 
 _UNFINISHED = "the request did not complete"
+_FOR_A_STACK = {("image", "build"), ("image", "share"), ("backup", "run"), ("backup", "check")}
 
 
 def recorded(daemon: Backend, route: Route, handler: Handler) -> Handler:
@@ -95,9 +96,13 @@ class _Request:
             about = subject.created(self._daemon, act.kind, about.name, body, response)
         is_import = act.action == "pull" and self._request.query.get("fromSrc")
         caller = self._request.get(CALLER)  # None: such as a revoked certificate
-        # A build names no stack. That of a role with only one can be no other.
+        # These requests name no stack. That of a role with only one can be no other.
         stack = about.stack
-        if caller is not None and act.action == "build" and not caller.has_stack(""):
+        if (
+            caller is not None
+            and (act.kind, act.action) in _FOR_A_STACK
+            and not caller.has_stack("")
+        ):
             stack = caller.stacks[0] if len(caller.stacks) == 1 else ""
         return AuditRecord(
             time=self._time,

@@ -14,6 +14,8 @@ from common.errors import ShoalError
 from common.model.extension_labels import STACK
 from common.model.volume import VolumeRecord
 from node.api.server.backend import Backend
+from node.api.server.own_stacks import task_of
+from worker.engine.model.container import Container
 
 _PARAMETERS = (
     "name", "fromImage", "repo", "tag", "image", "path", "signal", "force", "slot", "node", "to",
@@ -42,7 +44,7 @@ def look_up(daemon: Backend, kind: str, ref: str) -> Subject:
     if ref and kind == "container":
         with contextlib.suppress(ShoalError):
             found = daemon.engine.find(ref)
-            return Subject(found.name, found.id, (found.config.labels or {}).get(STACK, ""))
+            return Subject(found.name, found.id, _stack_of_container(daemon, found))
     elif ref and daemon.manager is not None:
         # Imported on first use, because only managers need them.
         from manager.audit.changes import name_of, stack_of
@@ -56,6 +58,15 @@ def look_up(daemon: Backend, kind: str, ref: str) -> Subject:
             if kind == "volume" and (record := view.get(VolumeRecord, ref)) is not None:
                 return Subject(ref, stack=stack_of(view, record))
     return Subject(ref)
+
+
+def _stack_of_container(daemon: Backend, container: Container) -> str:
+    """Return the stack of a task's service. Only `stack deploy` also labels the containers."""
+    if daemon.manager is not None and (task := task_of(daemon, container)) is not None:
+        from manager.audit.changes import stack_of
+
+        return stack_of(daemon.manager.store.view(), task)
+    return (container.config.labels or {}).get(STACK, "")
 
 
 async def body_of(request: web.Request) -> dict[str, Any]:

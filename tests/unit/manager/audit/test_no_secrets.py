@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from common.model.task import ContainerSpec
 from manager.audit.difference import difference
 from manager.store.tables import KINDS
 
@@ -63,3 +64,13 @@ def test_no_planted_secret_appears_in_a_difference(kind: type) -> None:
         lines |= {*difference(None, new), *difference(old, new)}
     assert lines
     assert [line for line in lines if PLANTED in line] == []
+
+
+def test_privileges_that_are_off_are_not_reported_as_added():
+    plain, off, on = (
+        ContainerSpec(image="web", privileges=one)
+        for one in (None, {"NoNewPrivileges": False}, {"NoNewPrivileges": True})
+    )
+    assert difference(plain, off) == ()
+    assert difference(off, on) == ("Privileges: added NoNewPrivileges",)
+    assert difference(on, off) == ("Privileges: removed NoNewPrivileges",)

@@ -117,3 +117,11 @@ async def test_a_revoked_certificate_is_recorded_with_its_name(api, sent, tmp_pa
     async with TestClient(port) as ann, ann.get("/services", ssl=client) as answer:
         assert answer.status == 403
     assert [(one.who, one.via, one.refused) for one in sent] == [("ann", "access", True)]
+
+
+@pytest.mark.parametrize(
+    "path", ["/containers/shop_web.1.shoptask/exec", "/shoal/backups/run", "/shoal/backups/check"]
+)
+async def test_requests_that_name_no_stack_are_recorded_with_it(api, sent, path):
+    assert (await api.call("view", "POST", path, {"Cmd": ["sh"]}))[0] == 403
+    assert [one.stack for one in sent] == ["shop"]
