@@ -65,7 +65,7 @@ def gate(daemon: Backend, route: Route, handler: Handler) -> Handler:
                 await catch_up(manager)
             check(daemon, request)
         if not is_allowed:
-            raise refusal(caller, route.method, route.path)
+            raise refusal(caller, route.method, route.path, request.query.get("fromImage", ""))
         if route.method == "GET":
             return await read(request)
         try:

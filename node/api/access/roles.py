@@ -94,9 +94,14 @@ def least_role(method: str, path: str) -> AccessRole:
     return LEAST_ROLES.get(f"{method} {path}", AccessRole.ADMIN)
 
 
-def refusal(caller: Caller, method: str, path: str) -> Forbidden | NotFound:
-    """Return the error for a route that is above the role of `caller`."""
+def refusal(caller: Caller, method: str, path: str, pulled: str) -> Forbidden | NotFound:
+    """Return the error for a route that is above the role of `caller`.
+
+    `pulled` is the image that the request wants to pull, or "".
+    """
     error = caller.lacks(least_role(method, path))
     if kind := _LOOK_UPS.get(f"{method} {path}"):
         return NotFound(f"No such {kind} for this role: {error}")
-    return Forbidden(f"{error}: {HOW_TO_BUILD}") if path == "/grpc" else error
+    # buildx hides the refusal of /grpc, and tries to pull a builder of its own instead.
+    is_build = path == "/grpc" or pulled.endswith("moby/buildkit")
+    return Forbidden(f"{error}: {HOW_TO_BUILD}") if is_build else error

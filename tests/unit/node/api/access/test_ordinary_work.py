@@ -23,7 +23,8 @@ async def test_metrics_need_all_stacks_but_no_admin(api, monkeypatch):
 
 
 async def test_docker_build_is_told_how_a_stack_builds(api):
-    for path in ("/grpc", "/build?version=2", "/build?t=web:2"):
+    builder = "/images/create?fromImage=docker.io/moby/buildkit&tag=buildx-stable-1"
+    for path in ("/grpc", "/build?version=2", "/build?t=web:2", builder):
         status, text = await api.call("deploy", "POST", path)
         assert (status, "`build:`" in text) == (403, True), text
 
