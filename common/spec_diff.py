@@ -12,7 +12,8 @@ def _differences(old: Any, new: Any, name: str = "") -> Iterator[tuple[str, Any,
     """Yield the name and both values of each field in which two JSON values differ."""
     if isinstance(old, dict) and isinstance(new, dict):
         for key in sorted({*old, *new}):
-            yield from _differences(old.get(key), new.get(key), key)
+            if (name, key) != ("ContainerSpec", "RestrictedImage"):  # it only follows the image
+                yield from _differences(old.get(key), new.get(key), key)
     elif old != new:
         yield name, old, new
 

@@ -152,6 +152,9 @@ class ContainerSpec(Model, frozen=True, kw_only=True):
     devices: tuple[str, ...] = ()
     privileged: bool = False
     api_socket: bool = False  # set by the label shoal.api; the role is read from the service
+    # Set by the managers if a role for some stacks has chosen the image. Then a node's copy of a
+    # private image is used only if the stack has proved its right to it.
+    restricted_image: bool = False
 
     @property
     def rights(self) -> frozenset[str]:

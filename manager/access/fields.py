@@ -56,7 +56,7 @@ WRITTEN: dict[type[Struct], Fields] = {
         "image labels command args hostname env dir user groups privileges init tty open_stdin"
         " read_only mounts stop_signal stop_grace_period healthcheck hosts dns_config secrets"
         " configs isolation sysctls capability_add capability_drop ulimits oom_score_adj"
-        " api_socket",
+        " api_socket restricted_image",
         "devices privileged",
     ),
     task.HealthConfig: Fields("test interval timeout start_period start_interval retries"),
@@ -132,7 +132,7 @@ SHOWN: dict[type[Struct], Fields] = {kind: WRITTEN[kind] for kind in _AS_WRITTEN
         "command args hostname env dir user groups privileges init tty open_stdin read_only mounts"
         " stop_signal stop_grace_period healthcheck hosts dns_config secrets configs isolation"
         " sysctls capability_add capability_drop ulimits oom_score_adj devices privileged"
-        " api_socket",
+        " api_socket restricted_image",
     ),
     task.Task: Fields(
         f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"

@@ -40,7 +40,7 @@ from common.model.task import (
     TaskState,
 )
 from manager.access.judge import check_names
-from manager.api import ingress, service_warnings, validate
+from manager.api import ingress, restricted_images, service_warnings, validate
 from manager.api.list_filters import Filters, Test, one_of, select
 from manager.orchestrator import secret_versions, update
 from manager.orchestrator.conflicts import check_among_others
@@ -477,6 +477,7 @@ def _complete(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     if extension_labels.PUBLISH_OVER in spec.labels:
         check_managers(view, SHARED_PORTS, "ports that are shared with other programs")
     spec = secret_versions.resolved(view, spec, service_id)
+    spec = restricted_images.marked(view, spec, view.get(Service, service_id))
     wanted = spec.task_template.networks or spec.networks
     validate.networks(wanted)
     networks = _resolve_networks(view, wanted, view.get(Service, service_id))

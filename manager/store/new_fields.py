@@ -50,6 +50,7 @@ class NewField(msgspec.Struct, frozen=True):
 
 _TMPFS = "container_spec.mounts.tmpfs_options.options"
 _API, _API_SOCKETS = "container_spec.api_socket", "sockets of the API (label shoal.api)"
+_IMAGE, _RIGHTS_TO_IMAGES = "container_spec.restricted_image", "rights to images"
 _OPTIONS_OF_TMPFS = "options of tmpfs mounts"
 
 NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
@@ -81,10 +82,13 @@ NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
         NewField(f"previous_spec.task_template.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
         NewField(f"spec.task_template.{_API}", "0.3.0", _API_SOCKETS),
         NewField(f"previous_spec.task_template.{_API}", "0.3.0", _API_SOCKETS),
+        NewField(f"spec.task_template.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
+        NewField(f"previous_spec.task_template.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
     ),
     Task: (
         NewField(f"spec.{_TMPFS}", "0.2.0", _OPTIONS_OF_TMPFS),
         NewField(f"spec.{_API}", "0.3.0", _API_SOCKETS),
+        NewField(f"spec.{_IMAGE}", "0.4.0", _RIGHTS_TO_IMAGES),
     ),
 }
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from common.model.extension_labels import STACK
 from lab import leaks
 from lab.api import wait_until
 from lab.cluster import Cluster
@@ -17,6 +18,7 @@ from lab.machine import Machine
 from tests.support import registry as registries
 from tests.support.docker_cli import CLIENTS, Docker
 from tests.support.registry import TestImage, layer
+from tests.support.role_finder.holder import Holder
 from worker.images.store import manifest as manifests
 
 pytestmark = [
@@ -133,6 +135,22 @@ def test_all_nodes_pull_a_private_image_with_the_login_of_the_service(
     assert pinned[0]["ContainerSpec"]["Image"] == pinned[1]["ContainerSpec"]["Image"]
     assert "@sha256:" in pinned[0]["ContainerSpec"]["Image"]
     assert pinned[0]["Placement"] == pinned[1]["Placement"]
+
+    # The nodes keep the image when its services are gone, but not for a stack without a login.
+    docker("service", "rm", "sleeper", *made)
+    template = {"ContainerSpec": {"Image": f"{repository}:1"}}
+    spec = {"Name": "shop_web", "Labels": {STACK: "shop"}, "TaskTemplate": template}
+    holder = Holder(docker.machine, "deploy", tmp_path)
+    wait_until(lambda: is_open(docker.machine, 2376), "the port for accesses is open", 20)
+    wait_until(lambda: holder.send("POST", "/services/create", spec)[0] == 201, "it is stored", 60)
+
+    def statuses() -> str:
+        return str([one["Status"] for one in api.get("/tasks", filters={"service": ["shop_web"]})])
+
+    wait_until(lambda: "has not proved its right" in statuses(), "its task is refused", 60)
+    assert "'running'" not in statuses()
+    docker("service", "update", "--detach", "--with-registry-auth", "shop_web")
+    wait_until(lambda: "'running'" in statuses(), "it runs with a login", 60)
 
 
 def _log(directory: Path) -> str:

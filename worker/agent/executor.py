@@ -21,6 +21,7 @@ from common.apart import calculate
 from common.config import ResourceAccess
 from common.errors import Conflict, NotFound
 from common.model import port_wait, routes
+from common.model.extension_labels import STACK
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import effort
@@ -225,9 +226,16 @@ class EngineExecutor:
             await self._images.ensure_empty(image)
         else:
             auth = self._files.credentials(task)
-            await self._images.ensure(image, auth, lambda: self._peers(task))
+            await self._images.ensure(image, auth, lambda: self._peers(task), _stack(task))
+            await self._check_image(task)
         await self._volumes.ready(task)
         await self._runs.wait(task)
+
+    async def _check_image(self, task: Task) -> None:
+        container = container_config.container_spec(task)
+        if container.restricted_image:
+            auth = self._files.credentials(task)
+            await self._images.check_right(container.image, auth, _stack(task))
 
     async def gather(self, task: Task) -> None:
         await self._files.ready(task)
@@ -245,6 +253,7 @@ class EngineExecutor:
         if container_config.container_spec(task).api_socket:
             self._sockets.open(task.id)
             body = self._sockets.mounted(task.id, body)
+        await self._check_image(task)  # again, because its tag may have moved since the pull
         try:
             created = await self._engine.create(
                 add_assigned_resources(body, task.assigned_generic_resources, self._access),
@@ -513,6 +522,10 @@ def open_ports(opened: Iterable["HostPort"]) -> PortStatus:
         )
         ports.setdefault((port.protocol, port.target, port.published), config)
     return PortStatus(ports=tuple(ports.values()))
+
+
+def _stack(task: Task) -> str:
+    return task.service_annotations.labels.get(STACK, "")
 
 
 def _what_starts(task: Task) -> object:

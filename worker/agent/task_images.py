@@ -1,15 +1,18 @@
 """Gets the images of tasks. A tag may have moved in its registry, so each new task asks for it.
 
 The image on the node is used if the registry fails: a service must be able to restart without it.
+But if a role for some stacks has chosen a private image, the registry must have accepted a login of
+the task's stack once on this node.
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from common.docker.image_reference import Reference, parse
-from common.errors import Invalid, NotFound, ShoalError, Unavailable
+from common.docker.image_reference import Reference, is_shared, parse
+from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.model.image import RegistryAuth
 from worker.images.store.singleflight import SingleFlight
 
@@ -37,14 +40,16 @@ class TaskImages:
         self._pulls: SingleFlight[None] = SingleFlight()
         self._slow_until: dict[str, float] = {}  # by registry, in the event loop's time
 
-    async def ensure(self, name: str, auth: RegistryAuth | None, peers: FindPeers) -> None:
+    async def ensure(
+        self, name: str, auth: RegistryAuth | None, peers: FindPeers, stack: str = ""
+    ) -> None:
         """Pull the image `name` if this node lacks it, or if its tag has moved.
 
         Raises the errors of a pull only if the node lacks the image.
         """
 
         async def pull(_: object = None) -> None:
-            await self._images.pull(name, auth, peers=await peers())
+            await self._images.pull(name, auth, peers=await peers(), user=stack)
 
         try:
             image = self._images.get(name)
@@ -63,6 +68,32 @@ class TaskImages:
                 await self._pulls.run(f"{key} {digest}", pull, _no_progress)
         except ShoalError as error:
             log.warning("using this node's image %s, which may be outdated: %s", name, error)
+
+    async def check_right(self, name: str, auth: RegistryAuth | None, stack: str) -> None:
+        """Raise Forbidden unless `stack` may use this node's image `name`. Raises NotFound."""
+        image = self._images.get(name)
+        if is_shared(name) or self._images.record(image.id).is_open_to(stack):
+            return  # the managers check the rights to shared images
+        own, reason = "", "no registry is known to have it"
+        with contextlib.suppress(Invalid):
+            own = parse(name).repository
+        sources = (parse(one) for one in image.repo_digests if not is_shared(one))
+        # The task's own repository comes last, because its error helps most.
+        for source in sorted(sources, key=lambda one: one.repository == own):
+            login = auth if source.repository == own else None
+            try:
+                await self._digest(source, login)
+            except ShoalError as error:
+                is_own = source.repository == own
+                reason = str(error) if is_own else "it came from another repository"
+            else:
+                await self._images.admit(image.id, source, login, stack)
+                return
+        raise Forbidden(
+            f"this node got image {name} with a login, and stack {stack} has not proved its right "
+            f"to it: {reason}; log in to the image's registry, and deploy the name that it has "
+            "there with --with-registry-auth"
+        )
 
     async def ensure_empty(self, name: str) -> None:
         """Create an empty image under this name, unless the node has it."""

@@ -147,8 +147,9 @@ class Builder:
 
     async def _cache(self, request: Request, created: dt.datetime | None, report: Report) -> Cache:
         sources = await self._sources(request, report)
-        tenant = "" if request.tenant is None else request.tenant.id
-        return Cache(self._images, self._clock, sources, request.fresh, created, tenant=tenant)
+        return Cache(
+            self._images, self._clock, sources, request.fresh, created, tenant=request.user
+        )
 
     def _remove(self, workspace: Workspace) -> None:
         """Remove the files of a build in the background."""
@@ -168,7 +169,7 @@ class Builder:
                         found.append(of_image(self._images, name))
                         continue
                 auth = await request.client.credentials(parse(name))
-                pulled = await self._images.pull(name, auth, request.platform)
+                pulled = await self._images.pull(name, auth, request.platform, user=request.user)
                 found.append(of_image(self._images, pulled.id))
             except ShoalError as error:
                 await report({"stream": f"[Warning] --cache-from {name} is left out: {error}\n"})

@@ -120,3 +120,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     keep: bool = True
     tenant: Tenant | None = None
     notes: tuple[str, ...] = ()  # lines for the user about parts of the request that are ignored
+
+    @property
+    def user(self) -> str:
+        """The id of the tenant, or "" for an admin."""
+        return "" if self.tenant is None else self.tenant.id

@@ -47,6 +47,7 @@ History = list[dict[str, Any]]
 Names = list[str]
 Hits = list[SearchResult]
 _EMPTY = "empty"  # directory that serves as the only layer of an image without layers
+_ANONYMOUS_S = 5.0  # how long a pull with a login waits to learn whether the image is public
 _AGAIN = "pull or load it again, or build it with --no-cache"
 
 log = logging.getLogger(__name__)
@@ -208,12 +209,13 @@ class Images:
         platform: str = "",
         progress: Report | None = None,
         peers: Peers | None = None,
+        user: str = "",
     ) -> Image:
         """Pull an image from its registry.
 
         Layers are downloaded from other nodes (`peers`) if possible. `progress` is called with
-        Docker's JSON messages. Raises NotFound (also for "access denied"), Forbidden, Unavailable,
-        Invalid.
+        Docker's JSON messages. `user` owns the login `auth`; see `Record.users`. Raises NotFound
+        (also for "access denied"), Forbidden, Unavailable, Invalid.
         """
         reference, wanted = parse(ref), manifests.platform(platform)
         report = progress or _nothing
@@ -228,8 +230,9 @@ class Images:
                 raise
             by_digest = reference.with_digest(pulled.digest)
             named = [by_digest] if reference.digest else [reference, by_digest]
+            users = await self._users(pulled.record.id, by_digest, auth, user)
             before = self._store.index.tags.get(reference.key)
-            await self._add(msgspec.structs.replace(pulled.record, pulled=True), named)
+            await self._add(msgspec.structs.replace(pulled.record, pulled=True, users=users), named)
             pulled_image = self._image(self._store.index.images[pulled.record.id])
         report({"status": f"Digest: {pulled.digest}"})
         if platform and not pulled_image.platform.suits(wanted):
@@ -245,6 +248,33 @@ class Images:
         report({"status": f"Status: {word} for {reference.familiar}"})
         self._tell("pull", reference.familiar, {"name": reference.familiar_repository})
         return pulled_image
+
+    async def _users(
+        self, image_id: str, source: Reference, auth: RegistryAuth | None, user: str
+    ) -> tuple[str, ...] | None:
+        """Return who may use an image because `source` has given it out for `auth`. None: all."""
+        known = self._store.index.images.get(image_id)
+        if source.host == SHARED_HOST:  # no registry was asked
+            return known.users if known is not None else None
+        if auth is None or auth.empty:
+            return None
+        if known is None:  # clients send their login for public images, too
+            with contextlib.suppress(ShoalError, TimeoutError):
+                async with asyncio.timeout(_ANONYMOUS_S):
+                    await self.digest(source)
+                return None
+        return (user,) if user else ()
+
+    async def admit(
+        self, image_id: str, source: Reference, auth: RegistryAuth | None, user: str
+    ) -> None:
+        """Note that the registry has confirmed `source`, a digest of the image, for `auth`.
+
+        Raises NotFound, Unavailable.
+        """
+        async with self.incoming.keeping_files():
+            users = await self._users(image_id, source, auth, user)
+            await self._add(msgspec.structs.replace(self.record(image_id), users=users), ())
 
     async def pull_all(
         self,

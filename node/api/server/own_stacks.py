@@ -1,10 +1,11 @@
 """Tells handlers what of this node belongs to a restricted caller's stacks."""
 
+import contextlib
 from typing import TYPE_CHECKING
 
 from common.docker.image_reference import is_shared
-from common.errors import Hidden, NotManager
-from common.model.access import Caller
+from common.errors import Hidden, NotFound, NotManager
+from common.model.access import ALL_STACKS, Caller
 from common.model.caller import acting_as, restricted_caller
 from common.model.task import Task
 from node.api.server.backend import Backend
@@ -60,6 +61,9 @@ def needs_registry(daemon: Backend, caller: Caller, image: str) -> bool:
     """
     needs_proof = references(daemon, caller).needs_proof(image)
     if not is_shared(image):
+        with contextlib.suppress(NotFound):
+            if not daemon.images.record(image).is_open_to(caller.tenant, *caller.stacks):
+                return ALL_STACKS not in caller.stacks
         return needs_proof
     if needs_proof and not daemon.images.has_name(image):
         raise Hidden(f"No such image: {image}")

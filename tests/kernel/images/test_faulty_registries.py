@@ -271,7 +271,8 @@ async def test_a_token_is_fetched_with_the_users_password(
     auth = RegistryAuth(username="u", password=given)
     if given == "right":
         await images.pull(f"{faulty.host}/web", auth)
-        assert [request.path for request in faulty.seen].count("/token") == 1
+        asked = [request for request in faulty.seen if request.path == "/token"]
+        assert sum("Authorization" in request.headers for request in asked) == 1
     else:
         why = "your password has expired" if given == "old" else "incorrect username"
         for pull in (images.pull, images.resolve, images.pull_all):
@@ -291,7 +292,8 @@ async def test_credentials_are_not_sent_to_the_target_of_a_redirect(
 
     faulty.before = answer_path("/blobs/", move)
     await images.pull(f"{faulty.host}/web", RegistryAuth(registrytoken="T"))
-    asked = {(request.host, request.headers.get("Authorization")) for request in faulty.seen}
+    blobs = (request for request in faulty.seen if "/blobs/" in request.path)
+    asked = {(request.host, request.headers.get("Authorization")) for request in blobs}
     assert asked == {(faulty.host, "Bearer T"), (other.removeprefix("http://"), None)}
 
 

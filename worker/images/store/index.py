@@ -27,6 +27,13 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     loaded: bool = False  # whether the image came only from archives, by `docker load`
     # id of the base image, if this image was committed from a container on this node
     parent: str = ""
+    # For an image that came only with a login: the users (stacks, and tenants of the builder) whose
+    # logins its registry has accepted. None: the image is open to all.
+    users: tuple[str, ...] | None = None
+
+    def is_open_to(self, *users: str) -> bool:
+        """Whether one of `users` may use the image without asking its registry."""
+        return self.users is None or any(user in self.users for user in users)
 
 
 class Index(msgspec.Struct, frozen=True, kw_only=True):

@@ -127,6 +127,7 @@ def added(index: Index, record: Record, names: Sequence[Reference]) -> Index:
             pulled=pulled,
             loaded=old.loaded and record.loaded,
             parent=record.parent or old.parent,
+            users=_together(old.users, record.users),
         )
     tags = {name.key: record.id for name in names if not name.digest}
     digests = {name.key: record.id for name in names if name.digest}
@@ -135,6 +136,10 @@ def added(index: Index, record: Record, names: Sequence[Reference]) -> Index:
         tags={**index.tags, **tags},
         digests={**index.digests, **digests},
     )
+
+
+def _together(old: tuple[str, ...] | None, new: tuple[str, ...] | None) -> tuple[str, ...] | None:
+    return None if old is None or new is None else tuple(dict.fromkeys((*old, *new)))
 
 
 def removed(

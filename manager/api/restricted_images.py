@@ -1,0 +1,56 @@
+"""Marks the images that a role for some stacks has chosen, so that nodes check the right to them.
+
+The mark is part of the spec, so tasks, revisions, runs and backup jobs have it, too. It changes
+only together with the image, and so never replaces tasks by itself.
+"""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from common.docker.image_reference import is_shared
+from common.model.access import ALL_STACKS
+from common.model.caller import current_caller
+from common.model.cluster import Cluster
+from common.model.deployment import Deployment
+from common.model.extension_labels import STACK
+from common.model.service import Service, ServiceSpec
+from common.model.task import ContainerSpec
+from common.releases import is_older
+from manager.deployments import contents
+from manager.specs import revisions
+from manager.specs.stacks import of_stack
+from manager.store.view import View
+
+RELEASE = "0.4.0"  # first release that stores the mark
+
+
+def marked(view: View, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
+    """Return `spec` with the right `restricted_image`. `old` is the service that gets `spec`."""
+    container, caller = spec.task_template.container_spec, current_caller()
+    if container is None or caller is None:  # the cluster derives its specs from stored ones
+        return spec
+    before = old.spec.task_template.container_spec if old is not None else None
+    marks = _marks(view, spec.labels.get(STACK, ""), container.image)
+    if before is not None and before.image == container.image:
+        mark = before.restricted_image
+    elif is_shared(container.image) or any(is_older(c.release, RELEASE) for c in view.all(Cluster)):
+        mark = False
+    elif caller.is_admin or ALL_STACKS in caller.stacks:
+        mark = container.restricted_image and any(marks)  # a rollback or a run keeps the mark
+    else:
+        mark = all(marks)  # what an admin has given to the stack stays usable
+    container = replace(container, restricted_image=mark)
+    return replace(spec, task_template=replace(spec.task_template, container_spec=container))
+
+
+def _marks(view: View, stack: str, image: str) -> Iterator[bool]:
+    """Yield the mark of each current and earlier spec of `stack` that has `image`."""
+    specs = [spec for one in of_stack(view, stack, Service) for _, spec in revisions.history(one)]
+    for deployment in view.find(Deployment, stack=stack):
+        if image in deployment.images:
+            specs += contents.of(deployment).stack.services
+    for spec in specs:
+        container = spec.task_template.container_spec or ContainerSpec()
+        if container.image == image:
+            yield container.restricted_image
