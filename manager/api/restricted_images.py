@@ -9,16 +9,17 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from common.docker.image_reference import is_shared
+from common.model import routes
 from common.model.access import ALL_STACKS
 from common.model.caller import current_caller
 from common.model.cluster import Cluster
 from common.model.deployment import Deployment
-from common.model.extension_labels import STACK
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec
 from common.releases import is_older
 from manager.deployments import contents
 from manager.specs import revisions
+from manager.specs.sight import stack_of_service
 from manager.specs.stacks import of_stack
 from manager.store.view import View
 
@@ -31,10 +32,12 @@ def marked(view: View, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
     if container is None or caller is None:  # the cluster derives its specs from stored ones
         return spec
     before = old.spec.task_template.container_spec if old is not None else None
-    marks = _marks(view, spec.labels.get(STACK, ""), container.image)
+    marks = _marks(view, stack_of_service(spec), container.image)
     if before is not None and before.image == container.image:
         mark = before.restricted_image
-    elif is_shared(container.image) or any(is_older(c.release, RELEASE) for c in view.all(Cluster)):
+    elif is_shared(container.image) or container.image == routes.NODE_HAPROXY:
+        mark = False  # these come from no registry
+    elif any(is_older(cluster.release, RELEASE) for cluster in view.all(Cluster)):
         mark = False
     elif caller.is_admin or ALL_STACKS in caller.stacks:
         mark = container.restricted_image and any(marks)  # a rollback or a run keeps the mark

@@ -18,7 +18,6 @@ from lab.machine import Machine
 from tests.support import registry as registries
 from tests.support.docker_cli import CLIENTS, Docker
 from tests.support.registry import TestImage, layer
-from tests.support.role_finder.holder import Holder
 from worker.images.store import manifest as manifests
 
 pytestmark = [
@@ -138,11 +137,15 @@ def test_all_nodes_pull_a_private_image_with_the_login_of_the_service(
 
     # The nodes keep the image when its services are gone, but not for a stack without a login.
     docker("service", "rm", "sleeper", *made)
-    template = {"ContainerSpec": {"Image": f"{repository}:1"}}
-    spec = {"Name": "shop_web", "Labels": {STACK: "shop"}, "TaskTemplate": template}
-    holder = Holder(docker.machine, "deploy", tmp_path)
-    wait_until(lambda: is_open(docker.machine, 2376), "the port for accesses is open", 20)
-    wait_until(lambda: holder.send("POST", "/services/create", spec)[0] == 201, "it is stored", 60)
+    shoal("access", "add", "ci", "--role=deploy", "--stack=shop", f"--out={tmp_path}/ci")
+    create = [
+        "env", f"DOCKER_HOST=tcp://{docker.machine.ip}:2376",
+        "DOCKER_TLS_VERIFY=1", f"DOCKER_CERT_PATH={tmp_path}/ci", shoal.program, "service",
+        "create", "-d", "--name=shop_web", f"--label={STACK}=shop", "--no-resolve-image",
+        f"{repository}:1",
+    ]  # fmt: skip
+    wait_until(lambda: not api.get("/tasks"), "the services are gone", 60)
+    subprocess.run(docker.machine.enter(create), env=shoal.env, check=True)
 
     def statuses() -> str:
         return str([one["Status"] for one in api.get("/tasks", filters={"service": ["shop_web"]})])

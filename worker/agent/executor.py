@@ -21,7 +21,7 @@ from common.apart import calculate
 from common.config import ResourceAccess
 from common.errors import Conflict, NotFound
 from common.model import port_wait, routes
-from common.model.extension_labels import STACK
+from common.model.extension_labels import BACKUP_OF, STACK
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import effort
@@ -525,7 +525,11 @@ def open_ports(opened: Iterable["HostPort"]) -> PortStatus:
 
 
 def _stack(task: Task) -> str:
-    return task.service_annotations.labels.get(STACK, "")
+    """Return the stack of `task`. Of a backup job, only the containers have the stack's label."""
+    labels = task.service_annotations.labels
+    if BACKUP_OF in labels:
+        labels = container_config.container_spec(task).labels
+    return labels.get(STACK, "")
 
 
 def _what_starts(task: Task) -> object:

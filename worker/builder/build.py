@@ -147,9 +147,8 @@ class Builder:
 
     async def _cache(self, request: Request, created: dt.datetime | None, report: Report) -> Cache:
         sources = await self._sources(request, report)
-        return Cache(
-            self._images, self._clock, sources, request.fresh, created, tenant=request.user
-        )
+        tenant = request.user
+        return Cache(self._images, self._clock, sources, request.fresh, created, tenant=tenant)
 
     def _remove(self, workspace: Workspace) -> None:
         """Remove the files of a build in the background."""
