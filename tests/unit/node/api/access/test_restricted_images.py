@@ -4,12 +4,16 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.access import AccessRole, Caller
+from common.model.base import Annotations
 from common.model.cluster import Cluster
 from common.model.service import Service
 from manager.specs.stacks import living
 from node.api.server.own_stacks import needs_registry
+from tests.support import build
 from tests.unit.node.api.access.conftest import service, stack
-from tests.unit.node.api.access.test_what_will_run import image
+from tests.unit.node.api.access.test_backup_jobs import back_up_by
+from tests.unit.node.api.access.test_what_will_run import JOB, image
+from worker.agent import executor
 from worker.images.store.index import Record
 
 
@@ -79,3 +83,11 @@ async def test_a_build_asks_the_registry_for_a_private_base(api, monkeypatch, us
     monkeypatch.setattr(api.daemon.images, "record", lambda _: record)
     caller = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))
     assert needs_registry(api.daemon, caller, "base:1") == expected
+
+
+async def test_a_backup_job_proves_its_right_as_the_stack_of_its_template(api):
+    assert (await api.deploy(service("shop_saver", Image="saver:1") | JOB))[0] == 201
+    job = await back_up_by(api, "shop_saver")
+    task = replace(build.task(job), service_annotations=Annotations(labels=job.spec.labels))
+    assert task.spec.container_spec.restricted_image
+    assert executor._stack(task) == "shop"
