@@ -18,12 +18,13 @@ from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Placement
-from manager.access.ownership import is_open_to, refusal, stack_of
+from manager.access.ownership import refusal, stack_of
 from manager.allocator.ipam import DEFAULT_POOL
 from manager.allocator.port_allocator import DYNAMIC_FIRST, DYNAMIC_LAST
 from manager.routes.listing import routes_of
 from manager.specs import defaults, extensions, stacks
 from manager.specs.local_volumes import volume_mounts
+from manager.specs.sight import is_open_to
 from manager.store.change import Event
 from manager.store.view import View
 
