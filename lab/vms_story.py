@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -38,6 +39,10 @@ def run(cluster: Cluster, package: Path) -> int:
             f"\n{story.failed} requests failed, without those to machines that lost their power."
         )
     return 1 if story.failed else 0
+
+
+def _is_wanted(task: dict[str, Any]) -> bool:
+    return task["DesiredState"] in ("ready", "running")
 
 
 class _Story:
@@ -85,7 +90,9 @@ class _Story:
         self._lose_power()
         first, *others = machines
         for machine in others:
+            self._wait_all_running()
             self._reboot(machine)
+        self._wait_all_running()
         self._drain_and_reboot(first)
         with self._step("afterwards", machines):
             time.sleep(100 * _PAUSE_S)
@@ -110,6 +117,16 @@ class _Story:
         with self._step("it has power again", others):
             dead.start_daemon()
             self._cluster.wait_ready(len(self._cluster.machines))
+
+    def _wait_all_running(self) -> None:
+        """Wait for the tasks that have waited for a machine's volumes, as the manual advises."""
+
+        def all_run() -> bool:
+            tasks = self._scenario.manager.api.get("/tasks")
+            return all(t["Status"]["State"] == "running" for t in tasks if _is_wanted(t))
+
+        with self._step("all tasks run again", self._cluster.machines):
+            wait_until(all_run, "all tasks run", 60, 1)
 
     def _reboot(self, machine: Machine) -> None:
         with self._step(f"{machine.name} reboots", self._others(machine)):
