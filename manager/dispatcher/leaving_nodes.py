@@ -2,7 +2,9 @@
 
 import asyncio
 
-AVOID_S = 3.0  # maximum number of seconds that a leaving node waits before it stops its containers
+# Maximum number of seconds that a leaving node waits before it stops its containers. A node that
+# has just booted is slow to confirm. The wait must end within the limit of a call, `rpc.CALL_S`.
+AVOID_S = 8.0
 
 
 class LeavingNodes:

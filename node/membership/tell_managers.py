@@ -10,13 +10,14 @@ from common.errors import (
     Unavailable,
     describe,
 )
+from common.wire.rpc import CALL_S
 from manager.dispatcher.node_listener import takes_connections
 from node.membership.member import ClusterMembership
 
 log = logging.getLogger(__name__)
 
-# How long to try to tell the managers that this node leaves. If that fails, the managers notice
-# later that the node is gone.
+# How long to try to tell the managers something. If that fails, the managers notice later that the
+# node is gone.
 TELL_MANAGERS_S = 5.0
 # How long each manager may take to accept a connection; a manager without power never does.
 CONNECT_S = 1.0
@@ -24,10 +25,12 @@ CONNECT_S = 1.0
 
 async def announce_leaving(member: ClusterMembership) -> None:
     """Tell the managers that this node leaves or shuts down, so that they replace its tasks."""
-    await tell_others(member, "/node/leave")
+    await tell_others(member, "/node/leave", limit_s=CALL_S)  # the answer waits for other nodes
 
 
-async def tell_others(member: ClusterMembership, path: str, body: object = None) -> None:
+async def tell_others(
+    member: ClusterMembership, path: str, body: object = None, limit_s: float = TELL_MANAGERS_S
+) -> None:
     """Send a POST request to `path` on one manager after another, until one accepts it.
 
     If none does, this is only logged.
@@ -36,7 +39,7 @@ async def tell_others(member: ClusterMembership, path: str, body: object = None)
         return  # the managers would apply it to the original
     client = member.trust.new_client()
     try:
-        async with asyncio.timeout(TELL_MANAGERS_S):
+        async with asyncio.timeout(limit_s):
             for address in member.state.manager_addresses:
                 if address == member.state.address:
                     continue

@@ -539,7 +539,7 @@ async def test_a_shutdown_waits_for_nodes_without_assignments(
         await world.until(lambda: all(connected(machine.id) for machine in world.machines))
         async with asyncio.TaskGroup() as group:
             goodbye = group.create_task(world.dispatcher.left(machine.id))
-            await asyncio.sleep(1)
+            await asyncio.sleep(6)  # a node that has just booted may need this long
             assert not goodbye.done()
 
 
