@@ -22,8 +22,7 @@ for folder in run tmp var/lib/shoal; do
 done
 mkdir run/written
 mount --bind "$1/written" run/written
-echo ready
-exec chroot . /bin/sleep infinity
+exec chroot . /bin/sh -c 'echo ready; exec sleep infinity'
 """
 
 
