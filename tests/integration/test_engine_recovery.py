@@ -69,6 +69,14 @@ async def wait_ended(pid: int, kill: bool = False) -> None:
         os.close(pidfd)
 
 
+def has_pidfd(pid: int) -> bool:
+    for path in Path("/proc/self/fdinfo").iterdir():
+        with contextlib.suppress(OSError):
+            if f"\nPid:\t{pid}\n" in path.read_text():
+                return True
+    return False
+
+
 async def kill_process(pid: int) -> None:
     await wait_ended(pid, kill=True)
 
@@ -138,6 +146,10 @@ async def test_an_exec_ends_although_its_shim_has_died(node: EngineNode) -> None
     pipes = await engine.execs.start(exec_id)
     assert pipes is not None
     await kill_process(engine.shim_pid)
+    # Nobody can learn the exit code of a process that is gone before the daemon watches it.
+    async with asyncio.timeout(20):
+        while not has_pidfd(engine.execs.find(exec_id).pid):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
     await pipes.write(b"go on\n")
     async with asyncio.timeout(20):
         await engine.execs.wait(exec_id)

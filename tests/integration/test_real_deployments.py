@@ -269,6 +269,15 @@ def replace_leader(cluster: Cluster, leader: Machine) -> None:
 def fail_to_migrate(ci: Pipeline, visitors: Visitors) -> None:
     """The running version keeps its tasks, gets lost ones back, and can be scaled."""
     project = ci.project
+
+    def has_no_old_task() -> bool:
+        tasks = (
+            task for name in (project.app, *project.killed) for task in ci.running(name).values()
+        )
+        return all(task["DesiredState"] == "running" for task in tasks)
+
+    # A deployment ends before its old tasks have stopped, and these must not be counted below.
+    wait_until(has_no_old_task, "the old tasks have stopped", WAIT_S)
     before = ci.running(project.app).keys()
     project.set_version(3)
     project.break_migration()
@@ -293,7 +302,10 @@ def kill_a_task(ci: Pipeline, visitors: Visitors, service: str) -> None:
         now = ci.running(service)
         return task["ID"] not in now and len(now) == len(before)
 
-    wait_until(is_replaced, f"the task of {service} is replaced", WAIT_S)
+    try:
+        wait_until(is_replaced, f"the task of {service} is replaced", WAIT_S)
+    finally:  # for the report of a failure
+        ci.shoal("service", "ps", "--no-trunc", f"{ci.project.name}_{service}")
 
 
 def crash(ci: Pipeline) -> None:
