@@ -135,7 +135,7 @@ class TlsConnection(TcpConnection):
         try:
             ping.request("GET", "/_ping", {}).close()
         except (OSError, HttpError) as error:
-            # A refusal is an answer, too. If the daemon has ended, its machine ends the connection.
+            # A refused connection or a TLS error shows that the host is still reachable.
             return isinstance(error, ConnectionRefusedError | ssl.SSLError) or bool(ping._refusal)
         return True
 

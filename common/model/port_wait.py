@@ -16,7 +16,7 @@ OVERDUE = "its program does not listen"
 
 
 def ports(labels: Mapping[str, str]) -> frozenset[int]:
-    """Return the ports to which the routes in a service's `labels` lead."""
+    """Return the target ports in a service's label shoal.route."""
     return frozenset(map(int, re.findall(r":([0-9]{1,5})\s*(?:,|$)", labels.get(ROUTE, ""))))
 
 

@@ -242,7 +242,7 @@ class References:
             return False
         # An older manager may have made the build, and cannot say under which name.
         has_proof = not any(map(_is_old_manager, self._before.all(Node)))
-        # A name without an underscore does not tell its stack.
+        # Only a name with the prefix STACK_ shows which stack built the image.
         is_taken = not (has_proof and "_" in name.path) and any(
             one.endswith(name.digest) for one in _images_ever(self._foreign)
         )

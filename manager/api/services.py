@@ -111,7 +111,7 @@ class Services:
         return service_warnings.warnings(view, service) if service is not None else ()
 
     async def calculated_warnings(self, service: Service) -> Sequence[str]:
-        """Return `warnings`, apart from the event loop if the service has many volumes."""
+        """Return the service's warnings. With many volumes, calculate them in a thread."""
         mounts = volume_mounts(service.spec.task_template)
         volumes = sum(most_tasks(service) if "{{" in mount.source else 1 for mount in mounts)
         return await calculate(volumes * _STEPS_A_VOLUME, lambda: self.warnings(service.id))

@@ -525,7 +525,7 @@ def open_ports(opened: Iterable["HostPort"]) -> PortStatus:
 
 
 def _stack(task: Task) -> str:
-    """Return the stack of `task`. Of a backup job, only the containers have the stack's label."""
+    """Return the task's stack name. Backup jobs have it in their container labels instead."""
     labels = task.service_annotations.labels
     if BACKUP_OF in labels:
         labels = container_config.container_spec(task).labels

@@ -73,7 +73,7 @@ class TaskImages:
         """Raise Forbidden unless `stack` may use this node's image `name`. Raises NotFound."""
         image = self._images.get(name)
         if is_shared(name) or self._images.record(image.id).is_open_to(stack):
-            return  # the managers check the rights to shared images
+            return  # access to shared images was already checked by the managers
         own, reason = "", "no registry is known to have it"
         with contextlib.suppress(Invalid):
             own = parse(name).repository

@@ -71,7 +71,7 @@ class Command(NamedTuple):
     success: str = ""
 
     def __repr__(self) -> str:
-        return self.text.partition("\n")[0]  # without the key or digest
+        return self.text.partition("\n")[0]  # later lines hold private keys or password hashes
 
 
 def first_state(wanted: Wanted) -> State:

@@ -40,7 +40,7 @@ log = limited_logger(__name__)
 
 PATH = "/images/hold"
 NAME_PATH = "/images/name"
-NAME_S = 5.0  # how long a manager has to say whether it knows a name
+NAME_S = 5.0  # timeout for looking up an image name on another manager
 CHECK_S = 600.0  # how often a manager looks at all its copies
 PAUSE_S = 1.0  # shortest time between two looks at the store
 RETRY_MAX_S = 60.0
