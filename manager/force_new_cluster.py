@@ -7,7 +7,6 @@ promoted again. If not, its tasks are replaced.
 
 import asyncio
 import collections
-import contextlib
 import datetime as dt
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -19,6 +18,7 @@ from common.errors import Conflict, ShoalError
 from common.model.base import Model
 from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, Role
+from common.waiting import at_most
 from manager.ca import revocation
 from manager.raft.message import Entry, EntryKind, Member
 from manager.raft.recover_cluster import force, replay, survey
@@ -102,9 +102,8 @@ async def wait_until_leader_lost(manager: "Manager") -> None:
             await manager.catch_up()
     except (ShoalError, TimeoutError):
         if leader:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(MISSED_S):
-                    await manager.wait_other_leader(leader)
+            async with at_most(MISSED_S):
+                await manager.wait_other_leader(leader)
 
 
 def check_lost(manager: "Manager") -> None:

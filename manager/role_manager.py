@@ -9,7 +9,6 @@ failed is planned again, and a new leader continues where the previous one stopp
 """
 
 import asyncio
-import contextlib
 import datetime as dt
 import logging
 from collections.abc import Collection, Sequence
@@ -21,11 +20,12 @@ from common.clock import Clock
 from common.errors import ShoalError
 from common.model.cluster import Cluster
 from common.model.node import ManagerStatus, Node, Role
+from common.waiting import wait_set
 from manager.ca import revocation
 from manager.raft.membership import Change, Promote, Remove
 from manager.raft.message import Member
 from manager.raft.status import RaftStatus
-from manager.store.store import Store, Tx, WatchLagged
+from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
 
@@ -138,16 +138,12 @@ class RoleManager:
             while True:
                 news.clear()
                 pause_s = await self._round()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(pause_s):
-                        await news.wait()
+                await wait_set(news, pause_s)
 
     async def _watch_nodes(self, news: asyncio.Event) -> None:
         with self._store.watch(kinds=frozenset({Node})) as watcher:
             while True:
-                # Lost events do no harm, because each round checks all nodes.
-                with contextlib.suppress(WatchLagged):
-                    await watcher.next()
+                await watcher.wait()
                 news.set()
 
     async def _watch_members(self, news: asyncio.Event) -> None:

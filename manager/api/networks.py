@@ -24,6 +24,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
 from common.numbers import is_number
+from common.waiting import at_most
 from manager.access.judge import check_names
 from manager.allocator import ipam
 from manager.allocator.allocations import SUBNETS_MAX, is_allocated
@@ -120,16 +121,14 @@ class Networks:
         Clients read a new network immediately after its creation, when it has no subnets yet. After
         NEWS_S seconds, the network is returned in any case.
         """
-        loop = asyncio.get_running_loop()
-        until = loop.time() + NEWS_S
-        with self._store.watch(kinds=frozenset({Network})) as news:
-            while True:
-                network = self._store.view().get(Network, id)
-                if network is None or is_allocated(network) or network.allocation_error:
-                    return network
-                left = until - loop.time()
-                if left <= 0 or not await news.wait(left):
-                    return network
+
+        def is_settled(view: View) -> bool:
+            network = view.get(Network, id)
+            return network is None or is_allocated(network) or bool(network.allocation_error)
+
+        async with at_most(NEWS_S):
+            await self._store.wait_until(is_settled, Network)
+        return self._store.view().get(Network, id)
 
     async def remove(self, ref: str) -> None:
         """Remove a network. Users no longer see it.

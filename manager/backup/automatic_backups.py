@@ -4,7 +4,6 @@ Each new backup is read back from the disk before an older one is deleted.
 """
 
 import asyncio
-import contextlib
 import datetime as dt
 import logging
 import os
@@ -52,9 +51,7 @@ class AutomaticBackups:
         with self._manager.store.watch(kinds=frozenset({Cluster})) as watcher:
             while True:
                 left_s = await self.create_if_due()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(left_s):
-                        await watcher.wait()
+                await watcher.wait(left_s)
 
     async def create_if_due(self) -> float:
         """Create a backup if one is due, or if the backup key is new.

@@ -7,7 +7,7 @@ services start again with their old files. If the files were complete, it finish
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 
 from msgspec.structs import replace
@@ -28,7 +28,7 @@ from manager.local_volumes.completion import Completion, Stranded, completion_of
 from manager.local_volumes.move_checks import directory_notes
 from manager.local_volumes.node_disks import NodeDisks
 from manager.local_volumes.prepared import Prepared, Progress
-from manager.store.store import Store, Tx, View, WatchLagged
+from manager.store.store import Store, Tx, View
 from manager.volume_rules.nodes import name_of
 
 log = logging.getLogger(__name__)
@@ -142,9 +142,7 @@ class ChangeRunner:
 
     async def wait_until(self, is_so: Callable[[View], bool]) -> None:
         """Wait until `is_so` is true of the nodes, services and tasks."""
-        with self._store.watch(kinds=frozenset({Node, Service, Task})) as watcher:
-            while not is_so(self._store.view()):
-                await watcher.wait()
+        await self._store.wait_until(is_so, Node, Service, Task)
 
     # The leader's work
 
@@ -152,30 +150,23 @@ class ChangeRunner:
         """Run until cancelled. Errors of the store end this method."""
         try:
             async with asyncio.TaskGroup() as self._group:
-                with self._store.watch(kinds=frozenset({Service})) as watcher:
-                    while True:
-                        self._adopt(self._store.view().find(Service))
-                        with contextlib.suppress(WatchLagged):
-                            while True:
-                                self._adopt(event.object for event in await watcher.next())
+                await self._store.observe(Service, self._adopt)
         finally:
             self._group = None
 
-    def _adopt(self, objects: Iterable[object]) -> None:
-        """Take over the stored changes of these services, if this leader does not work on them."""
-        view = self._store.view()
-        for one in objects:
-            stored = one.volume_move if isinstance(one, Service) else None
-            if stored is None or stored.id in self._runs:
-                continue
-            if held := stored_changes.held_by(view, stored.id):
-                prepared = Prepared(
-                    change=changes.read(stored),
-                    services=tuple(held),
-                    source=move_plan.source_of(view, stored.source),
-                    destination=move_plan.source_of(view, stored.destination),
-                )
-                self._start(prepared)
+    def _adopt(self, service: Service) -> None:
+        """Take over the stored change of `service`, if this leader does not work on it."""
+        view, stored = self._store.view(), service.volume_move
+        if stored is None or stored.id in self._runs:
+            return
+        if held := stored_changes.held_by(view, stored.id):
+            prepared = Prepared(
+                change=changes.read(stored),
+                services=tuple(held),
+                source=move_plan.source_of(view, stored.source),
+                destination=move_plan.source_of(view, stored.destination),
+            )
+            self._start(prepared)
 
     def _start(self, prepared: Prepared) -> _Run:
         if self._group is None:

@@ -200,14 +200,12 @@ class _OfRestore(_OfSwap):
         return [f"Incomplete files may be left on {node}; to remove them: {remove}"]
 
     async def clean_up(self) -> None:
-        if not self._stopped_job:
+        if not (job := self._stopped_job):
             return
         # The user was told how to remove the files if this fails.
         with contextlib.suppress(ShoalError, TimeoutError):
             async with asyncio.timeout(JOB_STOPS_S):
-                with self._store.watch(kinds=frozenset({Service})) as watcher:
-                    while self._store.view().get(Service, self._stopped_job) is not None:
-                        await watcher.wait()
+                await self._store.wait_until(lambda view: view.get(Service, job) is None, Service)
             for one in self._swap.swaps:
                 if await self._disks.look(self._swap.destination, one.new_name) is not None:
                     await self._disks.ask(self._swap.destination, REMOVE, one.new_name)

@@ -1,7 +1,5 @@
 """Removes copies of a local volume from their nodes, after it has checked all of them."""
 
-import asyncio
-import contextlib
 from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 
@@ -13,6 +11,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import CopyState, VolumeRecord
 from common.protocol.local_volumes import REMOVE, VolumeRequest
+from common.waiting import at_most
 from manager.access.ownership import refusal
 from manager.api.nodes import find_node
 from manager.local_volumes import copies, sizes
@@ -21,7 +20,6 @@ from manager.local_volumes.node_volumes import Asks
 from manager.specs import extensions
 from manager.specs.node_release import VOLUME_RECORDS, check_managers, check_release
 from manager.store.store import Store, Tx, View
-from manager.store.watch import WatchLagged
 from manager.volume_rules import changes, records, users
 
 REPORT_S = 10.0  # how long the record may take to follow a removal
@@ -213,14 +211,8 @@ class VolumeRemoval:
 
     async def _wait_reported(self, copy: ShownCopy) -> None:
         """Wait for the node's report, so that the user's next command sees the removal."""
-        with (
-            self._store.watch(kinds=frozenset({VolumeRecord})) as watcher,
-            contextlib.suppress(TimeoutError),
-        ):
-            async with asyncio.timeout(REPORT_S):
-                while not _is_missing(self._store.view(), copy):
-                    with contextlib.suppress(WatchLagged):
-                        await watcher.next()
+        async with at_most(REPORT_S):
+            await self._store.wait_until(lambda view: _is_missing(view, copy), VolumeRecord)
 
 
 def _drop(copy: ShownCopy, tx: Tx) -> None:

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import hashlib
 from collections.abc import AsyncGenerator, Callable, Iterator
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
 import msgspec
 
@@ -39,6 +39,7 @@ from manager.store.watch import (
 __all__ = ["Event", "Proposer", "Store", "Tx", "View", "WatchLagged", "Watcher"]
 
 T = TypeVar("T")
+Kind = TypeVar("Kind", bound=Object)
 
 _deterministic = msgspec.msgpack.Encoder(order="deterministic")
 
@@ -101,6 +102,26 @@ class Store:
             # does not know the changes after `since` yet.
             return self._ring.watch_lost(kinds)
         return self._ring.watch(since, kinds)
+
+    async def observe(self, kind: type[Kind], notice: Callable[[Kind], None]) -> None:
+        """Call `notice` for each object of `kind`, and for each later change, until cancelled.
+
+        A removal passes the last state. If changes were missed, all objects are passed again.
+        """
+        with self._ring.watch_lost(frozenset({kind})) as watcher:
+            while True:
+                try:
+                    found = [cast(Kind, event.object) for event in await watcher.next()]
+                except WatchLagged:
+                    found = list(self.view().find(kind))
+                for one in found:
+                    notice(one)
+
+    async def wait_until(self, is_so: Callable[[View], bool], *kinds: type[Object]) -> None:
+        """Wait until `is_so` is true. It is tested again after each change of one of `kinds`."""
+        with self.watch(kinds=frozenset(kinds) or None) as watcher:
+            while not is_so(self.view()):
+                await watcher.wait()
 
     def keep_only_unread(self) -> None:
         """Drop changes as soon as all watchers have read them: nobody will use `since` any more."""

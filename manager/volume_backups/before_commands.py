@@ -6,7 +6,6 @@ leader runs the command again.
 """
 
 import asyncio
-from collections.abc import Iterable
 from functools import partial
 
 from msgspec.structs import replace
@@ -22,7 +21,7 @@ from manager.orchestrator.dependencies import is_prepared
 from manager.orchestrator.jobs import iteration
 from manager.orchestrator.time_limit import has_hit
 from manager.specs import extensions
-from manager.store.store import Store, Tx, WatchLagged
+from manager.store.store import Store, Tx
 
 COMMAND_S = 6 * 3600.0  # time limit for a command in seconds; large databases need hours
 RETRY_MIN_S, RETRY_MAX_S = 10.0, 600.0
@@ -42,22 +41,14 @@ class BeforeCommands:
 
         Errors of the store end this method.
         """
-        with self._store.watch(kinds=frozenset({Service})) as watcher:
-            async with asyncio.TaskGroup() as group:
-                found: Iterable[object] = self._store.view().find(Service)
-                while True:
-                    for job in found:
-                        if (
-                            isinstance(job, Service)
-                            and self._is_needed(job)
-                            and job.id not in self._working
-                        ):
-                            self._working.add(job.id)
-                            group.create_task(self._prepare(job.id), name="before backup")
-                    try:
-                        found = [event.object for event in await watcher.next()]
-                    except WatchLagged:
-                        found = self._store.view().find(Service)
+
+        def notice(job: Service) -> None:
+            if self._is_needed(job) and job.id not in self._working:
+                self._working.add(job.id)
+                group.create_task(self._prepare(job.id), name="before backup")
+
+        async with asyncio.TaskGroup() as group:
+            await self._store.observe(Service, notice)
 
     async def _prepare(self, id: str) -> None:
         """Run the command for which the backup job `id` waits.

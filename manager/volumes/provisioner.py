@@ -18,7 +18,7 @@ from common.errors import NotFound, ShoalError, describe
 from common.model.node import Node
 from common.model.volume import ClusterVolume
 from manager.specs.cluster_volumes import secrets_of
-from manager.store.store import Store, Tx, WatchLagged
+from manager.store.store import Store, Tx
 from manager.volumes.csi_controller import Controller
 from manager.volumes.node_places import node_places
 from manager.volumes.publish_steps import Action, Answer, Step, after, gather_s, steps
@@ -62,17 +62,8 @@ class Provisioner:
 
         Errors of the store end this method.
         """
-        with self._store.watch(kinds=frozenset({ClusterVolume})) as watcher:
-            async with asyncio.TaskGroup() as group:
-                found: Iterable[ClusterVolume] = self._store.view().find(ClusterVolume)
-                while True:
-                    for volume in found:
-                        self._start_or_wake(volume, group)
-                    try:
-                        objects = [event.object for event in await watcher.next()]
-                        found = [each for each in objects if isinstance(each, ClusterVolume)]
-                    except WatchLagged:
-                        found = self._store.view().find(ClusterVolume)
+        async with asyncio.TaskGroup() as group:
+            await self._store.observe(ClusterVolume, lambda one: self._start_or_wake(one, group))
 
     def _start_or_wake(self, volume: ClusterVolume, group: asyncio.TaskGroup) -> None:
         if volume.id in self._working:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from common.waiting import wait_set
 from node.host.address import Interface, machine_interfaces
 from worker.network.netlink.notifications import drain, interface_changes
 
@@ -93,9 +94,7 @@ class MachineWatch:
                 began = loop.time()
                 stale = not await self._look(interfaces=stale) or sock is None
                 rest_until = loop.time() + min(POLL_S, (loop.time() - began) * _READ_SHARE)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_S):
-                        await notified.wait()
+                await wait_set(notified, POLL_S)
                 if notified.is_set():
                     await asyncio.sleep(max(SETTLE_S, rest_until - loop.time()))
                     notified.clear()

@@ -75,15 +75,10 @@ class AccessPort:
                 abort(transport)
 
     async def _on_changes(self, manager: "Manager", act: Callable[[], Awaitable[None]]) -> None:
-        # Imported here, because only managers need it.
-        from manager.store.watch import WatchLagged
-
         with manager.store.watch(kinds=frozenset({Access, AccessRoot})) as watcher:
             while True:
                 await act()
                 await watcher.wait(CHECK_S if manager.store.view().count(Access) else None)
-                with contextlib.suppress(WatchLagged):
-                    watcher.take()
 
     async def wait_open(self) -> None:
         """Wait until a new access works at this manager, or `trouble` says why not."""

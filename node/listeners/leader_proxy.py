@@ -9,7 +9,6 @@ answer within `ANSWER_S` seconds.
 """
 
 import asyncio
-import contextlib
 import json
 from typing import Protocol
 
@@ -22,6 +21,7 @@ from common.crypto.tls import MANAGER
 from common.errors import Conflict, ProposalUncertain, ShoalError, Unavailable
 from common.model.base import to_builtins
 from common.model.caller import current_caller
+from common.waiting import at_most
 from common.wire import rpc
 from common.wire.transports import abort
 from node.listeners.http_connection import is_disconnected
@@ -185,8 +185,7 @@ async def _next(request: web.Request, content: aiohttp.StreamReader) -> bytes:
     Raises ConnectionError when the client has disconnected.
     """
     while True:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CHUNK_LOOK_S):
-                return await content.readany()
+        async with at_most(_CHUNK_LOOK_S):
+            return await content.readany()
         if is_disconnected(request):
             raise ConnectionResetError("the client has disconnected")

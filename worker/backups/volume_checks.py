@@ -1,7 +1,6 @@
 """Shows that backups can be used: restores them into scratch space, and starts services on them."""
 
 import asyncio
-import contextlib
 import secrets
 from collections.abc import Collection
 from pathlib import Path
@@ -9,6 +8,7 @@ from pathlib import Path
 from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Conflict, NotFound, ShoalError
 from common.protocol.backups import BackupTask
+from common.waiting import at_most
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticHost, remove_container
 from worker.backups.trial_container import SERVICE_NAME, trial_of
@@ -79,9 +79,8 @@ async def _try(
 async def _verdict(engine: Engine, name: str, service: str) -> str:
     copy = engine.find(name)
     has_check = bool(copy.health)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(HEALTHY_S if has_check else RUNNING_S):
-            await copy.until(lambda one: not one.live or one.health in ("healthy", "unhealthy"))
+    async with at_most(HEALTHY_S if has_check else RUNNING_S):
+        await copy.until(lambda one: not one.live or one.health in ("healthy", "unhealthy"))
     if not copy.live:
         failure = "ran out of memory" if copy.oom_killed else f"exited with code {copy.exit_code}"
     elif not has_check:

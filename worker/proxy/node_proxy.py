@@ -22,6 +22,7 @@ from common.backoff import Backoff
 from common.errors import Unavailable
 from common.model.routes import PROXY
 from common.protocol.routes import RouteChange
+from common.waiting import wait_set
 from worker.proxy import container, haproxy_config, plan, statistics
 from worker.proxy.control import Control, NotRunning
 from worker.proxy.plan import State, Wanted
@@ -68,9 +69,7 @@ class NodeProxy:
         self.lags = True
         self._settled.clear()
         self._changed.set()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SETTLE_S):
-                await self._settled.wait()
+        await wait_set(self._settled, SETTLE_S)
 
     async def ready(self) -> None:
         """Wait until a proxy can start. Without the table, it would refuse every request."""

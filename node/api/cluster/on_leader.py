@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from common.errors import Locked, NoLeader, NotLeader, NotManager, Unavailable
+from common.waiting import at_most
 from node.api.server.backend import Backend
 from node.api.server.route import Handler
 from node.listeners.leader_proxy import FORWARDED_HEADER
@@ -69,9 +70,8 @@ async def _started(daemon: Backend) -> "Manager":
     """
     member = daemon.swarm.member if daemon.manager is None else None
     if member is not None and daemon.swarm.is_manager_starting_or_stopping:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(READ_WAIT_S):
-                await member.wait_manager()
+        async with at_most(READ_WAIT_S):
+            await member.wait_manager()
     return require_manager(daemon)
 
 

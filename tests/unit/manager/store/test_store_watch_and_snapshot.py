@@ -475,3 +475,19 @@ def test_a_persistent_map_can_have_keys_with_the_same_hash() -> None:
     for made in (trie, at_once):
         assert all(made.get(key) == key for key in keys + same)
         assert len(made) == len(set(keys + same))
+
+
+async def test_an_observer_gets_all_objects_and_then_the_changed_ones() -> None:
+    store = Store(LoopClock())
+    store.lead(MemoryProposer(store))
+    await store.update(lambda tx: tx.put(build.node("a")))
+    seen: asyncio.Queue[Node] = asyncio.Queue()
+    async with asyncio.TaskGroup() as group:
+        observing = group.create_task(store.observe(Node, seen.put_nowait))
+        waiting = group.create_task(store.wait_until(lambda view: view.count(Node) == 2, Node))
+        assert (await seen.get()).id == "a"
+        await store.update(lambda tx: tx.put(build.service("web")))
+        assert not waiting.done()
+        await store.update(lambda tx: tx.put(build.node("b")))
+        assert (await seen.get()).id == "b"
+        observing.cancel()

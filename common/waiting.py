@@ -1,0 +1,22 @@
+"""Waits whose timeout is no error. To wait for changes of the store, see `Store.observe`."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+
+@contextlib.asynccontextmanager
+async def at_most(timeout_s: float | None) -> AsyncIterator[None]:
+    """Cancel the block after `timeout_s`, and continue behind it. So does any TimeoutError."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            yield
+
+
+async def wait_set(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Wait until `event` is set. Return False if `timeout_s` is over first."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await event.wait()
+    except TimeoutError:
+        return False
