@@ -124,7 +124,8 @@ class ChangeRunner:
         return await self._store.update(acknowledge)
 
     def _find(self, name: str, id: str = "") -> _Run | None:
-        self._adopt(self._store.view().find(Service))  # in case this leader has only just begun
+        for service in self._store.view().find(Service):  # in case this leader has only just begun
+            self._adopt(service)
         if id:
             return self._runs.get(id)
         for run in self._runs.values():
