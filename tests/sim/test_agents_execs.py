@@ -10,7 +10,7 @@ from common.model.task import TaskState
 from common.protocol.exec import PIECE, ExecRequest
 from manager.dispatcher.exec_relay import RemoteExec
 from tests.support.agents_world import AgentsWorld
-from worker.agent.session import EXECS_MAX
+from worker.agent.session import REQUEST_LIMITS
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ async def test_a_remote_exec_that_is_closed_before_its_start_is_forgotten(
 ) -> None:
     async with world.running():
         task = await busy(world)
-        for _ in range(EXECS_MAX):
+        for _ in range(REQUEST_LIMITS[ExecRequest][0]):
             await (await started(world, "sh", task=task)).close()
         entry = await started(world, "sh", task=task)
         await entry.close_stdin()

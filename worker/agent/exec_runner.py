@@ -1,11 +1,11 @@
 """Runs a command in a task's container, for a client of a manager."""
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from common.errors import ShoalError, describe
+from common.protocol.dispatcher import ToAgent
 from common.protocol.exec import (
     CREDIT,
     INPUT_CREDIT,
@@ -67,12 +67,11 @@ class ExecRunner:
         self._start = start
         self._send = send
         self._credit = asyncio.Semaphore(CREDIT)
-        self._input: deque[bytes] = deque()
-        self._more = asyncio.Event()
+        self._input: asyncio.Queue[bytes] = asyncio.Queue(INPUT_CREDIT)
         self._size = 0, 0
         self._resized = asyncio.Event()
 
-    def take(self, message: ExecInput | ExecCredit | ExecResize) -> None:
+    def take(self, message: ToAgent) -> None:
         """Handle a message from the client.
 
         Input beyond the permitted amount is dropped, so that a manager cannot fill this node's
@@ -81,9 +80,8 @@ class ExecRunner:
         match message:
             case ExecCredit():
                 self._credit.release()
-            case ExecInput() if len(self._input) < INPUT_CREDIT and len(message.data) <= PIECE:
-                self._input.append(message.data)
-                self._more.set()
+            case ExecInput() if not self._input.full() and len(message.data) <= PIECE:
+                self._input.put_nowait(message.data)
             case ExecResize():
                 self._size = message.rows, message.columns
                 self._resized.set()
@@ -128,10 +126,7 @@ class ExecRunner:
 
     async def _write(self, process: Process) -> None:
         while True:
-            while not self._input:
-                self._more.clear()
-                await self._more.wait()
-            data = self._input.popleft()
+            data = await self._input.get()
             if not data:
                 await process.close_stdin()
             else:

@@ -12,7 +12,7 @@ import contextlib
 import functools
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -129,7 +129,7 @@ class Executor(Protocol):
         """
         ...
 
-    def logs(self, task_id: str, request: LogRequest) -> AsyncIterator[LogLine]:
+    def logs(self, task_id: str, request: LogRequest) -> AsyncGenerator[LogLine, None]:
         """Yield the log lines of the container."""
         ...
 
@@ -342,7 +342,7 @@ class EngineExecutor:
         self._known.pop(task_id, None)
         await self._sockets.remove(task_id)
 
-    async def logs(self, task_id: str, request: LogRequest) -> AsyncIterator[LogLine]:
+    async def logs(self, task_id: str, request: LogRequest) -> AsyncGenerator[LogLine, None]:
         query = LogQuery(
             follow=request.follow,
             stdout=request.stdout,

@@ -7,12 +7,12 @@ of the logs.
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 
 import msgspec
 
 from common.errors import ShoalError, describe
-from common.protocol.dispatcher import LogChunk, LogEnd, LogLine, LogRequest
+from common.protocol.dispatcher import LogChunk, LogCredit, LogEnd, LogLine, LogRequest, ToAgent
 from worker.agent.executor import Executor
 
 CHUNK_BYTES = 64 * 1024  # a message with this many bytes of log lines gets no further lines
@@ -47,10 +47,11 @@ class LogSender:
         self._moved = asyncio.Condition()
         self._readers = 0
 
-    def credit(self, chunks: int) -> None:
-        """Allow `chunks` more messages with log lines to be sent, but at most `CREDIT_MAX`."""
-        for _ in range(max(0, min(chunks, CREDIT_MAX))):
-            self._credit.release()
+    def take(self, message: ToAgent) -> None:
+        """Handle a message of the manager about this request."""
+        if isinstance(message, LogCredit):
+            for _ in range(min(message.chunks, CREDIT_MAX)):
+                self._credit.release()
 
     async def run(self) -> None:
         """Send all lines. Then send a `LogEnd`, which contains the errors if there were any."""
@@ -59,7 +60,7 @@ class LogSender:
         async with asyncio.TaskGroup() as group:
             for task_id in self._request.task_ids:
                 group.create_task(self._read(task_id, errors))
-            while lines := await self._take():
+            while lines := await self._next_chunk():
                 await self._credit.acquire()
                 await self._send(LogChunk(request_id=self._request.request_id, lines=lines))
         await self._send(LogEnd(request_id=self._request.request_id, error="; ".join(errors)))
@@ -78,8 +79,7 @@ class LogSender:
             elif task_id in request.continue_ns:
                 since_ns = request.continue_ns[task_id]
                 request = msgspec.structs.replace(request, since_ns=since_ns, tail=-1)
-            lines = self._executor.logs(task_id, request)
-            async with _closing(lines):
+            async with contextlib.aclosing(self._executor.logs(task_id, request)) as lines:
                 async for line in lines:
                     await self._put(line)
         except (ShoalError, OSError) as error:
@@ -96,7 +96,7 @@ class LogSender:
             self._bytes += _size(line)
             self._moved.notify_all()
 
-    async def _take(self) -> tuple[LogLine, ...]:
+    async def _next_chunk(self) -> tuple[LogLine, ...]:
         """Return the next log lines; an empty tuple at the end of the logs."""
         async with self._moved:
             await self._moved.wait_for(lambda: bool(self._lines) or not self._readers)
@@ -113,13 +113,3 @@ class LogSender:
 
 def _size(line: LogLine) -> int:
     return len(line.data) + 64  # an empty line also takes memory
-
-
-@contextlib.asynccontextmanager
-async def _closing(lines: AsyncIterator[LogLine]) -> AsyncIterator[None]:
-    try:
-        yield
-    finally:
-        close = getattr(lines, "aclose", None)
-        if close is not None:
-            await close()

@@ -115,7 +115,7 @@ class Node:
                     )
                     group.create_task(sender.run())
                 elif isinstance(message, LogCredit):
-                    senders[message.request_id].credit(message.chunks)
+                    senders[message.request_id].take(message)
 
     def connect(self, group: asyncio.TaskGroup) -> None:
         self.inbox, self.session = asyncio.Queue(), group.create_task(self.serve())
