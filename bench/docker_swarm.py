@@ -5,8 +5,8 @@ from pathlib import Path
 
 from lab.cluster import Cluster
 from lab.machine import Machine
-from lab.vm_installed import with_docker
-from lab.vm_machine import VirtualMachine
+from lab.virtual.vm_installed import with_docker
+from lab.virtual.vm_machine import VirtualMachine
 from lab.vms import VirtualCluster
 
 # Each machine gets its own, empty directories at these paths, which no setting can change. If

@@ -12,7 +12,7 @@ from lab import routes
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
-from lab.vm_machine import VirtualMachine
+from lab.virtual.vm_machine import VirtualMachine
 
 _ASK = """
 import ssl, sys, urllib.request as web

@@ -19,9 +19,9 @@ from pathlib import Path
 
 import click
 
-from lab import vm_qemu
 from lab.namespaces import LabError
-from lab.vm_image import ARCHS, JOB, PROJECT, RELEASES, TREE, Image, image
+from lab.virtual import vm_qemu
+from lab.virtual.vm_image import ARCHS, JOB, PROJECT, RELEASES, TREE, Image, image
 
 _LEFT_OUT = {".git", ".venv", ".hypothesis", ".mypy_cache", ".pytest_cache", ".ruff_cache"}
 _LEFT_OUT |= {"__pycache__", "node_modules"}

@@ -11,11 +11,11 @@ from pathlib import Path
 import click
 
 from lab import __main__ as lab
-from lab import vm_qemu, vms_story
 from lab.cluster import ROOT, Cluster
-from lab.vm_image import RELEASES
-from lab.vm_installed import built_package, copy, installed, rented
-from lab.vm_machine import VirtualMachine
+from lab.virtual import vm_qemu, vms_story
+from lab.virtual.vm_image import RELEASES
+from lab.virtual.vm_installed import built_package, copy, installed, rented
+from lab.virtual.vm_machine import VirtualMachine
 
 _ARCH = "arm64" if platform.machine() == "aarch64" else "amd64"
 _SLOWNESS = "15"  # factor for deadlines if the machines are emulated

@@ -24,9 +24,9 @@ from cli.host_check.facts import (
     Port,
     Settings,
 )
-from common import architecture, haproxy, port_holder, restic
 from common.disk import consumers, disk_room
 from common.disk.mount_table import mount_of, read_mounts
+from common.host import architecture, haproxy, port_holder, restic
 from common.model import routes
 
 _SYSCTLS = (

@@ -6,8 +6,8 @@ from typing import Literal, NamedTuple
 
 from cli.host_check import input_chains
 from cli.host_check.facts import Disk, Facts, Firewall, Port
-from common import forwarding_rules, haproxy
 from common.disk import consumers
+from common.host import forwarding_rules, haproxy
 from common.model import routes
 
 Level = Literal["error", "warning", "ok"]

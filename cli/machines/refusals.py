@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from cli.machines.survey import Survey
-from common.platforms import GLIBC, PYTHONS
+from common.host.platforms import GLIBC, PYTHONS
 from common.releases import is_older, release_of
 
 ARCHITECTURES = ("amd64", "arm64")

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from common import port_holder
 from common.errors import Invalid
+from common.host import port_holder
 from common.numbers import is_number
 
 log = logging.getLogger(__name__)

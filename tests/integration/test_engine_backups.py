@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common import restic
 from common.asyncio_tasks import cancel_and_wait
 from common.errors import Conflict, NotFound, ShoalError
+from common.host import restic
 from common.model.backups import Repository
 from common.model.extension_labels import STACK
 from common.protocol.backups import (

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from common.platforms import PYTHONS
+from common.host.platforms import PYTHONS
 from common.version import VERSION
 from package.build_deb import build
 from tests.support.other_system import OtherSystem

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from common import restic
+from common.host import restic
 from common.model.backups import Repository, Snapshot
 from common.model.image import ImageConfig
 from common.protocol import backups

@@ -16,11 +16,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from common import restic
 from common.asyncio_tasks import race, run_in_own_thread
 from common.config import DaemonConfig
 from common.disk import files
 from common.errors import Conflict, NotFound, ShoalError
+from common.host import restic
 from common.model.backups import Repository
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from common.model.mounts import Mount

@@ -21,10 +21,11 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from common import architecture, generic_resources
+from common import generic_resources
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
+from common.host import architecture
 from common.ids import Ids
 from common.model.container import ContainerCreate, EndpointConfig
 from common.to_process import run_in_process

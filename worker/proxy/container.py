@@ -5,8 +5,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from common import haproxy
 from common.errors import NotFound
+from common.host import haproxy
 from common.model.container import ContainerCreate, HostConfig
 from common.model.mounts import Mount
 from common.model.routes import NODE_HAPROXY

@@ -11,10 +11,10 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from common import port_holder
 from common.asyncio_tasks import run_in_thread_shielded
 from common.config import DaemonConfig
 from common.errors import Invalid
+from common.host import port_holder
 from node.host.address import (
     Interface,
     advertised,

@@ -25,7 +25,7 @@ from cli.host_check.facts import (
 )
 from cli.host_check.read_facts import lacks_option
 from cli.host_check.rules import Finding, findings
-from common import forwarding_rules
+from common.host import forwarding_rules
 
 KERNEL = Kernel(
     "6.1.0-18-amd64",

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from lab import vm_qemu
 from lab.api import wait_until
 from lab.namespaces import LabError
-from lab.vm_image import ARCHS, Image
+from lab.virtual import vm_qemu
+from lab.virtual.vm_image import ARCHS, Image
 
 
 @pytest.mark.parametrize("arch", ARCHS)

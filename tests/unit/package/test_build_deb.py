@@ -11,7 +11,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from common.config import load
-from common.platforms import GLIBC, PYTHONS
+from common.host.platforms import GLIBC, PYTHONS
 from package.build_deb import PROJECT, BuildError, merge
 
 

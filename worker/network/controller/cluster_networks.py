@@ -7,8 +7,8 @@ import logging
 
 from msgspec.structs import replace
 
-from common import port_holder
 from common.errors import Unavailable
+from common.host import port_holder
 from common.protocol.endpoint_table import NetworkChange
 from common.protocol.path_checks import PathCheck, PathReport
 from worker.network.controller.attached_networks import Membership

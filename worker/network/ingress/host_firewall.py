@@ -24,7 +24,8 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
-from common import forwarding_rules, programs
+from common import programs
+from common.host import forwarding_rules
 from worker.network import netns
 from worker.network.drift import KernelFact
 from worker.network.host_settings import FORWARDING

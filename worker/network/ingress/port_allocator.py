@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from common import port_holder
 from common.errors import Invalid, PortTaken, ShoalError, Unavailable
+from common.host import port_holder
 from worker.network.model import HostPort
 from worker.network.netlink.codec import address
 from worker.network.netlink.connection import PASSING

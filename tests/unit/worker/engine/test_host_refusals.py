@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from common import architecture
 from common.errors import Invalid
+from common.host import architecture
 from worker.engine.create import _check_source
 from worker.engine.model.container import MountPoint
 from worker.engine.userns_probe import reason

@@ -15,13 +15,14 @@ from collections.abc import Sequence
 from ipaddress import IPv4Interface
 from pathlib import Path
 
-from lab import process, vm_qemu
+from lab import process
 from lab.api import patience, wait_until
 from lab.machine import DaemonEnded, Machine
 from lab.namespaces import LabError
 from lab.process import Process
 from lab.switch import Switch
-from lab.vm_image import Image
+from lab.virtual import vm_qemu
+from lab.virtual.vm_image import Image
 
 _MEMORY = 1024  # memory of a machine in MiB, as in vagrant/Vagrantfile
 

@@ -22,7 +22,7 @@ from typing import Any, Literal, NamedTuple
 
 from lab.namespaces import LabError
 
-PROJECT = Path(__file__).resolve().parents[1]
+PROJECT = Path(__file__).resolve().parents[2]
 TREE = "/srv/shoal"  # path of the project on the machine
 JOB = ".lab-job"
 
