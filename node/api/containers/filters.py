@@ -1,5 +1,6 @@
 """Applies Docker's filters to the list of containers."""
 
+import json
 import re
 from collections.abc import Callable
 
@@ -88,7 +89,14 @@ def _descends(daemon: Backend, container: Container, ref: str) -> bool:
     except (NotFound, Invalid):
         return False
     made_here = bool(record.parent) or not (record.manifests or record.loaded)
-    return made_here and bool(above.layers) and own.layers[: len(above.layers)] == above.layers
+    if not (made_here and above.layers and own.layers[: len(above.layers)] == above.layers):
+        return False
+    # Siblings that differ only in CMD or ENV have the same layers, but not the same history.
+    inherited, steps = (json.loads(one.raw).get("history") or [] for one in (above, own))
+    return len(steps) > len(inherited) and all(
+        theirs.get("created_by") == ours.get("created_by")
+        for theirs, ours in zip(inherited, steps, strict=False)
+    )
 
 
 def _in_network(container: Container, ref: str) -> bool:

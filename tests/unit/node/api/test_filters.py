@@ -232,13 +232,16 @@ def test_the_ancestor_filter_includes_only_child_images_built_here() -> None:
     """
     layers = {
         "base": ("a",), "built": ("a", "b"), "pulled": ("a", "c"), "loaded": ("a", "e"),
-        "other": ("d",), "committed and pushed": ("a", "f"),
+        "other": ("d",), "committed and pushed": ("a", "f"), "sibling": ("a",),
+        "nephew": ("a", "g"),
     }  # fmt: skip
 
     def image(ref: str) -> SimpleNamespace:
         if ref not in layers:
             raise NotFound(ref)
-        return SimpleNamespace(id=ref, layers=layers[ref])
+        command = "CMD web" if ref in ("sibling", "nephew") else "CMD worker"
+        history = [{"created_by": step} for step in (layers[ref][0], command, *layers[ref][1:])]
+        return SimpleNamespace(id=ref, layers=layers[ref], raw=json.dumps({"history": history}))
 
     def record(ref: str) -> SimpleNamespace:
         came = ("sha256:1",) if ref in ("pulled", "committed and pushed") else ()
