@@ -8,6 +8,7 @@ object of the connection's transport.
 import asyncio
 import contextlib
 import fcntl
+import os
 import select
 import socket
 import termios
@@ -18,6 +19,7 @@ from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
 
 from common.docker.detach_keys import DEFAULT, DetachKeys
+from common.waiting import at_most, wait_set
 from node.api.server.streaming import frame, output_type
 from node.listeners.http_connection import is_disconnected
 
@@ -27,7 +29,10 @@ _HEAD_PAUSES_S = (0.0, 0.0, *(0.0001 * 2**n for n in range(13)))
 LAST_INPUT_S = 5.0  # how long the client may continue to send after the output has ended
 # Highest number of pieces of input that wait for the process. If there are more, the client has to
 # wait.
-STDIN_QUEUE = 64
+STDIN_QUEUE = 4
+# After its client has disconnected, a process loses the rest of its input if it reads none for so
+# many seconds.
+UNREAD_S = 60.0
 
 
 class Duplex(Protocol):
@@ -74,6 +79,7 @@ class _Connection(asyncio.Protocol):
         self._writable.set()
         self._lost = asyncio.Event()
         self._heard_all = False
+        self._taken = 0  # pieces of input
         self.input: asyncio.Queue[bytes | None] = asyncio.Queue()
 
     def data_received(self, data: bytes) -> None:
@@ -88,6 +94,13 @@ class _Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost.set()
         self._writable.set()
+        raw: socket.socket | None = self._transport.get_extra_info("socket")
+        if exc is not None and raw is not None and raw.family is socket.AF_UNIX:
+            # A failed write closes the transport, although the kernel still holds input.
+            with contextlib.suppress(OSError):
+                raw.shutdown(socket.SHUT_RD)
+                while data := os.read(raw.fileno(), 1 << 18):
+                    self.input.put_nowait(data)
         self.input.put_nowait(None)
         self._http.connection_lost(exc)
 
@@ -103,6 +116,7 @@ class _Connection(asyncio.Protocol):
         if self.input.qsize() < STDIN_QUEUE and not self._lost.is_set():
             self._transport.resume_reading()
         self._heard_all = data is None
+        self._taken += 1
         return data
 
     async def head_taken(self) -> None:
@@ -123,11 +137,12 @@ class _Connection(asyncio.Protocol):
                 return
 
     async def send(self, data: bytes) -> None:
-        """Send bytes to the client. Raises ConnectionResetError if it has disconnected."""
+        """Send bytes to the client, or drop them if it has disconnected."""
         await self._writable.wait()
         if self._transport.is_closing():
-            raise ConnectionResetError("the client has disconnected")
-        self._transport.write(data)
+            await asyncio.sleep(0)  # endless output must not starve `watch`
+        else:
+            self._transport.write(data)
 
     async def finish(self) -> None:
         """End the output, then read and drop what the client still sends.
@@ -137,26 +152,27 @@ class _Connection(asyncio.Protocol):
         """
         if self._transport.is_closing():
             return
-        with contextlib.suppress(TimeoutError):
-            self._transport.write_eof()
-            async with asyncio.timeout(LAST_INPUT_S):
-                while not self._heard_all and not self._lost.is_set():
-                    await self.receive()
+        self._transport.write_eof()
+        async with at_most(LAST_INPUT_S):
+            while not self._heard_all and not self._lost.is_set():
+                await self.receive()
 
-    async def watch(self) -> None:
-        """Raise ConnectionResetError when the client disconnects, even if the process is silent.
+    async def watch(self, copying: "asyncio.Task[None]") -> None:
+        """Raise ConnectionResetError when the client is gone, and `copying` has sent all its input.
 
         The event loop cannot distinguish such a client from one that only stopped sending. So this
         method polls the socket. With TCP, it may notice a lost client only at the next output.
         """
-        if self._transport.is_closing():
-            raise ConnectionResetError("the client has disconnected")
-        raw: socket.socket = self._transport.get_extra_info("socket")
-        hung_up = select.poll()
-        hung_up.register(raw.fileno(), 0)  # poll() always reports a closed connection and errors
-        while not self._lost.is_set() and not hung_up.poll(0):
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._lost.wait(), HANG_UP_CHECK_S)
+        if not self._transport.is_closing():
+            raw: socket.socket = self._transport.get_extra_info("socket")
+            hung_up = select.poll()
+            hung_up.register(raw.fileno(), 0)  # poll() always reports a hang-up and errors
+            while not self._lost.is_set() and not hung_up.poll(0):
+                await wait_set(self._lost, HANG_UP_CHECK_S)
+        taken = -1
+        while not copying.done() and taken < self._taken:
+            taken = self._taken
+            await asyncio.wait([copying], timeout=UNREAD_S)
         raise ConnectionResetError("the client has disconnected")
 
 
@@ -192,10 +208,8 @@ async def attach_stream(
     with contextlib.closing(transport):
         try:
             async with asyncio.TaskGroup() as group:
-                helpers = [
-                    group.create_task(_copy_in(connection, duplex, escape), name="stdin"),
-                    group.create_task(connection.watch(), name="client"),
-                ]
+                copying = group.create_task(_copy_in(connection, duplex, escape), name="stdin")
+                helpers = [copying, group.create_task(connection.watch(copying), name="client")]
                 await connection.head_taken()
                 await _copy_out(connection, duplex, tty)
                 if ended is not None:

@@ -146,6 +146,29 @@ async def test_a_process_is_released_when_its_client_disconnects(
         await process.closed.wait()
 
 
+@pytest.mark.parametrize("echoes", [False, True])
+async def test_a_slow_process_gets_all_input_of_a_client_that_has_disconnected(
+    socket: Path, process: UppercaseProcess, echoes: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    got, echo = bytearray(), process.write
+
+    async def write(data: bytes) -> None:
+        for _ in range(100):
+            await asyncio.sleep(0)
+        got.extend(data)
+        if echoes:
+            await echo(b"x")
+
+    monkeypatch.setattr(process, "write", write)
+    monkeypatch.setattr("node.api.server.hijack.HANG_UP_CHECK_S", 0)
+    _, reader, writer = await call(socket)
+    await reader.readexactly(14)
+    writer.write(b"x" * 3_000_000)
+    await close(writer)
+    await process.closed.wait()
+    assert len(got) == 3_000_000
+
+
 @pytest.mark.parametrize("detach", [False, True])
 async def test_starting_an_exec_twice_sends_the_error_as_its_output(
     tmp_path: Path, detach: bool
