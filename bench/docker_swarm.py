@@ -5,9 +5,9 @@ from pathlib import Path
 
 from lab.cluster import Cluster
 from lab.machine import Machine
-from lab.virtual.vm_installed import with_docker
-from lab.virtual.vm_machine import VirtualMachine
-from lab.vms import VirtualCluster
+from lab.vm.vm_installed import with_docker
+from lab.vm.vm_machine import VirtualMachine
+from lab.vms.cluster import VirtualCluster
 
 # Each machine gets its own, empty directories at these paths, which no setting can change. If
 # dockerd found the socket of this computer's containerd, it would use that one.

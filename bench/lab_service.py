@@ -17,7 +17,7 @@ from lab import images
 from lab.api import wait_until
 from lab.machine import Machine
 from lab.scenario import PORT, SERVICE, Scenario
-from lab.virtual.vm_machine import VirtualMachine
+from lab.vm.vm_machine import VirtualMachine
 
 NETWORK = "bench"
 _NEIGHBOUR = "neighbour"

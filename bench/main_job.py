@@ -28,7 +28,7 @@ from lab.cluster import Cluster
 from lab.machine import DaemonEnded, Machine
 from lab.namespaces import LabError
 from lab.scenario import PORT, REPLICAS, Scenario
-from lab.vms import VirtualCluster, be_patient
+from lab.vms.cluster import VirtualCluster, be_patient
 
 RUNS = 3  # repetitions of the first measurements; the median is shown
 REQUESTS = 300  # sent before the update that has requests

@@ -142,6 +142,10 @@ class Machine(Namespaces):
         """Run `argv` on the machine, and return its output. Raises LabError if it fails."""
         return self.run(argv, deadline_s=deadline_s).stdout.decode(errors="replace")
 
+    def replace_file(self, path: str, source: str) -> None:
+        """Give the machine's file `path` the content of this computer's file `source`."""
+        self.exec("mount", "--bind", source, path)  # its files are ours, but its mounts are not
+
     def log_tail(self, lines: int = 20) -> str:
         """Return the last lines of the daemon's log."""
         with contextlib.suppress(FileNotFoundError):

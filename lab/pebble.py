@@ -1,8 +1,8 @@
 """A certificate authority and a DNS server for a lab: Debian's pebble, on the lab's switch."""
 
 import contextlib
-import functools
 import json
+import operator
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,8 +11,6 @@ from pathlib import Path
 from lab import routes
 from lab.api import wait_until
 from lab.cluster import Cluster
-from lab.machine import Machine
-from lab.virtual.vm_machine import VirtualMachine
 
 _ASK = """
 import ssl, sys, urllib.request as web
@@ -57,7 +55,7 @@ class Pebble:
         etc = {"resolv.conf": f"nameserver {self.address}\n", "nsswitch.conf": "hosts: files dns\n"}
         for name, text in etc.items():
             source = self._write(name, text)
-            self._cluster.each(functools.partial(_replace, f"/etc/{name}", source))
+            self._cluster.each(operator.methodcaller("replace_file", f"/etc/{name}", source))
         with self._server("dns", dns), self._server("pebble", authority):
             wait_until(lambda: bool(self.root() and self._ask(self.url)), "pebble answers", 60)
             harmless = f"http://{self.address}:8055/clear-a", '{"host": "none.test"}'
@@ -98,11 +96,3 @@ class Pebble:
             finally:  # the id counts inside the switch
                 wait_until(lambda: pid.exists() and pid.stat().st_size > 0, f"{name} starts", 60)
                 switch.run(["sh", "-c", 'kill -9 "$(cat "$0")"', str(pid)], check=False)
-
-
-def _replace(path: str, source: str, machine: Machine) -> None:
-    """Let the file `path` of `machine` have the content of this computer's file `source`."""
-    if isinstance(machine, VirtualMachine):
-        machine.run(["tee", path], stdin=Path(source).read_bytes())
-    else:  # it has this computer's files, but mounts of its own
-        machine.exec("mount", "--bind", source, path)

@@ -8,8 +8,8 @@ import pytest
 
 from lab.api import wait_until
 from lab.namespaces import LabError
-from lab.virtual import vm_qemu
-from lab.virtual.vm_image import ARCHS, Image
+from lab.vm import vm_qemu
+from lab.vm.vm_image import ARCHS, Image
 
 
 @pytest.mark.parametrize("arch", ARCHS)

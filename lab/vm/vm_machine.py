@@ -21,8 +21,8 @@ from lab.machine import DaemonEnded, Machine
 from lab.namespaces import LabError
 from lab.process import Process
 from lab.switch import Switch
-from lab.virtual import vm_qemu
-from lab.virtual.vm_image import Image
+from lab.vm import vm_qemu
+from lab.vm.vm_image import Image
 
 _MEMORY = 1024  # memory of a machine in MiB, as in vagrant/Vagrantfile
 
@@ -63,6 +63,9 @@ class VirtualMachine(Machine):
     @property
     def shell(self) -> list[str]:
         return ["bash", "--login"]
+
+    def replace_file(self, path: str, source: str) -> None:
+        self.run(["tee", path], stdin=Path(source).read_bytes())
 
     def boot(self) -> None:
         if self.init is not None:

@@ -15,7 +15,7 @@ from lab.cluster import Cluster
 from lab.load import TIMEOUT_S
 from lab.machine import Machine
 from lab.scenario import PORT, REPLICAS, SERVICE, RunningLoad, Scenario, total
-from lab.virtual.vms_first_day import FirstDay
+from lab.vms.first_day import FirstDay
 
 _PAUSE_S = 0.05  # time between two requests to the same machine
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from lab.virtual.vm_image import Image
+from lab.vm.vm_image import Image
 
 
 class _Kind(NamedTuple):

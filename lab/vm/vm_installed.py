@@ -12,7 +12,7 @@ from pathlib import Path
 
 from common.version import VERSION
 from lab.namespaces import LabError
-from lab.virtual.vm_image import PROJECT, Image, image
+from lab.vm.vm_image import PROJECT, Image, image
 
 _PROVISION = PROJECT / "vagrant/provision.sh"
 

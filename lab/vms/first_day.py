@@ -25,8 +25,8 @@ from lab.machine import Machine
 from lab.namespaces import LabError
 from lab.pebble import Pebble
 from lab.scenario import Answers, RunningLoad, total
-from lab.virtual.vm_image import PROJECT
-from lab.virtual.vm_machine import VirtualMachine
+from lab.vm.vm_image import PROJECT
+from lab.vm.vm_machine import VirtualMachine
 
 HOST = "shop.test"
 _PORT = 8081  # the shop's usual port is that of the scenario's service

@@ -20,8 +20,8 @@ from pathlib import Path
 import click
 
 from lab.namespaces import LabError
-from lab.virtual import vm_qemu
-from lab.virtual.vm_image import ARCHS, JOB, PROJECT, RELEASES, TREE, Image, image
+from lab.vm import vm_qemu
+from lab.vm.vm_image import ARCHS, JOB, PROJECT, RELEASES, TREE, Image, image
 
 _LEFT_OUT = {".git", ".venv", ".hypothesis", ".mypy_cache", ".pytest_cache", ".ruff_cache"}
 _LEFT_OUT |= {"__pycache__", "node_modules"}

@@ -1,1 +1,0 @@
-"""Virtual machines in QEMU, for `python -m lab.vm` and `python -m lab.vms`."""

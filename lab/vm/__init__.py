@@ -1,0 +1,1 @@
+"""One virtual machine in QEMU, and its disk: `python -m lab.vm`."""

@@ -1,0 +1,1 @@
+"""A cluster of virtual machines, and the test that `make vms` plays on it: `python -m lab.vms`."""

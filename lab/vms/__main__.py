@@ -1,0 +1,48 @@
+"""Command line for a cluster of virtual machines with Shoal's package: `python -m lab.vms`.
+
+`play` is the demonstration of `make vms`. The other commands are those of `python -m lab`.
+"""
+
+import sys
+
+import click
+
+from lab import __main__ as lab
+from lab.vm.vm_image import RELEASES
+from lab.vm.vm_installed import built_package
+from lab.vms import vms_story
+from lab.vms.cluster import ARCH, BareCluster, VirtualCluster, be_patient
+
+
+@click.group()
+@click.option("--prefix", default="shoal-vms", show_default=True, help="Name of the cluster.")
+@click.option(
+    "--debian", type=click.Choice(list(RELEASES)), default="12", show_default=True,
+    help="Debian release of a new cluster.",
+)  # fmt: skip
+@click.pass_context
+def vms(context: click.Context, prefix: str, debian: str) -> None:
+    """Run a cluster of several virtual machines on this computer."""
+    context.obj = VirtualCluster(prefix, debian=debian)
+    be_patient()
+
+
+@vms.command()
+@click.pass_context
+def play(context: click.Context) -> None:
+    """Install with `shoal node add`; count failed requests during an update, failures, reboots."""
+    package = built_package(ARCH)
+    sys.exit(vms_story.run(BareCluster(**context.find_root().params), package))
+
+
+for _command in (lab.up, lab.down, lab.status, lab.shell, lab.cut, lab.heal, lab.kill, lab.start):
+    vms.add_command(_command)
+vms.add_command(lab.images)
+
+
+def main() -> None:
+    lab.run(vms, "lab.vms")
+
+
+if __name__ == "__main__":
+    main()
