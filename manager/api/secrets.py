@@ -273,7 +273,8 @@ class SecretsAndConfigs(Generic[K, S]):
                 task_template.check(text, calls=True, is_secret=isinstance(spec, SecretSpec))
         if not 0 < len(spec.data) <= self._most:
             raise Invalid(
-                f"{self._what} data is {len(spec.data)} bytes; use 1 to {self._most} bytes"
+                f"{self._what} data must be larger than 0 and less than {self._most + 1} bytes, "
+                f"but is {len(spec.data)} bytes"
             )
 
 

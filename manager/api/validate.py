@@ -57,8 +57,9 @@ def name(what: str, value: str) -> None:
         raise Invalid(f"{what} name is missing")
     if len(value) > NAME_MAX or not _NAME.match(value):
         raise Invalid(
-            f"{what} name {value[:80]!r} is not valid; use letters, digits, - and _, "
-            f"beginning and ending with a letter or digit, {NAME_MAX} at most"
+            f"{what} name {value[:80]!r} is not valid: the name must be valid as a DNS name "
+            "component; use letters, digits, - and _, beginning and ending with a letter or digit, "
+            f"{NAME_MAX} at most"
         )
 
 

@@ -82,8 +82,8 @@ def _check_ports(view: View, services: Iterable[Service]) -> None:
             users = () if _is_host(port) and key not in ingress else wanted.get(key, ())
             if any(_clash(user, asked, other, port) for user, asked in users):
                 raise Conflict(
-                    f"port {port.published_port}/{port.protocol} is already in use by "
-                    f"{sight.named(other)}; publish another port, or remove it there"
+                    f"port '{port.published_port}' is already in use by {sight.named(other)} "
+                    f"({port.protocol}); publish another port, or remove it there"
                 )
 
 

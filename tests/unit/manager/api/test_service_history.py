@@ -117,9 +117,9 @@ async def test_a_rollback_is_refused_if_its_network_or_port_is_not_available(wor
     await world.api.services.create(other)
     with pytest.raises(NotFound, match="network"):
         await updated(world, spec(), rollback_to=1)
-    with pytest.raises(Conflict, match="8080/tcp is already in use"):
+    with pytest.raises(Conflict, match="'8080' is already in use"):
         await updated(world, spec(), rollback_to=2)
-    with pytest.raises(Conflict, match="8080/tcp is already in use"):
+    with pytest.raises(Conflict, match="'8080' is already in use"):
         await updated(world, spec(), rollback="previous")
 
 

@@ -263,7 +263,7 @@ async def test_a_port_that_the_cluster_chose_for_a_service_is_in_use(world: Worl
     web = build.service("web", ports=wishes[:1])
     given = Endpoint(spec=EndpointSpec(ports=wishes), ports=had)
     await world.put(replace(web, endpoint=given))
-    with pytest.raises(Conflict, match="30000/tcp is already in use by service web"):
+    with pytest.raises(Conflict, match="'30000' is already in use by service web"):
         await world.api.services.create(spec("other", ports=[build.port(80, 30000)]))
     await world.api.services.create(spec("other", ports=[build.port(80, 8081)]))
 
@@ -275,11 +275,11 @@ async def test_two_services_cannot_have_the_same_name_or_port(world: World) -> N
     ):
         await world.api.services.create(spec())
     other = spec("other", ports=[build.port(80, 8080)])
-    with pytest.raises(Conflict, match="8080/tcp is already in use by service web"):
+    with pytest.raises(Conflict, match="'8080' is already in use by service web"):
         await world.api.services.create(other)
     await world.api.services.create(spec("udp", ports=[build.port(80, 8080, protocol="udp")]))
     host = spec("host", ports=[build.port(80, 8080, publish_mode="host")])
-    with pytest.raises(Conflict, match="8080/tcp is already in use by service web"):
+    with pytest.raises(Conflict, match="'8080' is already in use by service web"):
         await world.api.services.create(host)
     await world.api.services.remove("web")
     await world.api.services.create(other)

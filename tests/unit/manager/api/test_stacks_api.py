@@ -168,7 +168,7 @@ async def test_services_of_a_stack_can_exchange_ports_and_dependencies(world: Wo
     both = {extension_labels.DEPENDS_ON: "b"}
     with pytest.raises(Invalid, match="cycle"):
         await deployed(world, shop(web("s_a", **both), web("s_b", **after)))
-    with pytest.raises(Conflict, match="80/tcp is already in use"):
+    with pytest.raises(Conflict, match="'80' is already in use"):
         await deployed(world, shop(web("s_a", port=80), web("s_b", port=80)))
 
 

@@ -304,7 +304,7 @@ async def test_a_rollback_is_paused_if_another_service_has_its_port_by_now(world
     await world.create("other", ports=on(8080).ports)
     paused = await world.state(web, "paused")
     assert paused.update_status is not None
-    assert "port 8080/tcp is already in use by service other" in paused.update_status.message
+    assert "port '8080' is already in use by service other" in paused.update_status.message
     assert paused.spec.endpoint_spec == on(8081)
     assert world.images(web) == ["web:1"]
 
