@@ -42,9 +42,9 @@ def needs_of(tasks: "Iterable[Task] | None", node: "NodeDescription") -> TaskNee
     specs = [(task, task.spec.container_spec) for task in tasks if task.spec.container_spec]
     volumes = set()
     for task, spec in specs:
-        with contextlib.suppress(Invalid):  # the node rejects this task
-            for mount in spec.mounts:
-                if mount.type == "volume":
+        for mount in spec.mounts:
+            if mount.type == "volume":
+                with contextlib.suppress(Invalid):  # such a source names no volume
                     volumes.add(expand_source(mount.source, context(task, node)))
     return TaskNeeds(
         tasks=frozenset(task.id for task, _ in specs),

@@ -94,6 +94,12 @@ def test_a_source_that_is_heavy_only_on_a_node_stops_nothing_else():
     assert needs_of([heavy, other], NodeDescription()).volumes == {"data"}
 
 
+def test_a_prune_keeps_the_other_volumes_of_a_task_with_a_heavy_source():
+    sources = ("first", LOOP, "plain", "of-{{.Node.Hostname}}")
+    task = task_with(mounts=tuple(Mount(type="volume", source=s, target="/v") for s in sources))
+    assert needs_of([task], NodeDescription(hostname="m1")).volumes == {"first", "plain", "of-m1"}
+
+
 async def test_ordinary_templates_fit(api):
     env = [f"A{n}={{{{.Service.Name}}}}-{{{{.Task.Slot}}}}" for n in range(500)]
     assert (await api.deploy(service(Env=env)))[0] == 201
