@@ -5,19 +5,11 @@ the message `OVERDUE`, and updates and deployments give up. The task is not stop
 slower program still gets requests in the end.
 """
 
-import re
-from collections.abc import Iterable, Mapping
-
-from common.model.extension_labels import ROUTE
+from collections.abc import Iterable
 
 LIMIT_S = 120.0
 WAITING = "waiting until its program listens"
 OVERDUE = "its program does not listen"
-
-
-def ports(labels: Mapping[str, str]) -> frozenset[int]:
-    """Return the target ports in a service's label shoal.route."""
-    return frozenset(map(int, re.findall(r":([0-9]{1,5})\s*(?:,|$)", labels.get(ROUTE, ""))))
 
 
 def reason(port: int, listening: Iterable[str]) -> str:

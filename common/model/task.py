@@ -3,10 +3,12 @@
 import datetime as dt
 import enum
 import posixpath
+from collections.abc import Mapping
 
 import msgspec
 
 from common.model.base import ZERO_TIME, Annotations, Model, Object, Version
+from common.model.extension_labels import BACKUP_OF, STACK
 from common.model.mounts import Mount
 
 SECOND = 1_000_000_000  # one second in nanoseconds, the unit of durations in Docker's JSON
@@ -361,3 +363,17 @@ class Task(Object, frozen=True, kw_only=True):
     waits_for: str = ""  # why the task waits in state NEW, such as for another service
     leaving: bool = False  # the task will move to another node, to balance the load
     start_after: dt.datetime | None = None  # a READY task waits until this time (restart delay)
+
+    @property
+    def stack(self) -> str:
+        return stack_of(self.service_annotations.labels, self.spec)
+
+
+def stack_of(labels: Mapping[str, str], spec: TaskSpec) -> str:
+    """Return the stack of a service that has `labels` and tasks like `spec`, or "".
+
+    A job for backups has the stack's label only on its containers, so that no deployment prunes it.
+    """
+    if BACKUP_OF in labels and spec.container_spec is not None:
+        labels = spec.container_spec.labels
+    return labels.get(STACK, "")

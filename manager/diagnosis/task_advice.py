@@ -10,7 +10,7 @@ from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 
 from common import volume_wait
-from common.model import extension_labels, port_wait
+from common.model import extension_labels, port_wait, route_label
 from common.model.network import Network
 from common.model.node import Node, NodeState
 from common.model.remedy import OR, Words, command, joined
@@ -254,7 +254,7 @@ def _step(view: View, task: Task) -> str:
     if state is TaskState.PREPARING:
         return f"preparing {where}: the image is pulled, and the container created"
     if task.status.message == port_wait.WAITING:
-        ports = listed(map(str, sorted(port_wait.ports(task.service_annotations.labels))))
+        ports = listed(map(str, sorted(route_label.ports(task.service_annotations.labels))))
         return f"starting {where}: it counts as running when its program listens at port {ports}"
     if state is TaskState.STARTING:
         return f"starting {where}: it counts as running when its health check has passed"

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
 from common.errors import Invalid
-from common.model import extension_labels, routes
+from common.model import extension_labels, route_label, routes
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.secret import Secret
@@ -19,7 +19,7 @@ from common.protocol.routes import RouteChange, RouteEntry, RouteOptions
 from manager.dispatcher.endpoint_entries import bare, has_endpoints
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, routes_of
-from manager.specs import extensions, route_label, route_password
+from manager.specs import extensions, route_password
 from manager.specs.task_dirty import is_dirty
 
 

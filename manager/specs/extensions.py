@@ -14,9 +14,9 @@ from typing import Any
 
 from common.docker import docker_values
 from common.errors import Invalid
-from common.model import extension_labels
+from common.model import extension_labels, route_label
 from common.model.service import ServiceSpec
-from manager.specs import api_socket, cron, route_label
+from manager.specs import api_socket, cron
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
 from manager.specs.cron import Cron
 

@@ -10,10 +10,11 @@ from common.audit_trail import current_trail
 from common.model import routes
 from common.model.base import Object
 from common.model.caller import restricted_caller
-from common.model.extension_labels import BACKUP_OF, OPEN_TO, STACK
+from common.model.extension_labels import OPEN_TO, STACK
 from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
+from common.model.task import stack_of
 from common.model.volume import ClusterVolume
 
 
@@ -66,14 +67,8 @@ def labels_of(object: Object) -> dict[str, str]:
 
 
 def stack_of_service(spec: ServiceSpec) -> str:
-    """Return the stack of a service, or of a job that the cluster has created for backups.
-
-    Only the containers of such a job have the stack's label, so that no deployment prunes the job.
-    """
-    container = spec.task_template.container_spec
-    if BACKUP_OF in spec.labels and container is not None:
-        return container.labels.get(STACK, "")
-    return spec.labels.get(STACK, "")
+    """Return the stack of a service, or of a job that the cluster has created for backups."""
+    return stack_of(spec.labels, spec.task_template)
 
 
 def is_open_to(object: Object, stacks: tuple[str, ...]) -> bool:

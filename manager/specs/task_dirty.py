@@ -11,7 +11,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.docker.privileges import non_default_fields
-from common.model import port_wait
+from common.model import route_label
 from common.model.base import Model
 from common.model.mounts import Mount
 from common.model.node import Node
@@ -56,7 +56,7 @@ def constraints(spec: TaskSpec) -> tuple[str, ...]:
 def _awaits_other_port(service: Service, task: Task) -> bool:
     """Whether `task` would wait for a port to which no route leads any more."""
     return bool(
-        port_wait.ports(task.service_annotations.labels) - port_wait.ports(service.spec.labels)
+        route_label.ports(task.service_annotations.labels) - route_label.ports(service.spec.labels)
     )
 
 

@@ -33,7 +33,7 @@ from common.docker import (
     list_filters,
 )
 from common.errors import ShoalError
-from common.model import task_template
+from common.model import route_label, task_template
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from common.model.node import NodeDescription
 from common.model.service import ServiceSpec
@@ -44,7 +44,7 @@ from manager.ca import join_tokens
 from manager.certificates import lookup
 from manager.raft import keyring, wal
 from manager.raft import message as raft
-from manager.specs import constraint, cron, extensions, route_label
+from manager.specs import constraint, cron, extensions
 from node.api.server import params
 from node.buildkit import frontend_attrs
 from node.buildkit import messages as buildkit

@@ -12,7 +12,7 @@ from common.docker.privileges import security_options
 from common.errors import Forbidden, Invalid, NotSupported
 from common.model import routes
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig, LogConfig
-from common.model.extension_labels import BACKUP_OF, STACK
+from common.model.extension_labels import STACK
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import NodeDescription
 from common.model.task import (
@@ -240,7 +240,7 @@ def _attachments(task: Task) -> tuple[Attachment, ...]:
     is_alone = not asked and all(item.network_id == routes.NETWORK_ID for item in found)
     is_alone &= not routes.is_proxy(task)
     # The network bridge needs the role admin, so a stack gets only the way out by naming none.
-    is_isolated = is_alone and _is_of_a_stack(task)
+    is_isolated = is_alone and bool(task.stack)
     if asked or is_isolated or (found and (is_alone or _is_entered_by_its_node(task))):
         # Connect the container to the node's bridge, too. Its priority makes the bridge the default
         # route, because answers to clients of published ports must go back through the node.
@@ -249,12 +249,6 @@ def _attachments(task: Task) -> tuple[Attachment, ...]:
             Attachment(network_id=BRIDGE, network_name=BRIDGE, priority=1, options=options)
         )
     return tuple(found)
-
-
-def _is_of_a_stack(task: Task) -> bool:
-    """A job that the cluster has created for backups has the label only on its containers."""
-    labels = task.service_annotations.labels
-    return bool((container_spec(task).labels if BACKUP_OF in labels else labels).get(STACK))
 
 
 def _is_entered_by_its_node(task: Task) -> bool:

@@ -20,8 +20,7 @@ import msgspec
 from common.apart import calculate
 from common.config import ResourceAccess
 from common.errors import Conflict, NotFound
-from common.model import port_wait, routes
-from common.model.extension_labels import BACKUP_OF, STACK
+from common.model import route_label, routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import effort
@@ -226,7 +225,7 @@ class EngineExecutor:
             await self._images.ensure_empty(image)
         else:
             auth = self._files.credentials(task)
-            await self._images.ensure(image, auth, lambda: self._peers(task), _stack(task))
+            await self._images.ensure(image, auth, lambda: self._peers(task), task.stack)
             await self._check_image(task)
         await self._volumes.ready(task)
         await self._runs.wait(task)
@@ -235,7 +234,7 @@ class EngineExecutor:
         container = container_config.container_spec(task)
         if container.restricted_image:
             auth = self._files.credentials(task)
-            await self._images.check_right(container.image, auth, _stack(task))
+            await self._images.check_right(container.image, auth, task.stack)
 
     async def gather(self, task: Task) -> None:
         await self._files.ready(task)
@@ -317,7 +316,7 @@ class EngineExecutor:
 
     async def open_routes(self, task: Task) -> str:
         container, own = self._find(task.id), routed_ports.route_address(task)
-        ports = port_wait.ports(task.service_annotations.labels)
+        ports = route_label.ports(task.service_annotations.labels)
         if not (ports and own and container and container.sandbox):
             return ""
         runtime = self._engine.runtimes.path(container.host_config.runtime)
@@ -522,14 +521,6 @@ def open_ports(opened: Iterable["HostPort"]) -> PortStatus:
         )
         ports.setdefault((port.protocol, port.target, port.published), config)
     return PortStatus(ports=tuple(ports.values()))
-
-
-def _stack(task: Task) -> str:
-    """Return the task's stack name. Backup jobs have it in their container labels instead."""
-    labels = task.service_annotations.labels
-    if BACKUP_OF in labels:
-        labels = container_config.container_spec(task).labels
-    return labels.get(STACK, "")
 
 
 def _what_starts(task: Task) -> object:

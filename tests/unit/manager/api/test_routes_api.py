@@ -11,6 +11,7 @@ from common.errors import Conflict, Invalid, ShoalError
 from common.model.mounts import Mount
 from common.model.network import ENCRYPTED, Network
 from common.model.node import EngineDescription, NodeDescription
+from common.model.route_label import parse
 from common.model.routes import NETWORK_ID, NETWORK_NAME, PROXY
 from common.model.secret import SecretSpec
 from common.model.service import Service, ServiceSpec, UpdateConfig
@@ -21,7 +22,6 @@ from manager.certificates.hosts import routed_hosts
 from manager.diagnosis.route_problems import route_problems
 from manager.routes.listing import all_routes
 from manager.routes.status import statuses
-from manager.specs.route_label import parse
 from tests.support import build
 from tests.unit.manager.api.conftest import World
 

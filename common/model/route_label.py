@@ -3,11 +3,13 @@
 Hosts and paths end up in HAProxy's files and commands, so only harmless characters are accepted.
 """
 
-import dataclasses
 import functools
 import re
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from common.errors import Invalid
+from common.model.extension_labels import ROUTE
 from common.model.routes import WILDCARD
 
 ROUTES_MAX = 100  # of one service
@@ -17,8 +19,7 @@ _DNS_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _SEGMENT = re.compile(r"[A-Za-z0-9._~-]+")
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Route:
+class Route(NamedTuple):
     """Requests for `host` whose path is `path` or lies below it go to `port` of the tasks."""
 
     host: str  # in lower case; may be a wildcard
@@ -46,6 +47,14 @@ def parse(label: str, text: str) -> tuple[Route, ...]:
     if len(found) > ROUTES_MAX:
         raise Invalid(f"label {label} has {len(found)} routes; use {ROUTES_MAX} at most")
     return tuple(found.values())
+
+
+def ports(labels: Mapping[str, str]) -> frozenset[int]:
+    """Return the target ports of a service's routes; none if its label is missing or invalid."""
+    try:
+        return frozenset(route.port for route in parse(ROUTE, labels.get(ROUTE, "")))
+    except Invalid:
+        return frozenset()
 
 
 def hosts(label: str, text: str) -> tuple[str, ...]:
