@@ -1,4 +1,4 @@
-"""Tries each cell of the table "Who reaches whom" in docs/security.md with real packets."""
+"""Tries each cell of the isolation table in docs/operations/security.md with real packets."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Builds a cluster with each kind of container, and tries the table in docs/security.md on it."""
+"""Builds a cluster with each kind of container, and tries the manual's isolation table on it."""
 
 import contextlib
 import itertools
@@ -44,7 +44,7 @@ _SERVICES = {
 
 def documented() -> dict[tuple[str, str], bool]:
     """Return the cells of the table: (row, column) -> whether packets get through."""
-    text = (Path(__file__).parents[2] / "docs/security.md").read_text()
+    text = (Path(__file__).parents[2] / "docs/operations/security.md").read_text()
     lines = text[text.index("| from |") :].partition("\n\n")[0].splitlines()
     (_, *columns), _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
     return {
