@@ -24,14 +24,13 @@ from common.model.mounts import Mount
 from common.protocol.api_socket import DIRECTORY
 from common.wire.message_stream import Stream
 from common.wire.socket_relay import PIECE, relay
+from worker.agent.timing import BRIEF_S, POLL_MAX_S
 
 log = limited_logger(__name__)
 
 CONNECTIONS_MAX = 32  # of one task
 _NAME = "docker.sock"
 TARGET = f"{DIRECTORY}/{_NAME}"  # the socket's path in the container
-_REQUEST_S = 1.0  # how long a refusal waits for the request that it answers
-_PAUSE_S = 1.0  # after `accept` has failed, for example for lack of descriptors
 
 
 class ApiSockets:
@@ -91,7 +90,7 @@ class ApiSockets:
                     connection, _ = listening.accept()
                 except OSError as error:
                     log.warning("task %s cannot connect to the API: %s", task_id, describe(error))
-                    await asyncio.sleep(_PAUSE_S)
+                    await asyncio.sleep(POLL_MAX_S)  # no event says that descriptors are free again
                     continue
                 connection.setblocking(False)
                 if len(connections) >= CONNECTIONS_MAX:
@@ -145,7 +144,7 @@ async def _refuse(connection: socket.socket, error: ShoalError) -> None:
     )
     loop = asyncio.get_running_loop()
     with contextlib.suppress(OSError):  # also a timeout
-        async with asyncio.timeout(_REQUEST_S):
+        async with asyncio.timeout(BRIEF_S):
             # Go's client drops an answer that comes before its request.
             await loop.sock_recv(connection, PIECE)
             await loop.sock_sendall(connection, answer.encode())

@@ -9,17 +9,16 @@ their network is a request in flight, whichever node or process of HAProxy it co
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Iterable
 from ipaddress import IPv4Interface
 from pathlib import Path
 
 from common.protocol.dispatcher import DRAIN_S
+from common.waiting import at_most
 from worker.agent import sockets
 from worker.agent.sockets import CLOSE, LISTEN, Socket
+from worker.agent.timing import poll
 
-_LOOK_S = 0.025
-_LOOK_LATER_S = 0.1  # after DRAIN_S
 _ANSWERED = (sockets.FIN_WAIT2, sockets.TIME_WAIT, CLOSE)  # the server has sent everything
 # The other end still waits. With FIN_WAIT1, the end of the response may be in the kernel's buffer.
 _AWAITED = (sockets.ESTABLISHED, sockets.SYN_RECV, sockets.FIN_WAIT1)
@@ -31,18 +30,13 @@ async def drain(pid: int, route: IPv4Interface | None = None, grace_s: float = 0
     `route` is its address on the network of the proxies. Requests there get `grace_s` in all.
     """
     directory = Path(f"/proc/{pid}/net")
-    if not await _until(lambda: _looks_idle(directory), DRAIN_S, _LOOK_S) and route is not None:
-        await _until(lambda: not _is_asked(directory, route), grace_s - DRAIN_S, _LOOK_LATER_S)
-
-
-async def _until(is_done: Callable[[], bool], limit_s: float, pause_s: float) -> bool:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(limit_s):
-            # The kernel sends no notification when a namespace's last connection ends.
-            while not await asyncio.to_thread(is_done):  # noqa: ASYNC110
-                await asyncio.sleep(pause_s)
-            return True
-    return False
+    # The kernel sends no notification when a namespace's last connection ends.
+    async with at_most(DRAIN_S):
+        await poll(lambda: asyncio.to_thread(_looks_idle, directory))
+        return
+    if route is not None:
+        async with at_most(grace_s - DRAIN_S):
+            await poll(lambda: asyncio.to_thread(lambda: not _is_asked(directory, route)))
 
 
 def is_idle(tcp: Iterable[str], udp: Iterable[str]) -> bool:

@@ -14,6 +14,7 @@ from common.model.container import ContainerCreate
 from common.model.extension_labels import RUN_OF
 from common.model.task import Task
 from common.protocol.exec import ExecRequest
+from common.protocol.timing import WORK_S
 from worker.agent.exec_runner import NotStarted, Process
 from worker.engine.stdio import Attachment, NullStdio
 
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from worker.engine.engine import Engine
 
 CLIENT_S = 60.0  # how long a task waits for its client, which may first have to log in by ssh
-_END_S = 30.0  # if a container runs for so long after the end of its output, its shim was lost
 _SERVICE = "com.docker.swarm.service.name"
 _NOT_EXECUTABLE = (126, 127)
 _NO_CLIENT = "the client of `stack run` is not connected"
@@ -157,7 +157,7 @@ class _Run:
                 NotStarted(self._error, code) if code in _NOT_EXECUTABLE else Conflict(self._error)
             )
         try:
-            async with asyncio.timeout(_END_S):
+            async with asyncio.timeout(WORK_S):
                 return await self._engine.wait(self._container)
-        except TimeoutError:
+        except TimeoutError:  # it still runs after the end of its output, so its shim was lost
             raise Conflict("the node has lost the command's output, so it is stopped") from None

@@ -6,8 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from common.errors import ShoalError
 from common.protocol.layer_peers import ImagePeer, ImagePeers, ImagePeersRequest
-
-ANSWER_S = 1.0  # after this many seconds without an answer, all layers come from the registry
+from worker.agent.timing import BRIEF_S
 
 
 class ImagePeerDirectory:
@@ -28,7 +27,7 @@ class ImagePeerDirectory:
         self._waiting[task_id] = answer
         try:
             with contextlib.suppress(TimeoutError, ShoalError, OSError):
-                async with asyncio.timeout(ANSWER_S):
+                async with asyncio.timeout(BRIEF_S):
                     await self.send(ImagePeersRequest(task_id=task_id))
                     return await answer
             return ()

@@ -2,7 +2,7 @@
 
 The data is mainly needed while no manager can be reached. So it does little harm if a power cut
 destroys the newest changes. A thread writes the changes, so tasks do not wait for the disk. If a
-write fails, it is repeated after `RETRY_S` seconds.
+write fails, it is repeated after `RETRY_MAX_S` seconds.
 """
 
 import asyncio
@@ -15,10 +15,9 @@ import msgspec
 
 from common.disk import stored
 from common.model.task import Task, TaskStatus
+from common.protocol.timing import RETRY_MAX_S
 
 log = logging.getLogger(__name__)
-
-RETRY_S = 5.0  # seconds to wait after a failed write
 
 _FORMAT = 1
 _SCHEMA = """
@@ -96,7 +95,7 @@ class TaskDatabase:
         while True:
             await self._news.wait()
             if not await self.flush():
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_MAX_S)
                 self._news.set()
 
     async def flush(self) -> bool:

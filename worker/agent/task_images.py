@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from common.docker.image_reference import Reference, is_shared, parse
 from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.model.image import RegistryAuth
+from worker.agent.timing import BRIEF_S
 from worker.images.store.singleflight import SingleFlight
 
 if TYPE_CHECKING:
@@ -21,9 +22,8 @@ if TYPE_CHECKING:
     from worker.images.registry.layer_fetcher import Peers
 
 ANSWER_S = 5.0  # how long a task waits for the digest of a tag
-# After a registry has missed that deadline, tasks wait only SHORT_ANSWER_S for it during the next
+# After a registry has missed that deadline, tasks wait only BRIEF_S for it during the next
 # SLOW_FOR_S. Otherwise, each step of a rolling update would wait again.
-SHORT_ANSWER_S = 1.0
 SLOW_FOR_S = 60.0
 
 FindPeers = Callable[[], Awaitable["Peers | None"]]
@@ -105,7 +105,7 @@ class TaskImages:
     async def _digest(self, tag: Reference, auth: RegistryAuth | None) -> str:
         now = asyncio.get_running_loop().time()
         self._slow_until = {host: end for host, end in self._slow_until.items() if end > now}
-        limit_s = SHORT_ANSWER_S if tag.host in self._slow_until else ANSWER_S
+        limit_s = BRIEF_S if tag.host in self._slow_until else ANSWER_S
         try:
             async with asyncio.timeout(limit_s):
                 return await self._images.digest(tag, auth)

@@ -17,28 +17,25 @@ import msgspec
 
 from common import volume_wait
 from common.asyncio_tasks import race
-from common.backoff import Backoff
 from common.clock import Clock
 from common.errors import PortTaken, ShoalError, Unavailable, describe
 from common.model import port_wait
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
+from common.protocol.timing import retries
+from common.waiting import wait_set
 from worker.agent.executor import Executor
 from worker.agent.task_states import ObservedContainer, Step, ending, moved, next_step
+from worker.agent.timing import HANGS_S, poll, poll_s
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
 
 log = logging.getLogger(__name__)
 
 TRIES = 4  # number of attempts at an operation that fails with Unavailable
-RETRY_S = 0.5  # wait after the first failed try, in seconds; later waits may be longer
+RETRY_S = 0.5  # seconds before a failed step is tried again; later waits may be longer
 # If it takes longer than this many seconds to create or start a container, the next container does
 # not have to wait any longer. A plugin may hang, for example.
 TURN_S = 30.0
-HANGS_S = 300.0  # a container has failed if it is not created or started within this many seconds
-VOLUME_CHECK_S = 0.1  # seconds between two checks whether the volumes of a waiting task are free
-# Seconds between two checks of routed ports: a tenth of the wait so far, within these limits
-PORT_CHECK_MIN_S, PORT_CHECK_MAX_S = 0.02, 1.0
-STOP_RETRY_MAX_S = 30.0  # longest wait between two tries to remove a container, in seconds
 _STEPS_TO_START = (Step.PREPARE, Step.REPORT_READY, Step.START)
 
 
@@ -203,9 +200,12 @@ class TaskManager:
         await self._in_turn(self._executor.try_start, "tried")
 
     async def _start(self, seen: ObservedContainer | None) -> None:
+        async def has_changed() -> bool:
+            return self._fence.obstacle(self.task) != reason
+
         if reason := self._fence.obstacle(self.task):
             self._report_wait(reason, seen)
-            await self._unless(self._news, asyncio.sleep(VOLUME_CHECK_S))
+            await self._unless(self._news, poll(has_changed))
             return
         if self.status.state < TaskState.STARTING or self.status.message == volume_wait.MESSAGE:
             self._set_state(max(self.status.state, TaskState.STARTING), "starting", seen)
@@ -241,8 +241,7 @@ class TaskManager:
         message, err = (port_wait.OVERDUE, reason) if is_overdue else (port_wait.WAITING, "")
         if is_new and (message, err) != (self.status.message, self.status.err):
             self._set_state(TaskState.STARTING, message, seen, err)
-        pause_s = min(max(waited_s / 10, PORT_CHECK_MIN_S), PORT_CHECK_MAX_S)
-        await self._unless(self._news, asyncio.sleep(pause_s))
+        await wait_set(self._news, poll_s(waited_s))
 
     def _report_wait(self, reason: str, seen: ObservedContainer | None) -> None:
         if reason and reason != self.status.err:
@@ -277,8 +276,7 @@ class TaskManager:
                 if attempt == TRIES - 1:
                     raise
                 log.warning("task %s: trying again after: %s", self.task.id, error)
-            await self._unless(self._stopping, asyncio.sleep(RETRY_S * 2**attempt))
-            if self._stopping.is_set():
+            if await wait_set(self._stopping, RETRY_S * 2**attempt):
                 return
 
     async def _failed(self, step: Step, error: Exception) -> None:
@@ -292,7 +290,7 @@ class TaskManager:
         text = describe(error)
         if step in (Step.STOP, Step.STOP_UNHEALTHY, Step.REMOVE):
             log.warning("task %s: cannot %s: %s", self.task.id, step.value, text)
-            await self._unless(self._news, asyncio.sleep(RETRY_S))
+            await wait_set(self._news, RETRY_S)
             return
         rejected = self.status.state < TaskState.STARTING or isinstance(error, PortTaken)
         state = TaskState.REJECTED if rejected else TaskState.FAILED
@@ -300,7 +298,7 @@ class TaskManager:
 
     async def _remove_container(self) -> None:
         """Stop and remove the task's container. Retry until that succeeds."""
-        backoff = Backoff(RETRY_S, STOP_RETRY_MAX_S)
+        backoff = retries()
         while (seen := self._executor.observe(self.task.id)) is not None:
             try:
                 if seen.live:
@@ -358,7 +356,7 @@ class TaskManager:
 
 async def remove_leftover(task_id: str, executor: Executor) -> None:
     """Remove the container of a task that is not assigned here. Retry until that succeeds."""
-    backoff = Backoff(RETRY_S, STOP_RETRY_MAX_S)
+    backoff = retries()
     while executor.observe(task_id) is not None:
         try:
             await executor.remove(task_id)

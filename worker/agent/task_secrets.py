@@ -19,10 +19,8 @@ from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.task import CONFIGS, SECRETS, FileTarget, Task
 from common.model.task_template import FILES, Context, context, effort, expand, within
 from common.protocol.dispatcher import Assign
+from worker.agent.timing import HANGS_S
 
-# A task fails if it has waited this many seconds for its secrets and configs. The time before a
-# manager has sent the node's tasks does not count.
-WAIT_S = 300.0
 _Specs = Mapping[str, SecretSpec | ConfigSpec]  # by id
 
 
@@ -102,7 +100,7 @@ class TaskFiles:
             return
         await self._told.wait()
         try:
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(HANGS_S):
                 while lacking := self._lacking(task):
                     for file in lacking:
                         if file.id in self._missing:
@@ -111,7 +109,7 @@ class TaskFiles:
         except TimeoutError as error:
             if lacking := self._lacking(task):  # a file may have arrived at the last moment
                 path = lacking[0].path
-                raise Conflict(f"no manager sent the file {path} within {WAIT_S:g} s") from error
+                raise Conflict(f"no manager sent the file {path} within {HANGS_S:g} s") from error
 
     def _lacking(self, task: Task) -> list[Wanted]:
         return [file for file in wanted(task) if file.id not in self._found]

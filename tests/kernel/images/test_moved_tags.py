@@ -117,11 +117,11 @@ async def test_a_registry_that_hangs_gets_less_time_afterwards(
     faulty.before = lambda _: asyncio.Future()
     with monkeypatch.context() as patch:
         patch.setattr(task_images, "ANSWER_S", 0.02)
-        patch.setattr(task_images, "SHORT_ANSWER_S", 0.01)
+        patch.setattr(task_images, "BRIEF_S", 0.01)
         assert [await node.task(), await node.task()] == [old, old]
     limits = [line.rpartition("within ")[2] for line in caplog.messages if "outdated" in line]
     assert limits == ["0.02 s", "0.01 s"]
-    monkeypatch.setattr(task_images, "SHORT_ANSWER_S", 60)
+    monkeypatch.setattr(task_images, "BRIEF_S", 60)
     faulty.before = None
     assert await node.task() == NEWER.id
 

@@ -12,8 +12,9 @@ import pytest
 
 from common.asyncio_tasks import cancel_and_wait
 from common.model.task import TaskState, TaskStatus
+from common.protocol.timing import RETRY_MAX_S
 from tests.support import build
-from worker.agent.task_db import RETRY_S, Entry, TaskDatabase
+from worker.agent.task_db import Entry, TaskDatabase
 
 RUNNING = TaskStatus(state=TaskState.RUNNING)
 
@@ -153,10 +154,10 @@ async def test_a_failed_write_to_the_task_database_is_repeated(
     database = TaskDatabase(path)
     database.put(build.task(id="one"), RUNNING)
     running = asyncio.get_running_loop().create_task(database.run())
-    await asyncio.sleep(2 * RETRY_S)
+    await asyncio.sleep(2 * RETRY_MAX_S)
     assert "cannot write the task database" in caplog.text
     path.parent.unlink()
-    await asyncio.sleep(2 * RETRY_S)
+    await asyncio.sleep(2 * RETRY_MAX_S)
     entries, _ = await reopen(shutil.copytree(path.parent, tmp_path / "copy") / path.name)
     assert [entry.task.id for entry in entries] == ["one"]
     await cancel_and_wait(running)
