@@ -10,8 +10,12 @@ from cli.commands.examples import with_examples
 
 
 def load(place: str, path: str) -> click.Command:
-    """Return the command `shoal PATH`, which is at MODULE:ATTRIBUTE in cli.commands."""
+    """Return the command `shoal PATH`, which is at MODULE:ATTRIBUTE in cli.commands.
+
+    The attribute may be left out if it has the command's name.
+    """
     module, _, attribute = place.partition(":")
+    attribute = attribute or path.split()[-1]
     command = getattr(importlib.import_module(f"cli.commands.{module}"), attribute)
     return with_examples(command, path)
 

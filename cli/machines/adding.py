@@ -23,7 +23,7 @@ from cli.machines.refusals import (
 )
 from cli.machines.restoring import Restoring
 from cli.machines.survey import Survey, examine
-from cli.output.backup_lists import try_overview
+from cli.output.views.backup_lists import try_overview
 from common.releases import release_of
 from common.version import VERSION
 

@@ -6,7 +6,7 @@ import subprocess
 import click
 import pytest
 
-from cli.commands.service_change import create, update
+from cli.commands.services.service_change import create, update
 
 WINDOWS = {"--credential-spec", "--isolation"}
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from cli.commands.build import build as command
+from cli.commands.images.build import build as command
 from cli.daemon.client import Client
 from lab import images
 from lab.cluster import Cluster

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 # Shorter limits for the commands that wait. The node sends a sign of life through ssh every 10 s.
 QUICK = """
 from cli.daemon import multiplex, tls
-from cli.output import deployment
+from cli.output.progress import deployment
 multiplex.SILENCE_S, tls.QUIET_S, tls.PING_S, deployment.SILENCE_S = 16, 3, 5, 1
 """
 COMPOSE = """

@@ -12,7 +12,7 @@ from typing import Any
 
 from click.testing import CliRunner
 
-from cli.commands.build import build as shoal_build
+from cli.commands.images.build import build as shoal_build
 from cli.daemon.client import Client
 from lab.cluster import Cluster
 from lab.machine import Machine

@@ -150,7 +150,7 @@ class Commands:
             self._cluster.reconnect(machine)
 
     async def _remove_stack(self, name: str, *, with_volumes: bool) -> None:
-        """Do what `cli/commands/stack_removal.py` does."""
+        """Do what `cli/commands/stacks/stack_removal.py` does."""
         with contextlib.suppress(NotFound):
             await self._cluster.api.stacks.remove(name)
         self._told()

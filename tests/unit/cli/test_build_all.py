@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cli.commands import stack_builds
+from cli.commands.stacks import stack_builds
 from cli.daemon.errors import ApiError, CliError
 from common.compose import project, stack
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cli.commands.build_caches import Cache, loaded, read
+from cli.commands.images.build_caches import Cache, loaded, read
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.main import shoal

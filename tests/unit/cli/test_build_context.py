@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.commands import build, build_context
+from cli.commands.images import build, build_context
 from cli.daemon.errors import CliError
 from common.docker.dockerignore import DockerIgnore
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from cli.commands import build_session
+from cli.commands.images import build_session
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from node.buildkit.session import Sessions

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from cli.commands import stack_deployments
+from cli.commands.stacks import stack_deployments
 from cli.daemon.client import Client
 from cli.main import shoal
-from cli.output import certificates
-from cli.output.certificates import LETS_ENCRYPT
+from cli.output.progress import certificates
+from cli.output.progress.certificates import LETS_ENCRYPT
 
 
 class Daemon:

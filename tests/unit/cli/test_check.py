@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from cli.commands import check as check_command
-from cli.commands.check import check
+from cli.commands.host import check as check_command
+from cli.commands.host.check import check
 from cli.host_check import read_facts
 from cli.host_check.facts import (
     MODULES,
@@ -214,7 +214,7 @@ def test_exit_code_is_1_if_there_is_an_error(
     monkeypatch: pytest.MonkeyPatch, version: int, code: int
 ) -> None:
     facts = GOOD._replace(cgroups=GOOD.cgroups._replace(version=version))
-    monkeypatch.setattr("cli.commands.check.read_facts", lambda _: facts)
+    monkeypatch.setattr("cli.commands.host.check.read_facts", lambda _: facts)
     done = CliRunner().invoke(check, ["--format", "json"])
     assert done.exit_code == code
     levels = [json.loads(line)["level"] for line in done.output.splitlines()]

@@ -13,14 +13,14 @@ from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.flags import types
 from cli.main import shoal
 from cli.output.command import for_each
-from cli.output.service_progress import Progress, UpdateFailed, Watch, wait_converged
-from cli.output.setbacks import TasksFailed
+from cli.output.progress.service_progress import Progress, UpdateFailed, Watch, wait_converged
+from cli.output.progress.setbacks import TasksFailed
 
 
 @pytest.fixture(autouse=True)
 def no_stability_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Do not wait to see whether tasks continue to run."""
-    monkeypatch.setattr("cli.output.service_progress.STABLE_S", 0)
+    monkeypatch.setattr("cli.output.progress.service_progress.STABLE_S", 0)
 
 
 def test_env_file_that_is_not_text_is_refused(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from click.shell_completion import BashComplete
 from click.testing import CliRunner
 
-from cli.commands import container_files, container_run, container_stats
+from cli.commands.containers import container_files, container_run, container_stats
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.flags import cluster_volume, container_create, limits, network, types
@@ -637,7 +637,7 @@ def test_an_empty_name_is_refused_before_the_request() -> None:
 
 def test_prune_exits_with_0_if_the_user_answers_no(monkeypatch: pytest.MonkeyPatch) -> None:
     daemon = Daemon(monkeypatch, {})
-    monkeypatch.setattr("cli.commands.prune._can_ask", lambda: True)
+    monkeypatch.setattr("cli.commands.host.prune._can_ask", lambda: True)
     assert invoke("volume", "prune", typed="n\n").exit_code == 0
     assert daemon.asked == []
 

@@ -2,7 +2,7 @@
 
 import struct
 
-from cli.commands.debug import is_static
+from cli.commands.containers.debug import is_static
 
 
 def program(*kinds: int) -> bytes:

@@ -26,7 +26,7 @@ def deploy(tmp_path, monkeypatch):
     """Return a function that deploys, and gets `answers` to its POST and then to its polls."""
     (tmp_path / "compose.yaml").write_text("name: s\nservices: {web: {image: web}}")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("cli.output.deployment.POLL_S", 0)
+    monkeypatch.setattr("cli.output.progress.deployment.POLL_S", 0)
 
     def run(*answers):
         left, posted = list(answers), []

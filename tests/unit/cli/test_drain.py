@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
 from cli.main import shoal
-from cli.output.drain import DrainTimeout, wait_drained
+from cli.output.progress.drain import DrainTimeout, wait_drained
 
 
 class _Node:

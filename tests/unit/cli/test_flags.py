@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.commands.container import container
+from cli.commands.containers.container import container
 from cli.flags.docker_syntax import spelled_out
 
 

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
 from cli.main import shoal
-from cli.output import force_new_cluster
+from cli.output.views import force_new_cluster
 from common.model.base import to_builtins
 from manager.force_new_cluster import Prospect
 

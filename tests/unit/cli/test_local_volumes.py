@@ -6,7 +6,7 @@ from click.testing import CliRunner
 from cli import main as entry
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
-from cli.output.local_volumes import show_staying
+from cli.output.views.local_volumes import show_staying
 
 DATA = {"Name": "data", "Size": 1_200_000, "Services": ["db"], "Containers": [], "Obstacle": ""}
 

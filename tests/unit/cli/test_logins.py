@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cli.commands.registry import logout
+from cli.commands.images.registry import logout
 from cli.daemon.client import Client
 from cli.daemon.credentials import credentials, every_login, keep_login
 from cli.daemon.errors import CliError

@@ -85,7 +85,7 @@ SLOW = {
 @pytest.mark.parametrize(
     ("words", "others"),
     [
-        ("service ls", {"shutil", "cli.output.tasks", "cli.daemon.terminal"}),
+        ("service ls", {"shutil", "cli.output.views.tasks", "cli.daemon.terminal"}),
         ("ps", {"cli.flags.container_options"}),
         ("images", set()),
         ("network ls", set()),

@@ -9,14 +9,14 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from cli.commands.audit import audit
+from cli.commands.monitoring.audit import audit
 from cli.daemon.client import Client
 from cli.main import shoal
 from cli.output import safe_terminal
 from cli.output.fit_table import fitted
-from cli.output.local_volumes import show_staying
-from cli.output.plan import show_plan
-from cli.output.service_history import show_history
+from cli.output.views.local_volumes import show_staying
+from cli.output.views.plan import show_plan
+from cli.output.views.service_history import show_history
 from cli.output.wrap import wrapped
 
 DIGEST = "sha256:d1d1ba32aab7" + "0" * 52

@@ -91,7 +91,7 @@ def test_a_backup_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_report_is_written(daemon: None, tmp_path: Path) -> None:
-    run(f"import cli.commands.report as r; r._DAEMON = ['/missing']\n{SHOAL}",
+    run(f"import cli.commands.host.report as r; r._DAEMON = ['/missing']\n{SHOAL}",
         "system", "report", "-o", tmp_path / "report")  # fmt: skip
     with tarfile.open(tmp_path / "report") as report:
         assert b"needs Linux" in report.extractfile("shoal-report/check.txt").read()

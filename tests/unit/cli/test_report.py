@@ -6,7 +6,7 @@ import tarfile
 
 from click.testing import CliRunner
 
-from cli.commands import report
+from cli.commands.host import report
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 

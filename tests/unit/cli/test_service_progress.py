@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from cli.output.service_progress import Progress, Watch
+from cli.output.progress.service_progress import Progress, Watch
 
 NODES = [{"ID": "n", "Status": {"State": "ready"}}]
 WAITING = Progress("1 of 1 tasks running; waiting 5 s to see that they stay up")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cli.commands.service_change import create, update
+from cli.commands.services.service_change import create, update
 from cli.flags.service.options import GROUPS
 from cli.flags.service.spec import created, updated
 from cli.output import command as context

@@ -5,8 +5,8 @@ import io
 import pytest
 
 from cli.daemon.errors import CliError
-from cli.output.service_progress import Watch
-from cli.output.stack_progress import check, wait_deployed
+from cli.output.progress.service_progress import Watch
+from cli.output.progress.stack_progress import check, wait_deployed
 
 EXIT = "task: non-zero exit (1)"
 NO_NODE = "no suitable node (scheduling constraints not satisfied on 1 node)"

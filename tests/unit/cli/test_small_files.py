@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 import pytest
 
-from cli.commands import build_context, build_session
+from cli.commands.images import build_context, build_session
 from cli.daemon.errors import CliError
 from cli.flags import backup_key, types
 from tests.support.fuzz import guarded

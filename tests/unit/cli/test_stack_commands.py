@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.main import shoal
-from cli.output.stack_progress import DeployTimeout, wait_deployed
+from cli.output.progress.stack_progress import DeployTimeout, wait_deployed
 
 PARTS = [
     {"Kind": "service", "Action": "update", "Name": "s_web", "ID": "w", "Changed": ["Image"]},
@@ -62,7 +62,7 @@ def invoke(cluster: Cluster, patch: pytest.MonkeyPatch, *words: str, text: str =
     patch.setattr(
         Client, "call", lambda _, method, path, **given: cluster.call(method, path, **given)
     )
-    patch.setattr("cli.output.stack_progress.POLL_S", 0)
+    patch.setattr("cli.output.progress.stack_progress.POLL_S", 0)
     if words[0] in ("deploy", "plan"):
         # test_resolve_image.py tests the resolution of images
         words = (*words, "--resolve-image", "never")
@@ -71,7 +71,7 @@ def invoke(cluster: Cluster, patch: pytest.MonkeyPatch, *words: str, text: str =
 
 @pytest.fixture(autouse=True)
 def compose_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cli.output.service_progress.STABLE_S", 0)
+    monkeypatch.setattr("cli.output.progress.service_progress.STABLE_S", 0)
     (tmp_path / "compose.yaml").write_text("name: s\nservices: {web: {image: 'web:${V}'}}")
     monkeypatch.chdir(tmp_path)
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from cli.daemon.client import Client
-from cli.output.tasks import show_tasks
+from cli.output.views.tasks import show_tasks
 
 
 class Daemon(Client):

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cli.commands import top
+from cli.commands.monitoring import top
 from cli.daemon.errors import HttpError
 from cli.output.screen import screen
 

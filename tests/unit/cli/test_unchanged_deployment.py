@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from cli.commands import stack_deployments
+from cli.commands.stacks import stack_deployments
 from cli.daemon.errors import CliError
-from cli.output import routes
+from cli.output.progress import routes
 from common.model.routes import NO_TASK
 
 

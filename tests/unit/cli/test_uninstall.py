@@ -6,7 +6,7 @@ import socket
 import pytest
 from click.testing import CliRunner
 
-from cli.commands.uninstall import delete, mount_points, remove_sockets, uninstall
+from cli.commands.host.uninstall import delete, mount_points, remove_sockets, uninstall
 
 
 @pytest.fixture

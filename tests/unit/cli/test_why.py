@@ -5,7 +5,7 @@ import datetime as dt
 import msgspec
 import pytest
 
-from cli.commands.why import event_line, grouped, lines_of
+from cli.commands.monitoring.why import event_line, grouped, lines_of
 from common.model.remedy import OR, command, parts_of
 
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cli.commands.why import lines_of
+from cli.commands.monitoring.why import lines_of
 from cli.output.safe_terminal import printable
 from common.model.alert import Alert
 from common.model.mounts import Mount

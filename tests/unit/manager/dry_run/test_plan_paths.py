@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from cli import main as entry
 from cli.daemon.client import Client
-from cli.output.plan import show_plan
+from cli.output.views.plan import show_plan
 from common.ids import Ids
 from common.model.base import to_builtins
 from manager.api.nodes import Nodes

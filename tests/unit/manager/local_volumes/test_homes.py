@@ -7,7 +7,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from cli.output.setbacks import Setbacks
+from cli.output.progress.setbacks import Setbacks
 from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.model.base import to_builtins
 from common.model.mounts import DriverConfig, Mount, VolumeOptions

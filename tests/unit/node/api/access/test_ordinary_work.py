@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from cli.output import routes
+from cli.output.progress import routes
 from common.model.node import EngineDescription, Node
 from common.model.service import Service
 from node.metrics import collector

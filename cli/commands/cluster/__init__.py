@@ -1,0 +1,1 @@
+"""Commands for the cluster as a whole: its nodes, its users and its backups."""

@@ -1,0 +1,255 @@
+"""Implements `shoal backup`, which keeps the cluster and its volumes in a restic repository."""
+
+import contextlib
+import os
+import random
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from cli.commands.volumes.volume_moves import allow_empty_option, detach_option, to_option
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, CliError
+from cli.output.command import output_option, pass_client
+from cli.output.progress.volume_move import Follower, follow_steps
+from cli.output.views.backup_lists import say, show_overview, show_versions
+from cli.output.views.local_volumes import is_too_old
+
+if TYPE_CHECKING:
+    from common.model.backups import Kit
+
+_PATH = "/shoal/backups"
+_names = click.argument("names", metavar="[NAME]...", nargs=-1)
+
+
+@click.group()
+def backup() -> None:
+    """Back up the cluster and its volumes, and restore them."""
+
+
+@backup.command()
+@click.option(
+    "--kit",
+    "file",
+    metavar="FILE",
+    required=True,
+    help="Recovery kit: the file that gets the address, the credentials and the keys.",
+)
+@click.option(
+    "--schedule",
+    metavar="CRON",
+    default="",
+    help="Times of the backups, as in crontab (default: as before, or '0 3 * * *').",
+)
+@click.option(
+    "--keep",
+    metavar="COUNTS",
+    default="",
+    help="Keep the newest version of so many hours (h), days (d), weeks (w), months (m) and years "
+    "(y) (default: as before, or 7d,4w,6m).",
+)
+@click.option("--ssh-key", metavar="FILE", help="Private key for SFTP, without a passphrase.")
+@click.option(
+    "--known-hosts",
+    metavar="FILE",
+    help="File with the SFTP server's host key (default: as before, or ~/.ssh/known_hosts).",
+)
+@click.option("--cacert", metavar="FILE", help="CA certificate of an S3 server with a private CA.")
+@click.argument("address")
+@pass_client
+def enable(
+    client: Client, /, file: str, schedule: str, keep: str, address: str, **files: str | None
+) -> None:
+    """Back up everything now, and then each night.
+
+    Covers the cluster's state, its built images, and each volume with a home, also later ones.
+    ADDRESS is s3:https://HOST/BUCKET, sftp:USER@HOST:PATH, sftp://USER@HOST:PORT/PATH, or the
+    absolute path of a directory that all nodes share. S3 credentials come from AWS_ACCESS_KEY_ID,
+    AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION, or you are asked for them.
+
+    Nobody can read the backups without the kit. Repeat the command to change the credentials or a
+    setting, or to write a lost kit again; the keys stay the same.
+    """
+    from msgspec.structs import replace
+
+    from cli.backups.choose_kit import choose_kit
+    from cli.backups.credentials import check_address, with_credentials
+    from cli.backups.kit_file import kit_text, read_kit, write_kit
+    from common.model.backups import NewBackupPlan
+    from common.model.base import to_json
+
+    check_address(address)
+    in_file = read_kit(file) if os.path.exists(file) else None
+    in_cluster = _kit_of_cluster(client)
+    known = choose_kit(address, file, in_file, in_cluster, random.SystemRandom())
+    kit = replace(known, repository=with_credentials(known.repository, **files))
+    kit_text(kit)  # refuses credentials that could not be written afterwards
+    if in_file is None:
+        # From the next request on, the repository may have this password.
+        write_kit(file, known if known is in_cluster else kit)
+        say(f"wrote the recovery kit {file}")
+    try:
+        plan = NewBackupPlan(kit=kit, schedule=schedule, keep=keep)
+        follow_steps(client, _PATH, {}, to_json(plan))
+    except CliError as error:
+        raise CliError(
+            f"{error}\nKeep {file}: the repository may have its password already. The same "
+            "command uses it again, also with other credentials. If the address was a mistake, "
+            "remove the file"
+        ) from error
+    write_kit(file, kit)
+    try:
+        follow_steps(client, f"{_PATH}/run", {})
+    except CliError as error:
+        raise CliError(
+            f"{error}\nBackups are enabled, but this one is not complete. To try again: shoal "
+            "backup run"
+        ) from error
+    finally:
+        click.echo()
+        say(f"Keep {file} away from the cluster, such as in a password manager.", indent="")
+        click.echo("Nobody can read the backups without it. If all machines are lost, run:\n")
+        click.echo(f"    shoal node add --new-cluster --restore {shlex.quote(file)} root@HOST...")
+
+
+def _kit_of_cluster(client: Client) -> "Kit | None":
+    import msgspec
+
+    from common.model.backups import Kit
+
+    client.check_shoal()
+    try:
+        with _needs_release():
+            return msgspec.convert(client.get(f"{_PATH}/kit"), Kit)
+    except ApiError as error:
+        if error.status != 404:
+            raise
+        return None
+
+
+@backup.command()
+@pass_client
+def disable(client: Client) -> None:
+    """Make no more backups.
+
+    The repository keeps all versions, and the kit still opens them. The cluster forgets the keys,
+    so keep the kit.
+    """
+    with _needs_release():
+        client.delete(_PATH)
+    click.echo("Backups are disabled. The repository is unchanged; keep the kit that opens it.")
+
+
+@backup.command("ls")
+@output_option
+@_names
+@pass_client
+def list_backups(client: Client, output: str, names: tuple[str, ...]) -> None:
+    """List the last backups, or all versions of some volumes.
+
+    Without a name, shows the last good backup and check of the cluster and of each volume, and what
+    backups do not cover. NAME is a volume, a service, a stack, or /cluster.
+    """
+    with _needs_release():
+        if names:
+            found = client.call("GET", f"{_PATH}/versions", query=_query(names), patient=True)
+            show_versions(found, output)
+        else:
+            show_overview(client.get(_PATH), output)
+
+
+@backup.command()
+@click.option(
+    "--allow-empty",
+    metavar="VOLUME",
+    multiple=True,
+    help="Back up this volume even if it is empty now, and its last backup is not.",
+)
+@_names
+@pass_client
+def run(client: Client, allow_empty: tuple[str, ...], names: tuple[str, ...]) -> None:
+    """Make a backup now.
+
+    NAME is a volume, a service, a stack, or /cluster (default: everything). Containers that write
+    to a volume are paused for a moment. Ctrl-C stops the backup.
+    """
+    with _needs_release():
+        follow_steps(client, f"{_PATH}/run", _query(names) | {"allowEmpty": list(allow_empty)})
+
+
+@backup.command()
+@_names
+@pass_client
+def check(client: Client, names: tuple[str, ...]) -> None:
+    """Test whether the newest backups can be restored.
+
+    Restores each volume into scratch space, starts its service's image on it without a network, and
+    waits for the health check. The running service does not notice. NAME is a volume, a service, a
+    stack, or /cluster (default: everything). The cluster does this each week by itself.
+    """
+    with _needs_release():
+        follow_steps(client, f"{_PATH}/check", _query(names))
+
+
+@backup.command()
+@click.option(
+    "--version",
+    default="latest",
+    show_default=True,
+    help="Version that `shoal backup ls NAME` shows, the start of one, such as a date, or the id "
+    "of a snapshot.",
+)
+@to_option
+@click.option(
+    "--from",
+    "source",
+    metavar="STACK|VOLUME",
+    default="",
+    help="Take the backup of this other stack or volume, such as for staging.",
+)
+@allow_empty_option
+@detach_option
+@click.argument("name")
+@pass_client
+def restore(
+    client: Client,
+    version: str,
+    to: str,
+    source: str,
+    allow_empty: tuple[str, ...],
+    detach: bool,
+    name: str,
+) -> None:
+    """Restore a volume, or all volumes of a service.
+
+    The service is stopped, and starts again with the restored files. If they cannot be restored,
+    or you press Ctrl-C, it starts again with its old files. After a successful restore, the old
+    volumes stay under other names until you remove them.
+
+    The restore goes on if the connection is lost; `shoal volume wait` then follows it again.
+
+    If all machines are lost, use `shoal node add --new-cluster --restore KIT` instead.
+    """
+    query = {"version": version, "to": to, "from": source, "allowEmpty": list(allow_empty)}
+    with _needs_release():
+        Follower(client, name).start(
+            "POST", f"{_PATH}/restore", _query([name]) | query, detach=detach
+        )
+
+
+def _query(names: Sequence[str]) -> dict[str, object]:
+    if not all(names):  # such as from an unset variable; it must not mean "everything"
+        raise CliError("a name is empty; give the name of a volume or of a service")
+    return {"name": list(names)}
+
+
+@contextlib.contextmanager
+def _needs_release() -> Iterator[None]:
+    try:
+        yield
+    except ApiError as error:
+        if is_too_old(error):
+            raise CliError("shoal backup needs release 0.4.0 of Shoal on all nodes") from error
+        raise

@@ -1,0 +1,312 @@
+"""Implements `shoal node`, which manages the machines of the cluster."""
+
+from __future__ import annotations
+
+import shlex
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cli.commands.lazy import LazyCommands
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, CliError
+from cli.flags import types
+from cli.flags.types import DURATION
+from cli.output import format as fmt
+from cli.output.command import (
+    for_each,
+    list_options,
+    pass_client,
+    pretty_option,
+    show_each,
+    template_option,
+)
+from cli.output.progress.drain import wait_drained
+from cli.output.views.local_volumes import note_staying, show_staying
+from cli.output.views.plan import dry_run_option, show_plan, warn_of
+from cli.output.views.pretty import pretty_node
+from cli.output.views.tasks import show_tasks, task_list_options
+from common.disk.reserve import DISK_FULL, MANAGER_PAUSED
+from common.node_labels import slips
+from common.releases import release_of
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import ListedNode, Node
+
+
+@click.group(
+    commands=LazyCommands(
+        "node", {"add": "cluster.node_add", "rebalance": "services.rebalance:rebalance_nodes"}
+    )
+)
+def node() -> None:
+    """Show and change the nodes of the cluster."""
+
+
+@node.command("ls")
+@list_options
+@pass_client
+def list_nodes(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
+    """List the nodes of the cluster.
+
+    The node that `shoal` is connected to is marked with *.
+    """
+    swarm = client.get("/info")["Swarm"]
+    here, trusted = swarm["NodeID"], (swarm.get("Cluster") or {}).get("TLSInfo")
+    nodes = [
+        item | {"Self": item["ID"] == here, "TLSStatus": _tls_status(item, trusted)}
+        for item in client.get("/nodes", filters=types.filters(wanted))
+    ]
+    nodes.sort(key=lambda item: (_hostname(item), item["ID"]))
+    rows = [_row(item, mark=output == "table" and not quiet) for item in nodes]
+    headings = ("ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER STATUS", "ENGINE VERSION")
+    fmt.show(headings, rows, nodes, quiet=quiet, output=output)
+    if output == "table" and not quiet:
+        for item in nodes:
+            message = item["Status"].get("Message", "")
+            if DISK_FULL in message or MANAGER_PAUSED in message:
+                click.echo(f"Warning: {_hostname(item)} has a full disk; see: shoal why", err=True)
+
+
+@node.command()
+@template_option
+@pretty_option
+@click.argument("nodes", nargs=-1, required=True)
+@pass_client
+def inspect(client: Client, output: str, pretty: bool, nodes: tuple[str, ...]) -> None:
+    """Show all details of nodes.
+
+    `self` is the node that `shoal` is connected to.
+    """
+    show_each(nodes, lambda ref: _find(client, ref), output, pretty_node if pretty else None)
+
+
+@node.command()
+@click.option(
+    "--availability",
+    type=click.Choice(["active", "pause", "drain"]),
+    help=(
+        "Whether the node gets tasks: yes (active), no new ones (pause), or none at all (drain)."
+    ),
+)
+@click.option(
+    "--role", type=click.Choice(["worker", "manager"]), help="Make the node a worker or a manager."
+)
+@click.option(
+    "--label-add",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Set a label of the node; placement constraints can use it.",
+)
+@click.option("--label-rm", multiple=True, metavar="NAME", help="Remove a label of the node.")
+@dry_run_option
+@click.argument("ref", metavar="NODE")
+@pass_client
+def update(
+    client: Client,
+    availability: str | None,
+    role: str | None,
+    label_add: tuple[str, ...],
+    label_rm: tuple[str, ...],
+    dry_run: str | None,
+    ref: str,
+) -> None:
+    """Change a node's availability, role or labels."""
+    found = _find(client, ref)
+    spec = found["Spec"]
+    labels = spec.setdefault("Labels", {})
+    for name in label_rm:
+        if labels.pop(name, None) is None:
+            raise CliError(f"node {ref} has no label {name}")
+    added = types.pairs(label_add, "--label-add")
+    labels |= added
+    for slip in slips(added):
+        meant = shlex.join(["shoal", "node", "update", *slip.flags, ref])
+        click.echo(f"Warning: {slip.text}. To correct it: {meant}", err=True)
+    spec |= {"Availability": availability} if availability else {}
+    spec |= {"Role": role} if role else {}
+    if dry_run:
+        _show_plan(client, found, spec, dry_run)
+        return
+    _apply(client, found, spec, drains=availability == "drain")
+    click.echo(ref)
+
+
+@node.command()
+@click.option("--wait", is_flag=True, help="Wait until the node has no tasks left.")
+@click.option(
+    "--timeout",
+    type=DURATION,
+    help="With --wait: stop waiting after this time, while the tasks continue to move (default: "
+    "no limit).",
+)
+@dry_run_option
+@click.argument("ref", metavar="NODE")
+@pass_client
+def drain(client: Client, wait: bool, timeout: int | None, dry_run: str | None, ref: str) -> None:
+    """Move the tasks of NODE to other nodes, and place none on it.
+
+    Volumes stay on NODE. Warnings name the services that will wait for them, or start without them.
+    """
+    found = _find(client, ref)
+    spec = found["Spec"] | {"Availability": "drain"}
+    if dry_run:
+        _show_plan(client, found, spec, dry_run)
+        return
+    waiting = _apply(client, found, spec, drains=True)
+    click.echo(ref)
+    if wait:
+        timeout_s = None if timeout is None else timeout / 1e9
+        wait_drained(client, found["ID"], timeout_s, waiting=waiting)
+
+
+@node.command()
+@click.argument("nodes", nargs=-1, required=True)
+@pass_client
+def activate(client: Client, nodes: tuple[str, ...]) -> None:
+    """Allow tasks on nodes again, for example after a drain."""
+
+    def activate_one(ref: str) -> None:
+        found = _find(client, ref)
+        spec = found["Spec"] | {"Availability": "active"}
+        client.post(f"/nodes/{found['ID']}/update", spec, version=found["Version"]["Index"])
+
+    for_each(nodes, activate_one)
+
+
+@node.command()
+@click.argument("nodes", nargs=-1, required=True)
+@pass_client
+def promote(client: Client, nodes: tuple[str, ...]) -> None:
+    """Turn workers into managers."""
+    for_each(
+        nodes,
+        lambda ref: _change(client, ref, {"Role": "manager"}),
+        say="Node {ref} promoted to a manager in the swarm.",
+    )
+
+
+@node.command()
+@click.argument("nodes", nargs=-1, required=True)
+@pass_client
+def demote(client: Client, nodes: tuple[str, ...]) -> None:
+    """Turn managers into workers."""
+    for_each(
+        nodes,
+        lambda ref: _change(client, ref, {"Role": "worker"}),
+        say="Manager {ref} demoted in the swarm.",
+    )
+
+
+@node.command("rm")
+@click.option("-f", "--force", is_flag=True, help="Remove the node even if it is not down.")
+@click.argument("nodes", nargs=-1, required=True)
+@pass_client
+def remove(client: Client, force: bool, nodes: tuple[str, ...]) -> None:
+    """Remove nodes from the cluster, if they are down.
+
+    After you have removed a former manager, run `shoal swarm ca --rotate`.
+    """
+
+    def remove_one(ref: str) -> None:
+        fmt.show_warnings(client.delete(f"/nodes/{_find(client, ref)['ID']}", force=force) or {})
+
+    for_each(nodes, remove_one)
+
+
+@node.command()
+@task_list_options
+@click.argument("nodes", nargs=-1)
+@pass_client
+def ps(client: Client, /, wanted: tuple[str, ...], nodes: tuple[str, ...], **choices: Any) -> None:
+    """List the tasks on nodes (default: this node)."""
+    wishes = types.filters(wanted) or {}
+    wishes["node"] = [_find(client, ref)["ID"] for ref in nodes or ("self",)]
+    tasks = client.get("/tasks", filters=wishes)
+    show_tasks(client, tasks, **choices)
+
+
+def _find(client: Client, ref: str) -> Any:
+    if ref == "self":
+        ref = client.get("/info")["Swarm"]["NodeID"]
+        if not ref:
+            raise CliError("this node is not part of a cluster; run: shoal swarm init")
+    return client.get(f"/nodes/{ref}")
+
+
+def _show_plan(client: Client, found: Node, spec: dict[str, Any], output: str) -> None:
+    """Show how the node's new spec would affect tasks.
+
+    If the spec drains the node, also show which volumes would stay on it.
+    """
+    path, version = f"/nodes/{found['ID']}/update", found["Version"]["Index"]
+    plan = client.post(path, spec, version=version, dryRun=True)
+    if spec["Availability"] != "drain":
+        show_plan(plan, output)
+        return
+    name = _hostname(found) or found["ID"]
+    try:
+        volumes = client.get(f"/shoal/nodes/{found['ID']}/volumes")
+    except CliError as error:  # for example, the node is down; show the plan without its volumes
+        show_plan(plan, output)
+        click.echo(f"Warning: the local volumes of {name} are unknown: {error}", err=True)
+        return
+    if output == "json":
+        show_plan(plan | {"LocalVolumes": volumes}, output)
+        return
+    show_plan(plan, output)
+    show_staying(volumes, name)
+
+
+def _change(client: Client, ref: str, fields: dict[str, str]) -> None:
+    """Change these `fields` of the node's spec."""
+    found = _find(client, ref)
+    _apply(client, found, found["Spec"] | fields)
+
+
+def _apply(client: Client, found: Node, spec: dict[str, Any], *, drains: bool = False) -> set[str]:
+    """Warn as a dry run would, then store the node's spec. Return the services that will wait."""
+    path, version = f"/nodes/{found['ID']}/update", found["Version"]["Index"]
+    waiting: set[str] = set()
+    try:
+        waiting = warn_of(client.post(path, spec, version=version, dryRun=True))
+    except ApiError as error:
+        if error.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            raise
+        # The change itself may still work, and may be urgent.
+        click.echo(f"Warning: the effect on tasks is unknown: {error}", err=True)
+    if drains:
+        name = _hostname(found) or found["ID"]
+        try:
+            note_staying(client, found["ID"], name)
+        except ApiError as error:
+            click.echo(f"Warning: the local volumes of {name} are unknown: {error}", err=True)
+    client.post(path, spec, version=version)
+    return waiting
+
+
+def _hostname(item: Node) -> str:
+    return str(item.get("Description", {}).get("Hostname", ""))
+
+
+def _tls_status(item: Node, trusted: Any) -> str:
+    """Return "Ready" if the node uses the cluster's current root certificate.
+
+    Otherwise, return "Needs Rotation", or "Unknown" if the node has not reported its certificate.
+    """
+    found = item.get("Description", {}).get("TLSInfo")
+    return "Unknown" if not found else "Ready" if found == trusted else "Needs Rotation"
+
+
+def _row(item: ListedNode, *, mark: bool) -> tuple[str, ...]:
+    manager = item.get("ManagerStatus") or {}
+    status = "Leader" if manager.get("Leader") else fmt.state(manager.get("Reachability", ""))
+    return (
+        item["ID"] + (" *" if mark and item["Self"] else ""),
+        _hostname(item),
+        fmt.state(item["Status"]["State"]),
+        fmt.state(item["Spec"]["Availability"]),
+        status,
+        release_of(item.get("Description", {}).get("Engine", {}).get("EngineVersion", "")),
+    )

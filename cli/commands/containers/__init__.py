@@ -1,0 +1,1 @@
+"""Commands for the containers of one node."""

@@ -1,0 +1,1 @@
+"""Commands that check, describe and clean up one machine."""

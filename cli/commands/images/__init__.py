@@ -1,0 +1,1 @@
+"""Commands that build images, and exchange them with registries."""

@@ -1,0 +1,1 @@
+"""Commands that show what happens in the cluster, and what is wrong."""

@@ -1,0 +1,227 @@
+"""Implements `shoal top`, which shows nodes, services, tasks and their resource use."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import time
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from cli.commands.containers.container_stats import top as container_top
+from cli.commands.services.service import replicas
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.flags.resolve_image import short_image
+from cli.flags.types import DURATION
+from cli.output import format as fmt
+from cli.output.screen import Screen, screen
+from cli.output.views.tasks import slot
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Node, Service, Task
+
+PERIOD_NS = 2 * fmt.SECOND_NS
+# Seconds between the first requests. The managers know the CPU use only after several requests.
+_FIRST_S = 1.0
+_NODES = ("NODE", "STATUS", "AVAILABILITY", "TASKS", "CPU", "MEMORY")
+_SERVICES = ("SERVICE", "TASKS", "CPU", "MEMORY", "IMAGE", "UPDATE")
+_TASKS = ("TASK", "NODE", "STATE", "CPU", "MEMORY", "SINCE", "ERROR")
+_KEYS = "q: quit   c, m, n: tasks by CPU, memory, name"
+
+
+class ClusterState(NamedTuple):
+    """The state of the cluster at one moment, in the API's form.
+
+    `usage` is the resource use of tasks, by their ids.
+    """
+
+    nodes: list[Node]
+    services: list[Service]
+    tasks: list[Task]
+    usage: dict[str, dict[str, Any]]
+
+
+@click.command(context_settings={"allow_interspersed_args": False})
+@click.option(
+    "-n",
+    "--interval",
+    type=DURATION,
+    default=PERIOD_NS,
+    metavar="DURATION",
+    help="Time between two updates of the screen (default: 2s).",
+)
+@click.argument("container", required=False)
+@click.argument("ps_options", metavar="[PS OPTIONS]", nargs=-1, type=click.UNPROCESSED)
+@click.pass_context
+def top(
+    ctx: click.Context, interval: int, container: str | None, ps_options: tuple[str, ...]
+) -> None:
+    """Show tasks, their resource use, and running updates.
+
+    The screen is updated until you press q; in a pipe, the list is printed once. With CONTAINER,
+    show the processes of that container.
+    """
+    client: Client = ctx.obj
+    if container is not None:
+        ctx.invoke(container_top, ref=container, ps_options=ps_options)
+        return
+    if not (sys.stdin.isatty() and sys.stdout.isatty()):
+        for _ in range(2):
+            read_state(client)
+            time.sleep(_FIRST_S)
+        click.echo("\n".join(lines(read_state(client), "name")))
+        return
+    with screen() as terminal:
+        _watch(client, terminal, max(interval, fmt.SECOND_NS // 5) / fmt.SECOND_NS)
+
+
+def read_state(client: Client) -> ClusterState:
+    """Return the present state of the cluster. Raises CliError, OSError and HttpError."""
+    return ClusterState(
+        nodes=client.get("/nodes"),
+        services=client.get("/services", status=True),
+        tasks=client.get("/tasks", filters={"desired-state": ["running", "ready"]}),
+        usage=client.get("/shoal/usage"),
+    )
+
+
+def lines(state: ClusterState, order: str, *, width: int = 0, colours: bool = False) -> list[str]:
+    """Return the whole view as lines.
+
+    `order` says how to sort the tasks: "cpu", "memory" or "name". `width` is the number of columns
+    of the terminal (0: no limit).
+    """
+    nodes, services, tasks, usage = state
+    hosts = {node["ID"]: _hostname(node) for node in nodes}
+    names = {service["ID"]: service["Spec"]["Name"] for service in services}
+    ready = sum(node["Status"]["State"] == "ready" for node in nodes)
+    running = [task for task in tasks if task["Status"]["State"] == "running"]
+    head = (
+        f"{ready} of {len(nodes)} nodes ready, {fmt.counted(len(services), 'service')}, "
+        f"{len(running)} of {len(tasks)} tasks running"
+    )
+    node_rows = [
+        (
+            hosts[node["ID"]],
+            fmt.state(node["Status"]["State"]),
+            fmt.state(node["Spec"]["Availability"]),
+            len(own := [task for task in running if task.get("NodeID") == node["ID"]]),
+            *_used(own, usage),
+        )
+        for node in sorted(nodes, key=_hostname)
+    ]
+    service_rows = [
+        _service_row(service, running, usage)
+        for service in sorted(services, key=lambda item: str(item["Spec"]["Name"]))
+    ]
+    task_rows = [
+        _task_row(task, names, hosts, usage) for task in _sorted(tasks, order, usage, names)
+    ]
+    text = [head]
+    for headings, rows in ((_NODES, node_rows), (_SERVICES, service_rows), (_TASKS, task_rows)):
+        table = fmt.for_terminal(headings, rows, width, colours=colours)
+        text += ["", *table.split("\n")]
+    return text
+
+
+def _service_row(
+    service: Service, running: list[Task], usage: dict[str, dict[str, Any]]
+) -> tuple[object, ...]:
+    spec = service["Spec"]
+    own = [task for task in running if task.get("ServiceID") == service["ID"]]
+    status = service.get("UpdateStatus") or {}
+    state = status.get("State", "")
+    update = "" if state in ("completed", "rollback_completed") else state.replace("_", " ")
+    if update and update != "updating":  # add the reason why the update was paused or rolled back
+        update += f": {status.get('Message', '')}"
+    image = short_image(spec["TaskTemplate"].get("ContainerSpec", {}).get("Image", ""))
+    return spec["Name"], replicas(service), *_used(own, usage), image, update
+
+
+def _task_row(
+    task: Task,
+    names: dict[str, str],
+    hosts: dict[str, str],
+    usage: dict[str, dict[str, Any]],
+) -> tuple[object, ...]:
+    status = task["Status"]
+    return (
+        _task_name(task, names, hosts),
+        hosts.get(task.get("NodeID", ""), "-"),
+        fmt.state(status["State"]),
+        *_used([task], usage),
+        fmt.ago(status["Timestamp"]),
+        status.get("Err", ""),
+    )
+
+
+def _task_name(task: Task, names: dict[str, str], hosts: dict[str, str]) -> str:
+    service = names.get(task.get("ServiceID", ""), "?")
+    return f"{service}.{slot(task) or hosts.get(task.get('NodeID', ''), '?')}"
+
+
+def _sorted(
+    tasks: list[Task],
+    order: str,
+    usage: dict[str, dict[str, Any]],
+    names: dict[str, str],
+) -> list[Task]:
+    """Return the tasks, sorted by `order`.
+
+    Tasks that do not run come first, because a small screen cuts off the end.
+    """
+    field = {"cpu": "CPUs", "memory": "MemoryBytes"}.get(order, "")
+    return sorted(
+        tasks,
+        key=lambda task: (
+            task["Status"]["State"] == "running",
+            -(usage.get(task["ID"], {}).get(field) or 0),
+            names.get(task.get("ServiceID", ""), ""),
+            task.get("Slot", 0),
+        ),
+    )
+
+
+def _used(tasks: list[Task], usage: dict[str, dict[str, Any]]) -> tuple[str, str]:
+    """Return the total CPU and memory use of tasks as text, with dashes for unknown values."""
+    figures = [usage[task["ID"]] for task in tasks if task["ID"] in usage]
+    cpus = [figure["CPUs"] for figure in figures if figure["CPUs"] is not None]
+    if not figures:
+        return "-", "-"
+    memory = fmt.binary_size(sum(figure["MemoryBytes"] for figure in figures))
+    return (f"{100 * sum(cpus):.1f}%" if cpus else "-"), memory
+
+
+def _hostname(node: Node) -> str:
+    return str(node.get("Description", {}).get("Hostname") or node["ID"])
+
+
+def _watch(client: Client, terminal: Screen, interval_s: float) -> None:
+    order, trouble = "cpu", ""
+    state = read_state(client)  # an error here ends the command: there is nothing to show yet
+    due = time.monotonic() + min(interval_s, _FIRST_S)
+    while True:
+        width = shutil.get_terminal_size().columns
+        colours = "NO_COLOR" not in os.environ
+        text = lines(state, order, width=width, colours=colours)
+        terminal.draw(text, fmt.printable(trouble) or _KEYS)
+        match terminal.key(max(due - time.monotonic(), 0)):
+            case "q" | "Q" | "\x1b":
+                return
+            case "c" | "m" | "n" as key:
+                order = {"c": "cpu", "m": "memory", "n": "name"}[key]
+        if time.monotonic() < due:
+            continue
+        try:
+            state, trouble = read_state(client), ""
+        except ApiError as error:
+            # 503: the cluster cannot answer now, for example while the managers elect a leader
+            if error.status != 503:
+                raise
+            trouble = str(error)
+        except (CliError, OSError, HttpError) as error:
+            trouble = str(error) or type(error).__name__
+        due = time.monotonic() + interval_s

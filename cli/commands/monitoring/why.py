@@ -1,0 +1,134 @@
+"""Implements `shoal why`, which explains problems of the cluster and their solutions."""
+
+import os
+import re
+import shutil
+import sys
+from typing import Any
+
+import click
+
+from cli.commands.monitoring.why_subject import Subject, find_subject
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError
+from cli.output import format as fmt
+from cli.output.command import Output, pass_client
+from cli.output.safe_terminal import draw
+from cli.output.views.backup_lists import try_overview
+from cli.output.wrap import wrapped, wrapped_parts
+
+WIDTH_MAX = 100  # maximum number of columns to use, because longer lines are hard to read
+EVENTS = 10  # maximum number of events to show with a service
+GROUP_MIN = 3  # from this number on, equal problems are shown once
+NAMES_SHOWN = 10
+_COLOURS = {"error": "red", "warning": "yellow"}
+
+
+@click.command()
+@click.option(
+    "--format",
+    "output",
+    type=Output("table"),
+    default="table",
+    metavar="table|json|TEMPLATE",
+    help="Print readable text (table), one JSON object for each problem, or a Go template such as "
+    "'{{.Name}}: {{.Text}}' (default: table).",
+)
+@click.option("--check", is_flag=True, help="Exit with 1 if there is an error; warnings pass.")
+@click.argument("name", metavar="[SERVICE|STACK|NODE]", required=False)
+@pass_client
+def why(client: Client, output: str, check: bool, name: str | None) -> None:
+    """Explain what is wrong, and what to do.
+
+    Without a name, shows all problems of the cluster. With the name of a service, a stack or a
+    node, shows the problems that concern it, and its newest events of the last hour.
+    """
+    subject = find_subject(client, name) if name else None
+    problems = subject.problems(client) if subject else client.get("/shoal/problems")
+    has_error = any(problem["Severity"] == "error" for problem in problems)
+    try:
+        if output != "table":
+            for problem in problems:
+                fmt.show_one(problem, output)
+        else:
+            _show(client, problems, name, subject)
+    except BrokenPipeError:  # it would end with exit code 0
+        if not check or not (has_error or client.was_stale):
+            raise
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # at exit, Python writes the rest
+    if check and has_error:
+        sys.exit(1)
+    if check and client.was_stale:
+        raise CliError("no leader has answered, so this result may be out of date")
+
+
+def _show(
+    client: Client, problems: list[dict[str, Any]], name: str | None, subject: Subject | None
+) -> None:
+    for problem in grouped(problems):
+        draw("\n".join(lines_of(problem)) + "\n")
+    if not problems:
+        click.echo(f"{name or 'The cluster'} has no problems.")
+    if name is None and (note := try_overview(client).get("Note")):
+        draw(click.style("\n".join(wrapped(fmt.printable(note), _width(), "", "  ")), dim=True))
+    if subject and (events := subject.events(client)):
+        click.echo("In the last hour:")
+        for event in events[-EVENTS:]:
+            click.echo(f"  {event_line(event, named=event['Name'] != name)}")
+
+
+def grouped(problems: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return `problems` with one entry for each problem that many services have alike."""
+    groups: dict[object, list[dict[str, Any]]] = {}
+    for problem in problems:
+        own = re.compile(rf"(?<![\w.-]){re.escape(problem['Name'])}(?![\w-])")
+        texts = (problem["Text"], problem["Remedy"], *problem["Reasons"])
+        key = (problem["Kind"], problem["Severity"], *(own.sub("\0", text) for text in texts))
+        groups.setdefault(key, []).append(problem)
+    found = []
+    for first, *others in groups.values():
+        if len(others) < GROUP_MIN - 1:
+            found += [first, *others]
+            continue
+        names = ", ".join(other["Name"] for other in others[:NAMES_SHOWN])
+        more = f" and {len(others) - NAMES_SHOWN} more" if len(others) > NAMES_SHOWN else ""
+        found.append(first | {"Also": names + more})
+    return found
+
+
+def lines_of(problem: dict[str, Any]) -> list[str]:
+    """Return a problem as readable lines."""
+    since = problem.get("Since")
+    head = f"{problem['Name']}: {problem['Text']}" + (f", for {fmt.ago(since)}" if since else "")
+    severity = problem["Severity"]
+    lines = wrapped_parts([(fmt.printable(head), False)], _width(), f"{severity} ", "  ")
+    lines[0] = click.style(severity, fg=_COLOURS.get(severity)) + lines[0].removeprefix(severity)
+    rows = [("why", [{"Text": reason}]) for reason in problem["Reasons"]]
+    rows += [("tried", [{"Text": problem["Tried"]}]), ("do", [])]
+    for part in problem.get("RemedyParts", ()):
+        if part.get("Separates"):
+            rows.append(("or", []))
+        else:
+            rows[-1][1].append(part)
+    for title, parts in rows:
+        lines += _row(title, parts)
+    # Before release 0.4.0, a daemon does not say where the commands are, and a break may hit one.
+    if problem["Remedy"] and "RemedyParts" not in problem:
+        lines.append(f"  do:    {fmt.printable(problem['Remedy'])}")
+    return lines + _row("also", [{"Text": problem.get("Also", "")}])
+
+
+def _row(title: str, parts: list[dict[str, Any]]) -> list[str]:
+    texts = ((fmt.printable(part["Text"]), "Command" in part) for part in parts)
+    return wrapped_parts(texts, _width(), f"  {title + ':':<7}", " " * 9)
+
+
+def event_line(event: dict[str, Any], *, named: bool = False) -> str:
+    """Return an event of the last hour as one line. With `named`, it says what it concerns."""
+    text = f"{event['Name']}: {event['Text']}" if named else event["Text"]
+    times = f" ({event['Count']} times)" if event.get("Count", 1) > 1 else ""
+    return f"{fmt.ago(event['At']) + ' ago':<16}{fmt.printable(text)}{times}"
+
+
+def _width() -> int:
+    return min(shutil.get_terminal_size().columns, WIDTH_MAX)

@@ -1,0 +1,1 @@
+"""Commands for networks, routes and the certificates of routes."""

@@ -1,0 +1,41 @@
+"""Implements `shoal route`, which shows the routes of the label shoal.route."""
+
+import click
+
+from cli.daemon.client import Client
+from cli.output import format as fmt
+from cli.output.command import output_option, pass_client, quiet_option
+from cli.output.progress.certificates import described
+from cli.output.progress.routes import options
+
+
+@click.group()
+def route() -> None:
+    """Show the host names under which services answer.
+
+    A service gets one with a label such as shoal.route=app.example.com:8000.
+    """
+
+
+@route.command("ls")
+@quiet_option
+@output_option
+@pass_client
+def list_routes(client: Client, quiet: bool, output: str) -> None:
+    """List the routes with their services and certificates."""
+    found = client.get("/shoal/routes")
+    texts = {one["Host"]: described(one) for one in client.get("/shoal/certificates")}
+    found = [one | {"Certificate": texts.get(one["Host"], "")} for one in found]
+    rows = [
+        [
+            one["Name"],
+            one["Service"],
+            one["Port"] or "",
+            one["Tasks"],
+            one["Certificate"],
+            options(one),
+        ]
+        for one in found
+    ]
+    headings = ("ROUTE", "SERVICE", "PORT", "TASKS", "CERTIFICATE", "OPTIONS")
+    fmt.show(headings, rows, found, quiet=quiet, output=output, whole=True)

@@ -1,0 +1,1 @@
+"""Commands for services, and for their secrets and configs."""

@@ -1,0 +1,89 @@
+"""Implements `shoal service`, which manages the services of the cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from cli.commands.lazy import LazyCommands
+from cli.daemon.client import Client
+from cli.flags import types
+from cli.flags.resolve_image import short_image
+from cli.flags.service.mode import mode_name
+from cli.output import format as fmt
+from cli.output.command import (
+    for_each,
+    list_options,
+    pass_client,
+)
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Service
+
+_ELSEWHERE = {
+    **dict.fromkeys(("create", "update", "rollback", "scale"), "services.service_change"),
+    **dict.fromkeys(("ps", "inspect", "logs", "history"), "services.service_show"),
+    "exec": "services.service_exec:exec_in_service",
+    "rebalance": "services.rebalance:rebalance_services",
+    "refresh": "services.service_refresh:refresh_services",
+}
+
+
+@click.group(commands=LazyCommands("service", _ELSEWHERE))
+def service() -> None:
+    """Create, show, change and remove services."""
+
+
+@service.command("ls")
+@list_options
+@pass_client
+def list_services(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
+    """List the services of the cluster."""
+    services = client.get("/services", filters=types.filters(wanted), status=True)
+    show_services(services, quiet=quiet, output=output)
+
+
+def show_services(services: list[Service], *, quiet: bool, output: str) -> None:
+    """Print services, sorted by name. They must include the field `ServiceStatus`."""
+    services.sort(key=lambda item: item["Spec"]["Name"])
+    headings = ("ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS")
+    rows = [_row(item) for item in services]
+    fmt.show(headings, rows, services, quiet=quiet, output=output)
+
+
+@service.command("rm")
+@click.argument("services", nargs=-1, required=True)
+@pass_client
+def remove(client: Client, services: tuple[str, ...]) -> None:
+    """Remove services, and stop their tasks."""
+    for_each(services, lambda ref: client.delete(f"/services/{ref}"))
+
+
+def replicas(item: Service) -> str:
+    """Return the numbers of running and wanted tasks as text. For a job, add the completed ones."""
+    status = item.get("ServiceStatus") or {}
+    desired = status.get("DesiredTasks", 0)
+    text = f"{status.get('RunningTasks', 0)}/{desired}"
+    mode = item["Spec"]["Mode"]
+    if not mode_name(mode).endswith("-job"):
+        return text
+    completed = status.get("CompletedTasks", 0)
+    total = mode.get("ReplicatedJob", {}).get("TotalCompletions", desired + completed)
+    return f"{text} ({completed}/{total} completed)"
+
+
+def _row(item: Service) -> tuple[str, ...]:
+    ports = (item.get("Endpoint") or {}).get("Ports") or []
+    return (
+        fmt.short(item["ID"]),
+        item["Spec"]["Name"],
+        mode_name(item["Spec"]["Mode"]),
+        replicas(item),
+        short_image(item["Spec"]["TaskTemplate"].get("ContainerSpec", {}).get("Image", "")),
+        ", ".join(
+            f"*:{port.get('PublishedPort', 0)}->{port.get('TargetPort', 0)}/{port['Protocol']}"
+            for port in ports
+            if port["PublishMode"] == "ingress"
+        ),
+    )

@@ -1,0 +1,83 @@
+"""Implements `shoal service refresh`, with which a scheduled job follows the tags of images."""
+
+import copy
+import itertools
+
+import click
+
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError
+from cli.flags.resolve_image import pin, short_image
+from cli.output import format as fmt
+from cli.output.command import pass_client, quiet_wait_option
+from cli.output.progress.service_progress import wait_converged
+
+
+@click.command("refresh")
+@click.option(
+    "--with-registry-auth",
+    is_flag=True,
+    help="Let the nodes use your registry credentials to pull the images.",
+)
+@quiet_wait_option
+@click.argument("refs", metavar="SERVICE...", nargs=-1, required=True)
+@pass_client
+def refresh_services(
+    client: Client, with_registry_auth: bool, quiet: bool, refs: tuple[str, ...]
+) -> None:
+    """Update services whose tag now means another image.
+
+    A service stays as it is, and the exit code is 1, if its registry names no image, if that image
+    was rolled back before, or if its last update is paused.
+    """
+    failed = []
+    for ref in dict.fromkeys(refs):
+        try:
+            _refresh(client, ref, with_login=with_registry_auth, quiet=quiet)
+        except CliError as error:
+            failed.append(f"{ref}: {error}")
+    if failed:
+        raise CliError("\nError: ".join(failed))
+
+
+def _refresh(client: Client, ref: str, *, with_login: bool, quiet: bool) -> None:
+    from cli.daemon.credentials import credentials  # imported here, because the import is slow
+
+    found = client.get(f"/services/{ref}")
+    if "paused" in (found.get("UpdateStatus") or {}).get("State", ""):
+        raise CliError(f"its last update is paused; for what to do, run: shoal why {ref}")
+    spec = copy.deepcopy(found["Spec"])
+    container = spec["TaskTemplate"]["ContainerSpec"]
+    before = container["Image"]
+    tag = container["Image"] = short_image(before)
+    if "@" in tag:
+        raise CliError(f"its image {tag} has no tag to follow; set one with `service update`")
+    pin(client, spec["TaskTemplate"], required=True)
+    image = container["Image"]
+    if _digest(image) == _digest(before):
+        click.echo(f"{ref}: {tag} is up to date")
+        return
+    if _was_rolled_back(client, found["ID"], image):
+        raise CliError(
+            f"{image} was rolled back. Push another image, or try this one again with: "
+            f"shoal service update --image {tag} {ref}"
+        )
+    click.echo(f"{ref}: updating to {image}")
+    login = credentials(image) if with_login else None
+    version = found["Version"]["Index"]
+    fmt.show_warnings(
+        client.post(f"/services/{found['ID']}/update", spec, version=version, headers=login)
+    )
+    wait_converged(client, found["ID"], quiet=quiet)
+
+
+def _was_rolled_back(client: Client, service_id: str, image: str) -> bool:
+    """Whether a rollback has ended the last revision of the service that had `image`."""
+    for newer, older in itertools.pairwise(client.get(f"/services/{service_id}/history")):
+        if _digest(older["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]) == _digest(image):
+            return bool(newer["Cause"].startswith("rollback"))
+    return False
+
+
+def _digest(image: str) -> str:
+    return image.partition("@")[2]

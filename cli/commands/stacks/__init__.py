@@ -1,0 +1,1 @@
+"""Commands that deploy stacks from compose files, or take them over from Docker."""

@@ -1,0 +1,163 @@
+"""Implements `shoal migrate`, which moves stacks from Docker to Shoal, and back."""
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import click
+
+from cli.commands.host.linux import need_linux
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, CliError
+from cli.flags.types import DURATION
+from cli.output import format as fmt
+from cli.output.command import pass_client
+
+_docker_option = click.option(
+    "--docker",
+    "socket",
+    default="/var/run/docker.sock",
+    show_default=True,
+    metavar="PATH",
+    help="Socket of this machine's Docker.",
+)
+_timeout_option = click.option(
+    "--timeout",
+    type=DURATION,
+    default=600 * fmt.SECOND_NS,
+    metavar="DURATION",
+    help="Give up if a step takes longer, with exit code 1 (default: 10m; 0: no limit).",
+)
+
+
+@click.group()
+def migrate() -> None:
+    """Move stacks from Docker to Shoal, and back.
+
+    Run these commands as root on a machine that has both. A STACK is a stack of Docker's swarm, a
+    service without a stack, or a compose project of this machine. Nothing of Docker's is deleted.
+    """
+
+
+@migrate.command()
+@_docker_option
+@click.argument("stacks", metavar="[STACK]...", nargs=-1)
+@pass_client
+def plan(client: Client, socket: str, stacks: tuple[str, ...]) -> None:
+    """Show what a move would do, and change nothing.
+
+    Lists the services of the stacks (default: all) with the time for which each is away, what will
+    be different, and what cannot move. The exit code is 1 if something cannot move.
+    """
+    from cli.migrate import plan as plans
+    from cli.migrate.read import Reader
+
+    docker, _ = _connect(client, socket)
+    found = plans.plan(client, Reader(docker, client).world(), stacks)
+    click.echo(fmt.table(("STACK", "SERVICE", "RUNS IN", "AWAY"), found.rows))
+    for line in found.notes:
+        click.echo(f"Note: {line}")
+    if found.errors:
+        raise CliError("\nError: ".join(found.errors))
+
+
+@migrate.command()
+@_docker_option
+@pass_client
+def node(client: Client, socket: str) -> None:
+    """Take over the images and volumes of this machine.
+
+    Run it on each node before a move. Images are copied. Volumes are used where they are, and a
+    container in Docker keeps `docker volume prune` from deleting them.
+    """
+    from cli.migrate.node import take_over
+
+    with _alone(client, socket) as docker:
+        if problems := take_over(docker, client, click.echo):
+            raise CliError("\nError: ".join(problems))
+
+
+@migrate.command()
+@_docker_option
+@_timeout_option
+@click.option(
+    "--with-registry-auth",
+    is_flag=True,
+    help="Let the nodes use your registry credentials to pull the images.",
+)
+@click.argument("stacks", metavar="STACK...", nargs=-1, required=True)
+@pass_client
+def move(
+    client: Client, socket: str, timeout: int, with_registry_auth: bool, stacks: tuple[str, ...]
+) -> None:
+    """Move stacks to Shoal, and stop them in Docker.
+
+    Services with volumes stop in Docker before they start in Shoal. The others start first, and
+    take over their published ports. If the command is interrupted, repeat it.
+    """
+    from cli.migrate.driver import Driver
+
+    with _alone(client, socket) as docker:
+        driver = Driver(
+            docker, client, click.echo, _seconds(timeout), with_login=with_registry_auth
+        )
+        driver.move(stacks)
+    click.echo(f"Moved; `shoal migrate back {' '.join(stacks)}` undoes it")
+
+
+@migrate.command()
+@_docker_option
+@_timeout_option
+@click.argument("stacks", metavar="STACK...", nargs=-1, required=True)
+@pass_client
+def back(client: Client, socket: str, timeout: int, stacks: tuple[str, ...]) -> None:
+    """Start stacks in Docker again, and remove them from Shoal.
+
+    The services get the settings that they had in Docker, and the present files of their volumes.
+    This also undoes a move that was interrupted. If the command is interrupted, repeat it.
+    """
+    from cli.migrate.driver import Driver
+
+    with _alone(client, socket) as docker:
+        Driver(docker, client, click.echo, _seconds(timeout)).back(stacks)
+    click.echo("Back in Docker")
+
+
+def _seconds(timeout_ns: int) -> float:
+    return timeout_ns / fmt.SECOND_NS or float("inf")
+
+
+def _connect(shoal: Client, socket: str) -> tuple[Client, dict[str, Any]]:
+    """Return a client for Docker, and Docker's info. Raises CliError if the two are mixed up."""
+    shoal.check_shoal()
+    docker = Client(f"unix://{socket.removeprefix('unix://')}")
+    try:
+        version = docker.get("/version")
+    except CliError as error:
+        why = error if isinstance(error, ApiError) else error.__cause__
+        raise CliError(
+            f"cannot reach Docker at {socket} ({why}): start it, or name its socket with --docker"
+        ) from error
+    if (version.get("Platform") or {}).get("Name") == "Shoal":
+        raise CliError(f"{socket} is Shoal's socket: name Docker's with --docker")
+    return docker, docker.get("/info")
+
+
+@contextlib.contextmanager
+def _alone(shoal: Client, socket: str) -> Iterator[Client]:
+    """Give a client for Docker, and keep other such commands on this machine from running."""
+    need_linux("migrate")
+    if os.geteuid():
+        raise CliError("this command reads Docker's files: run it as root")
+    docker, info = _connect(shoal, socket)
+    lock = os.open(info["DockerRootDir"], os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise CliError("another `shoal migrate` runs on this machine: wait for it") from None
+        yield docker
+    finally:
+        os.close(lock)

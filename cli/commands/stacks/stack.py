@@ -1,0 +1,514 @@
+"""Implements `shoal stack`, which deploys groups of services from compose files."""
+
+import contextlib
+import functools
+import json
+import os
+import sys
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
+
+import click
+
+from cli.commands.lazy import LazyCommands
+from cli.commands.services.service import show_services
+from cli.commands.stacks.stack_deployments import (
+    NOT_STORED,
+    Waiting,
+    follow,
+    git_message,
+    history,
+    rollback,
+    waiting_options,
+)
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError
+from cli.flags import types
+from cli.flags.resolve_image import pin_all, resolve_option
+from cli.output import format as fmt
+from cli.output.command import for_each, list_options, pass_client
+from cli.output.logs import log_options
+from cli.output.progress.certificates import after_deployment
+from cli.output.progress.deployment import history_of, last_number, show_parts, start
+from cli.output.progress.routes import WAIT_S, show_routes, wait_answering
+from cli.output.progress.stack_progress import check, wait_deployed
+from cli.output.service_logs import LogQuery, Names, show_logs
+from cli.output.views.homes import show_homes
+from cli.output.views.plan import show_plan
+from cli.output.views.tasks import show_tasks, task_list_options
+from common.errors import Invalid
+from common.model import extension_labels
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Service
+    from common.compose.builds import Build
+
+P = ParamSpec("P")
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+_NOTES_MAX = 200  # as many as a deployment stores
+
+
+@click.group(commands=LazyCommands("stack", {"run": "stacks.stack_run:run_in_stack"}))
+def stack() -> None:
+    """Deploy, show and remove stacks from compose files."""
+
+
+def _file_options(command: F) -> F:
+    """Add the options for compose files and their variables."""
+    choices: list[Callable[[F], F]] = [
+        click.option(
+            "-f",
+            "-c",
+            "--file",
+            "--compose-file",
+            "files",
+            multiple=True,
+            metavar="FILE",
+            help=(
+                "Compose file (-: standard input; default: compose.yaml). If you give several, "
+                "later ones override earlier ones."
+            ),
+        ),
+        click.option(
+            "--env-file",
+            "env_files",
+            multiple=True,
+            metavar="FILE",
+            type=click.Path(exists=True, dir_okay=False, path_type=Path),
+            help=(
+                "Read the variables of the compose files from FILE (default: .env beside the "
+                "first one)."
+            ),
+        ),
+        click.option(
+            "--profile",
+            "profiles",
+            multiple=True,
+            metavar="NAME",
+            help=(
+                "Include the services of this profile ('*': of all profiles; default: "
+                "COMPOSE_PROFILES)."
+            ),
+        ),
+    ]
+    for choice in reversed(choices):
+        command = choice(command)
+    return command
+
+
+_build_option = click.option(
+    "--build",
+    "build_all",
+    is_flag=True,
+    help="Also build services whose image: is one of a registry.",
+)
+
+
+@stack.command()
+@_file_options
+@_build_option
+@click.option(
+    "--rebuild", is_flag=True, help="Build even if no source has changed, as for a new base image."
+)
+@click.option(
+    "-m",
+    "--message",
+    metavar="TEXT",
+    help="Describe the deployment in the history (default: the git commit and its subject).",
+)
+@click.option(
+    "--rollback-on-failure",
+    is_flag=True,
+    help="If the deployment fails, go back to the last good one. The exit code is still 1.",
+)
+@click.option(
+    "--with-registry-auth",
+    is_flag=True,
+    help="Let the nodes use your registry credentials to pull the images.",
+)
+@resolve_option
+@click.option(
+    "--prune/--no-prune",
+    default=True,
+    help="Whether to remove services that are no longer in the compose files (default: yes).",
+)
+@waiting_options
+@click.argument("name", metavar="[STACK]", required=False)
+@pass_client
+def deploy(
+    client: Client,
+    /,
+    files: tuple[str, ...],
+    env_files: tuple[Path, ...],
+    profiles: tuple[str, ...],
+    build_all: bool,
+    rebuild: bool,
+    message: str | None,
+    rollback_on_failure: bool,
+    with_registry_auth: bool,
+    resolve_image: str,
+    prune: bool,
+    name: str | None,
+    **how: Any,
+) -> None:
+    """Create or update a stack from compose files.
+
+    Builds the images, and checks the whole stack, before it changes anything. One-time services,
+    such as migrations, run before the services that wait for them get their new code. Without
+    --detach, the exit code is 0 only if the whole deployment runs.
+    """
+    waiting = Waiting(**how)
+    spec, builds, notes, directory = _read(files, env_files, profiles, name, build_all=build_all)
+    # Before the builds, so that this deployment cannot overtake one that is made meanwhile.
+    earlier = _stored_deployments(client, spec["Name"])
+    if earlier is None and (rollback_on_failure or message is not None):
+        raise CliError(f"--message and --rollback-on-failure: {NOT_STORED}")
+    digests = _show_new_notes(notes, None if waiting.verbose else earlier)
+    pulled = [each for each in spec["Services"] if each["Name"] not in builds]
+    if builds:
+        from cli.commands.stacks import stack_builds
+
+        stack_builds.build_all(
+            client, spec, builds, again=rebuild, quiet=waiting.is_quiet, verbose=waiting.verbose
+        )
+    pin_all(client, pulled, spec["Name"], resolve_image)
+    if with_registry_auth:
+        spec["Credentials"] = _logins(pulled)
+    if earlier is None:
+        _deploy_at_once(client, spec, waiting, prune=prune)
+        return
+    request = {
+        "Stack": spec,
+        "Prune": prune,
+        "Message": git_message(directory) if message is None else message,
+        "After": last_number(earlier),
+        "RollbackOnFailure": rollback_on_failure,
+        "Notes": digests,
+    }
+    started = start(client, f"/shoal/stacks/{spec['Name']}/deployments", request)
+    follow(client, spec["Name"], started, waiting)
+
+
+def _stored_deployments(client: Client, stack: str) -> dict[str, Any] | None:
+    """Return the history of a stack, or None if not all managers can store deployments."""
+    found = history_of(client, stack)
+    return found if found is not None and found.get("Enabled") else None
+
+
+def _show_new_notes(notes: list[str], earlier: dict[str, Any] | None) -> list[str]:
+    """Print the notes that the last deployment did not have. Return the digests of all."""
+    digests = {note: f"{zlib.crc32(note.encode(errors='replace')):08x}" for note in notes}
+    last = next(iter(earlier["Deployments"]), None) if earlier is not None else None
+    new = [
+        note
+        for note in notes
+        if last is None or digests[note] not in last["Notes"] or _is_urgent(note)
+    ]
+    _show_notes(new)
+    if last is not None and (same := len(notes) - len(new)):
+        text = f"{fmt.counted(same, 'note')} as in deployment {last['Number']}"
+        click.echo(f"Note: {text}; --verbose shows them", err=True)
+    return list(digests.values())[:_NOTES_MAX]
+
+
+def _is_urgent(note: str) -> bool:
+    """Whether the note says that this deployment may run other code or values than expected."""
+    return "is not built" in note or "is not set" in note
+
+
+def _show_notes(notes: list[str]) -> None:
+    for note in notes:
+        click.echo(f"Note: {note}", err=True)
+
+
+def _deploy_at_once(client: Client, spec: dict[str, Any], how: Waiting, *, prune: bool) -> None:
+    """Deploy to a cluster that still works as release 0.3.0, whose leader decides no outcome."""
+    leave = {} if prune else {"prune": False}
+    deployed = client.post(f"/shoal/stacks/{spec['Name']}", spec, **leave)
+    fmt.show_warnings(deployed)
+    parts, quiet = deployed["Parts"], how.is_quiet
+    if not quiet:
+        show_parts(parts, "Nothing differs")
+    services = {part["ID"]: part["Name"] for part in parts if _stays(part)}
+    answer = {"Name": spec["Name"], "Parts": parts, "Services": {}, "Error": ""}
+    error: CliError | None = None
+    if not how.detach:
+        try:
+            timeout_s = how.timeout / fmt.SECOND_NS
+            found = wait_deployed(client, services, timeout_s=timeout_s or None, quiet=quiet)
+            answer["Services"] = {name: one.text for name, one in found.items()}
+            check(found)
+            if not quiet and any(map(_has_mounts, spec["Services"])):
+                show_homes(client, services.values(), news=services.values())
+            if any(map(_has_routes, spec["Services"])):
+                routes = wait_answering(client, spec["Name"], timeout_s or WAIT_S)
+                if not quiet:
+                    show_routes(routes, after_deployment(client, spec["Name"], services.values()))
+        except CliError as caught:
+            error = caught
+    if how.as_json:
+        click.echo(json.dumps(answer | {"Error": str(error or "")}))
+    if error is not None:
+        raise error
+
+
+stack.add_command(history)
+stack.add_command(rollback)
+
+
+@stack.command()
+@_file_options
+@_build_option
+@resolve_option
+@click.option("--json", "as_json", is_flag=True, help="Print the plan as JSON.")
+@click.argument("name", metavar="[STACK]", required=False)
+@pass_client
+def plan(
+    client: Client,
+    files: tuple[str, ...],
+    env_files: tuple[Path, ...],
+    profiles: tuple[str, ...],
+    build_all: bool,
+    resolve_image: str,
+    as_json: bool,
+    name: str | None,
+) -> None:
+    """Show what `stack deploy` would change.
+
+    Lists what would be created, changed and removed, and on which nodes the tasks would run.
+    Builds nothing: an image that would be built has the tag to-be-built.
+    """
+    spec, builds, notes, _ = _read(files, env_files, profiles, name, build_all=build_all)
+    _show_notes(notes)
+    if builds:
+        from cli.commands.stacks import stack_builds
+
+        stack_builds.plan_all(client, spec, builds)
+    pulled = [each for each in spec["Services"] if each["Name"] not in builds]
+    pin_all(client, pulled, spec["Name"], resolve_image)
+    path = f"/shoal/stacks/{spec['Name']}"
+    if _stored_deployments(client, spec["Name"]) is None:
+        found = client.post(path, spec, dryRun=True)
+    else:
+        found = client.post(f"{path}/deployments", {"Stack": spec}, dryRun=True)
+    if as_json:
+        click.echo(json.dumps(found))
+        return
+    fmt.show_warnings(found)
+    show_parts(found["Parts"], "Nothing differs")
+    show_plan(found["Plan"], "table")
+
+
+@stack.command("config")
+@_file_options
+@click.argument("name", metavar="[STACK]", required=False)
+@pass_client
+def show_config(
+    client: Client,
+    files: tuple[str, ...],
+    env_files: tuple[Path, ...],
+    profiles: tuple[str, ...],
+    name: str | None,
+) -> None:
+    """Print the compose files, merged and with variables replaced.
+
+    With STACK and without --file, print the files of the stack's last deployment.
+    """
+    if name is None or files:
+        read = _read(files, env_files, profiles, name, "stack")
+        _show_notes(read.notes)
+        click.echo(read.spec["Source"], nl=False)
+        return
+    found = client.get(f"/shoal/stacks/{name}")
+    if not found.get("Source"):
+        raise CliError(
+            f"stack {name} was deployed by another client, which did not store its file in the "
+            "cluster; name the file with --file"
+        )
+    click.echo(found["Source"], nl=False)
+
+
+@stack.command("ls")
+@list_options
+@pass_client
+def list_stacks(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
+    """List the stacks, including those of `docker stack deploy`."""
+    found = client.get("/shoal/stacks", filters=types.filters(wanted))
+    kinds = ("Services", "Networks", "Secrets", "Configs")
+    rows = [(item["Name"], *(item[kind] for kind in kinds)) for item in found]
+    headings = ("NAME", *(kind.upper() for kind in kinds))
+    fmt.show(headings, rows, found, quiet=quiet, output=output)
+
+
+@stack.command()
+@list_options
+@click.argument("name", metavar="STACK")
+@pass_client
+def services(client: Client, wanted: tuple[str, ...], quiet: bool, output: str, name: str) -> None:
+    """List the services of a stack."""
+    show_services(_services(client, name, wanted), quiet=quiet, output=output)
+
+
+@stack.command()
+@task_list_options
+@click.argument("name", metavar="STACK")
+@pass_client
+def ps(client: Client, /, wanted: tuple[str, ...], name: str, **choices: Any) -> None:
+    """List the tasks of a stack."""
+    ids = [item["ID"] for item in _services(client, name)]
+    tasks = client.get("/tasks", filters={**(types.filters(wanted) or {}), "service": ids})
+    show_tasks(client, tasks, **choices)
+
+
+@stack.command()
+@log_options
+@click.option("--raw", is_flag=True, help="Print the lines without the names of their tasks.")
+@click.argument("name", metavar="STACK")
+@click.argument("services", metavar="[SERVICE]...", nargs=-1)
+@pass_client
+def logs(
+    client: Client, /, name: str, services: tuple[str, ...], raw: bool, **choices: Any
+) -> None:
+    """Show the output of a stack's services.
+
+    SERVICE is the name in the compose file (default: all services).
+    """
+    there = [item["Spec"]["Name"] for item in _services(client, name)]
+    wanted = [each if each in there else f"{name}_{each}" for each in services]
+    for service, full in zip(services, wanted, strict=True):
+        if full not in there:
+            known = ", ".join(each.removeprefix(f"{name}_") for each in there)
+            raise CliError(f"stack {name} has no service {service}; it has {known}")
+    names = Names(client, no_task_ids=True, stack=name)
+    show_logs(client, tuple(wanted or there), LogQuery(**choices), None if raw else names)
+
+
+@stack.command("rm")
+@click.option(
+    "-v",
+    "--volumes",
+    is_flag=True,
+    help="Also remove the stack's volumes and their files on all nodes, once its tasks have ended.",
+)
+@click.argument("names", metavar="STACK...", nargs=-1, required=True)
+@pass_client
+def remove(client: Client, volumes: bool, names: tuple[str, ...]) -> None:
+    """Remove stacks and all their objects, except volumes.
+
+    --volumes keeps external volumes, and those that other services use. If it cannot remove one,
+    the exit code is 1; repeat the command later to finish.
+    """
+    from cli.commands.stacks import stack_removal
+
+    client.check_shoal()
+    act = stack_removal.with_volumes if volumes else stack_removal.without_volumes
+    for_each(names, functools.partial(act, client), say=None)
+
+
+def _of_files(read: Callable[P, T]) -> Callable[P, T]:
+    """Return a function that calls `read`, and turns errors in compose files into CliError."""
+
+    @functools.wraps(read)
+    def wrapped(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return read(*args, **kwargs)
+        except Invalid as error:
+            raise CliError(str(error)) from error
+
+    return wrapped
+
+
+class _Read(NamedTuple):
+    spec: dict[str, Any]
+    builds: dict[str, "Build"]
+    notes: list[str]
+    directory: Path  # that of the first compose file
+
+
+@_of_files
+def _read(
+    files: tuple[str, ...],
+    env_files: tuple[Path, ...],
+    profiles: tuple[str, ...],
+    name: str | None,
+    otherwise: str = "",
+    *,
+    build_all: bool = False,
+) -> _Read:
+    """Return the compose files as a stack for the managers' API, with its builds and notes.
+
+    `otherwise` is the stack's name if neither the user nor a file gives one. Raises CliError for
+    errors in the files, and UsageError if the stack has no name.
+    """
+    # Imported here, because only these commands need YAML.
+    from common.compose import project, stack
+
+    request = project.Request(
+        directory=_working_directory(),
+        files=tuple(map(Path, files)),
+        env_files=env_files,
+        name=name or "",
+    )
+    found = project.load(request, dict(os.environ), _read_file)
+    if not (chosen := found.name or otherwise):
+        raise click.UsageError("name the STACK, or write name: into the compose file")
+    wanted = [*profiles, *found.profiles]
+    spec, builds = stack.with_builds(found, chosen, wanted, build_all=build_all)
+    directory = Path(files[0]).parent if files else found.directory
+    return _Read(spec | {"Source": stack.text(found, wanted)}, builds, found.notes, directory)
+
+
+def _read_file(path: Path) -> bytes:
+    """Return the content of a file, or standard input for "-".
+
+    Of a file that is too large, return only enough to show that.
+    """
+    from common.compose.decode_text import FILE_BYTES_MAX
+
+    if str(path) == "-":
+        return sys.stdin.buffer.read(FILE_BYTES_MAX + 1)
+    with path.open("rb") as file:
+        return file.read(FILE_BYTES_MAX + 1)
+
+
+def _working_directory() -> Path:
+    """Return the current directory. Like $PWD in a shell, its path can contain symbolic links."""
+    named = Path(os.environ.get("PWD", ""))
+    with contextlib.suppress(OSError):
+        if named.is_absolute() and named.samefile("."):
+            return named
+    return Path.cwd()
+
+
+def _logins(services: list[dict[str, Any]]) -> dict[str, dict[str, str]]:
+    """Return the user's credentials for the services' images, by the services' names."""
+    from cli.daemon.credentials import kept_login
+
+    images = {each["Name"]: each["TaskTemplate"]["ContainerSpec"]["Image"] for each in services}
+    return {name: login for name, image in images.items() if (login := kept_login(image))}
+
+
+def _has_routes(service: dict[str, Any]) -> bool:
+    return extension_labels.ROUTE in (service.get("Labels") or ())
+
+
+def _has_mounts(service: dict[str, Any]) -> bool:
+    return bool(service["TaskTemplate"]["ContainerSpec"].get("Mounts"))
+
+
+def _stays(part: dict[str, Any]) -> bool:
+    return bool(part["Kind"] == "service" and part["Action"] != "remove")
+
+
+def _services(client: Client, name: str, wanted: tuple[str, ...] = ()) -> list["Service"]:
+    """Return the services of a stack that match the filters.
+
+    Raises ApiError if the stack is missing.
+    """
+    client.get(f"/shoal/stacks/{name}")
+    filters = types.filters(wanted) or {}
+    filters["label"] = [*filters.get("label", ()), f"{extension_labels.STACK}={name}"]
+    return list(client.get("/services", filters=filters, status=True))

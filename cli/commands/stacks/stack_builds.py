@@ -1,0 +1,262 @@
+"""Builds the images of a stack's services, shares them, and writes their names into the specs.
+
+A service's label `shoal.sources` is a digest of its image's name and of what that was built from.
+So unchanged sources are recognised on any manager, also one without the cache of the last build.
+"""
+
+import contextlib
+import functools
+import hashlib
+import io
+import json
+import re
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import click
+
+from cli.commands.images import build_context
+from cli.daemon.client import Client
+from cli.daemon.credentials import every_login
+from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.flags.resolve_image import Spec, keep_image, put_shared
+from cli.output.progress.build_log import BuildLog
+from common.compose.builds import Build, repository, unbuilt
+from common.docker.image_reference import is_shared
+from common.model.extension_labels import SOURCES, STACK
+
+_BUILT = re.compile(r"Successfully built ([0-9a-f]{12})\n")
+
+
+class _Group(NamedTuple):
+    """The services that have the same build.
+
+    `deployed` has their deployed specs by name, and {} for a new service. `sources` is the digest
+    of the build's inputs, or "" if there is nothing to compare it with.
+    """
+
+    build: Build
+    specs: list[Spec]
+    deployed: dict[str, Spec]
+    sources: str
+
+    @property
+    def title(self) -> str:
+        return ", ".join(self.deployed)
+
+    def unchanged(self, name: str) -> list[Spec]:
+        """Return the deployed specs whose images have these sources, that of `name` first."""
+        specs = sorted(self.deployed.values(), key=lambda spec: spec.get("Name") != name)
+        return [spec for spec in specs if _label_of(spec) == _label(self.sources, _image(spec))]
+
+
+def build_all(
+    client: Client,
+    stack: Spec,
+    builds: Mapping[str, Build],
+    *,
+    again: bool,
+    quiet: bool,
+    verbose: bool = False,
+) -> None:
+    """Give each service in `builds` a shared image. With `again`, build unchanged sources, too.
+
+    Equal builds run once. Each prints one line, or with `verbose` all its output. Raises CliError.
+    The cluster's objects are not changed.
+    """
+    groups = _groups(client, stack, builds)
+    last_built = 0
+    for index, group in enumerate(groups):
+        with _changing_nothing(group):
+            sources, shared = group.sources, {} if again else _reused(client, group)
+            text = "sources are unchanged"
+            if not shared:
+                began, last_built = time.monotonic(), index
+                with BuildLog(group.title, verbose=verbose and not quiet, quiet=quiet) as log:
+                    ids, sources = _build(client, group, log)
+                    log.status("copying the image to the managers")
+                    shared = {name: share(client, ids, repository(name)) for name in group.deployed}
+                text = f"built in {time.monotonic() - began:.0f} s"
+        for spec in group.specs:
+            put_shared(spec["TaskTemplate"], shared[spec["Name"]])
+            spec["Labels"] = spec.get("Labels", {}) | {SOURCES: _label(sources, _image(spec))}
+        if not quiet:
+            click.echo(f"{group.title}: {text}")
+    # No service names the earlier images yet, so they may have expired during the later builds.
+    for group in groups[:last_built]:
+        with _changing_nothing(group):
+            for image in dict.fromkeys(map(_image, group.specs)):
+                share(client, [image], None)
+
+
+def plan_all(client: Client, stack: Spec, builds: Mapping[str, Build]) -> None:
+    """Give the services whose sources are unchanged their deployed image. Raises CliError."""
+    for group in _groups(client, stack, builds):
+        for spec in group.specs:
+            name = spec["Name"]
+            if same := group.unchanged(name):
+                keep_image(spec, same[0])
+            elif before := group.deployed[name]:
+                # A build sets the label and the platforms again, so the plan must not drop them.
+                keep_image(spec, before)
+                spec["TaskTemplate"]["ContainerSpec"]["Image"] = unbuilt(name)
+
+
+def share(client: Client, images: list[str], name: str | None) -> Spec:
+    """Bring images of the daemon's node to the managers, and return the daemon's answer."""
+    query: dict[str, object] = {"image": images, "name": name}
+    return dict(client.call("POST", "/shoal/images/share", query=query, patient=True))
+
+
+@contextlib.contextmanager
+def _changing_nothing(group: _Group) -> Iterator[None]:
+    try:
+        yield
+    except CliError as error:
+        raise CliError(f"{group.title}: {error}; the stack was not changed") from error
+    except (ConnectionResetError, TimeoutError, HttpError) as error:
+        lost = "the connection to the daemon was lost"
+        raise CliError(f"{group.title}: {lost}; the stack was not changed") from error
+
+
+def _groups(client: Client, stack: Spec, builds: Mapping[str, Build]) -> list[_Group]:
+    """Return the distinct builds. A missing Dockerfile is found here, before the first build."""
+    there = client.get("/services", filters={"label": [f"{STACK}={stack['Name']}"]})
+    deployed = {each["Spec"]["Name"]: each["Spec"] for each in there}
+    found: list[_Group] = []
+    for build in builds.values():
+        if any(group.build == build for group in found):
+            continue
+        specs = [spec for spec in stack["Services"] if builds.get(spec["Name"]) == build]
+        before = {spec["Name"]: deployed.get(spec["Name"], {}) for spec in specs}
+        group = _Group(build, specs, before, "")
+        with _changing_nothing(group):
+            context = _context(build)
+            if any(map(_label_of, before.values())):
+                for _ in context.chunks:
+                    pass
+                group = group._replace(sources=_sources(build, context))
+        found.append(group)
+    return found
+
+
+def _reused(client: Client, group: _Group) -> dict[str, Spec]:
+    """Return a shared image with the group's sources for each service, or {} if there is none.
+
+    A service keeps its own image if it can, so that none of its tasks is replaced.
+    """
+    still_shared = functools.cache(lambda image: _still_shared(client, image))
+    found = {}
+    for name in group.deployed:
+        images = (still_shared(_image(spec)) for spec in group.unchanged(name))
+        if (shared := next(filter(None, images), None)) is None:
+            return {}
+        found[name] = shared
+    return found
+
+
+def _context(build: Build) -> build_context.Context:
+    if not any(path.is_file() for path in build.dockerfiles):
+        raise CliError(
+            f"there is no {build.dockerfiles[0]}; correct context: or dockerfile: under build:"
+        )
+    return build_context.from_directory(build.context, build.dockerfile, io.BytesIO())
+
+
+def _sources(build: Build, context: build_context.Context) -> str:
+    """Return the digest of a build's inputs. All chunks of `context` must have been read."""
+    settings = context.dockerfile, build.arguments, build.target, build.platforms
+    return _digest(context.digest(), settings, sorted(build.secrets))
+
+
+def _label(sources: str, image: str) -> str:
+    return _digest(sources, image)  # with the image, which `service update --image` may change
+
+
+def _label_of(spec: Spec) -> str:
+    return str((spec.get("Labels") or {}).get(SOURCES, ""))
+
+
+def _digest(*values: object) -> str:
+    return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:32]
+
+
+def _image(spec: Spec) -> str:
+    return str(spec.get("TaskTemplate", {}).get("ContainerSpec", {}).get("Image", ""))
+
+
+def _still_shared(client: Client, image: str) -> Spec | None:
+    """Make sure that a majority of managers has `image`. Return None if it is lost."""
+    try:
+        return share(client, [image], None)
+    except ApiError as error:
+        if error.status != 404:
+            raise
+        return None
+
+
+def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str]:
+    """Return the id of the image for each platform, and the digest of the sources as sent."""
+    build, ids = group.build, []
+    deployed = next(filter(is_shared, map(_image, group.deployed.values())), None)
+    for platform in build.platforms or (None,):
+        context = _context(build)
+        with _session(client, build) as session:
+            query: dict[str, object] = {
+                "dockerfile": context.dockerfile,
+                "buildargs": build.arguments or None,
+                "target": build.target or None,
+                "platform": platform,
+                "cachefrom": json.dumps([deployed]) if deployed else None,
+                "background": True,
+                "session": session,
+            }
+            objects = client.objects(
+                "POST",
+                "/build",
+                query=query,
+                body=context.chunks,
+                content_type="application/x-tar",
+                headers=every_login(),
+            )
+            ids.append(_follow(objects, log))
+    return ids, _sources(build, context)
+
+
+def _session(client: Client, build: Build) -> contextlib.AbstractContextManager[str | None]:
+    if not build.secrets and not build.ssh:
+        return contextlib.nullcontext()
+    # Imported only when needed, because the import takes long.
+    from cli.commands.images import build_session
+
+    return build_session.opened(client, build.secrets, build_session.agents(build.ssh))
+
+
+def _follow(objects: Iterator[dict[str, Any]], log: BuildLog) -> str:
+    """Give a build's output to `log`, and return the id of its image. Raises CliError."""
+    built: list[str] = []
+    result = ""  # the beginning of the id
+
+    def output() -> Iterator[dict[str, Any]]:
+        nonlocal result
+        for item in objects:
+            if "error" in item:
+                log.show_failed_step()
+                raise CliError(str(item["error"]))
+            if found := _BUILT.fullmatch(str(item.get("stream"))):
+                result = f"sha256:{found[1]}"
+            if id := (item.get("aux") or {}).get("ID"):
+                built.append(id)
+            yield item
+
+    def show_all(messages: Iterator[dict[str, Any]]) -> None:
+        from cli.commands.images.build import show  # imported here, as it takes long
+
+        show(messages, quiet=False, built=[])
+
+    log.follow(output(), show_all)
+    for id in built:
+        if result and id.startswith(result):
+            return id
+    raise CliError("the connection to the daemon ended before the build")

@@ -1,0 +1,288 @@
+"""Implements `shoal stack history` and `rollback`, and the wait that `stack deploy` shares."""
+
+import contextlib
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import click
+
+from cli.daemon.client import Client
+from cli.daemon.errors import CliError, HttpError
+from cli.flags.types import DURATION
+from cli.output import format as fmt
+from cli.output.command import Output, pass_client
+from cli.output.progress import deployment as output
+from cli.output.progress.certificates import after_deployment, warn_of_troubles
+from cli.output.progress.deployment import Shown, show_parts
+from cli.output.progress.routes import WAIT_S, answers, check_routes, show_routes
+from cli.output.views.homes import show_homes
+from cli.output.views.plan import show_plan
+
+F = TypeVar("F", bound=Callable[..., Any])
+TIMEOUT_NS = 600 * fmt.SECOND_NS
+NOT_STORED = (
+    "deployments are stored from release 0.4.0 on; install it on all managers, and run: "
+    "shoal swarm update --upgrade finish"
+)
+_GIT_S = 5.0
+_DATA = "Data does not go back: volumes stay as they are, and no one-time service runs."
+
+
+class Waiting(NamedTuple):
+    """The options of `waiting_options`."""
+
+    detach: bool
+    timeout: int
+    quiet: bool
+    verbose: bool
+    as_json: bool
+
+    @property
+    def is_quiet(self) -> bool:
+        return self.quiet or self.as_json
+
+
+def waiting_options(command: F) -> F:
+    """Add the options that say how to wait for a deployment, and what to print."""
+    options: list[Callable[[F], F]] = [
+        click.option(
+            "-d",
+            "--detach",
+            is_flag=True,
+            help="Return at once, without waiting until the services run.",
+        ),
+        click.option(
+            "--timeout",
+            type=DURATION,
+            default=TIMEOUT_NS,
+            metavar="DURATION",
+            help="Stop waiting after this time, with exit code 1 (default: 10m; 0: no limit).",
+        ),
+        click.option("-q", "--quiet", is_flag=True, help="Print nothing but errors."),
+        click.option(
+            "--verbose",
+            is_flag=True,
+            help="Also print digests, all output of builds, all progress, and repeated notes.",
+        ),
+        click.option(
+            "--json", "as_json", is_flag=True, help="Print the result as one JSON object."
+        ),
+    ]
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def git_message(directory: Path) -> str:
+    """Return the commit and subject of the git repository around `directory`, or ""."""
+    import subprocess  # imported here, because the import is slow
+
+    def git(*words: str) -> str:
+        command = ["git", "--no-optional-locks", "-C", os.fspath(directory), *words]
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_S, check=True
+        )
+        return done.stdout.decode(errors="replace").strip()
+
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        commit, _, subject = git("log", "-1", "--no-show-signature", "--format=%h %s").partition(
+            " "
+        )
+        mark = " (modified)" if git("status", "--porcelain", ".") else ""
+        return f"{commit}{mark} {subject}"
+    return ""
+
+
+def follow(client: Client, stack: str, started: Shown, how: Waiting) -> None:
+    """Print what a deployment changes, and wait for its end. Raises CliError unless it succeeds."""
+    deployment, parts = started["Deployment"], started["Parts"]
+    fmt.show_warnings(started)
+    if not how.is_quiet:
+        show_parts(parts, "Nothing differs", verbose=how.verbose)
+    error: CliError | None = None
+    try:
+        if not how.detach:
+            # An earlier deployment that has ended has no news about its services.
+            is_quiet = how.is_quiet or deployment["State"] != "running"
+            deployment = _wait(client, stack, deployment, how._replace(quiet=is_quiet))
+            said = started.get("Warnings") or ()
+            news = [text for text in deployment.get("Warnings") or () if text not in said]
+            fmt.show_warnings({"Warnings": news})
+            if deployment["State"] != "succeeded":
+                raise _failure(client, stack, deployment, how)
+            if started["Deployment"]["State"] != "running":
+                # The cluster tried the routes when that deployment ended, maybe long ago.
+                check_routes(client, stack, how.timeout / fmt.SECOND_NS or WAIT_S)
+        if not how.is_quiet:
+            _show_end(client, stack, deployment, parts, verbose=how.verbose)
+        elif not how.detach:
+            warn_of_troubles(client, stack)
+    except CliError as caught:
+        error = caught
+    if how.as_json:
+        services = {one["Name"]: one["Status"] for one in deployment["Services"]}
+        answer = {"Name": stack, "Parts": parts, "Services": {} if how.detach else services}
+        click.echo(json.dumps(answer | {"Error": str(error or ""), "Deployment": deployment}))
+    if error is not None:
+        raise error
+
+
+def _wait(client: Client, stack: str, deployment: Shown, how: Waiting) -> Shown:
+    timeout_s = how.timeout / fmt.SECOND_NS
+    return output.wait_ended(
+        client, stack, deployment, timeout_s=timeout_s, quiet=how.is_quiet, verbose=how.verbose
+    )
+
+
+def _failure(client: Client, stack: str, deployment: Shown, how: Waiting) -> CliError:
+    """Return the error of a deployment, after the end of the rollback that it has started."""
+    error = output.failure(client, stack, deployment)
+    if not deployment["RolledBackBy"]:
+        return error
+    try:
+        back = output.read(client, stack, deployment["RolledBackBy"])
+        if not how.is_quiet:
+            click.echo(f"Deployment {deployment['Number']} has failed; rolling back")
+        back = _wait(client, stack, back, how)
+        if back["State"] != "succeeded":
+            raise output.failure(client, stack, back)
+    except CliError as second:
+        return CliError(f"{error}\nIts rollback has not succeeded: {second}")
+    return CliError(f"{error}\nThe stack runs deployment {back['RollbackTo']} again. {_DATA}")
+
+
+def _show_end(
+    client: Client, stack: str, deployment: Shown, parts: list[Shown], *, verbose: bool
+) -> None:
+    """Say where the stack's volumes and routes are. That cannot change the outcome."""
+    if deployment["State"] == "running":
+        click.echo(f"Deployment {deployment['Number']} has begun; see: shoal stack history {stack}")
+        return
+    names = [one["Name"] for one in deployment["Services"]]
+    news = [p["Name"] for p in parts if p["Action"] == "create" or "Mounts" in p.get("Changed", ())]
+    try:
+        show_homes(client, names, news=names if verbose else news)
+        if routes := answers(client, stack):
+            show_routes(routes, after_deployment(client, stack, names))
+    except (CliError, OSError, HttpError) as error:
+        click.echo(f"WARNING: the routes and volumes cannot be shown: {error}", err=True)
+    back = f" with the specs of {deployment['RollbackTo']}" if deployment["RollbackTo"] else ""
+    click.echo(f"Deployment {deployment['Number']} of {stack} runs{back}.")
+
+
+@click.command()
+@click.option(
+    "--format",
+    "style",
+    type=Output("table"),
+    default="table",
+    metavar="table|json|TEMPLATE",
+    help="Print a table, one JSON object for each deployment, or a Go template (default: table).",
+)
+@click.argument("name", metavar="STACK")
+@click.argument("number", metavar="[NUMBER]", type=click.IntRange(min=1), required=False)
+@pass_client
+def history(client: Client, style: str, name: str, number: int | None) -> None:
+    """List the deployments of a stack, newest first.
+
+    With NUMBER, show what that deployment has changed, and how it has ended. The last ten
+    deployments are kept, and the last one that succeeded.
+    """
+    found = _history(client, name)
+    if number is not None:
+        one = client.get(f"/shoal/stacks/{name}/deployments/{number}")
+        _show_one(one) if style == "table" else fmt.show_one(one, style)
+        return
+    if not found["Deployments"]:
+        client.get(f"/shoal/stacks/{name}")
+    rows = [
+        (
+            one["Number"],
+            f"{fmt.ago(one['CreatedAt'])} ago",
+            one["By"],
+            one["State"],
+            _changed(name, one),
+            _message(one),
+        )
+        for one in found["Deployments"]
+    ]
+    headings = ("NUMBER", "CREATED", "BY", "STATE", "CHANGED", "MESSAGE")
+    fmt.show(headings, rows, found["Deployments"], quiet=False, output=style)
+    if found["Changes"] and style == "table":
+        click.echo(f"\nChanged since deployment {output.last_number(found)}:")
+        show_parts(found["Changes"], verbose=False)
+
+
+def _history(client: Client, stack: str) -> Shown:
+    client.check_shoal()
+    found = output.history_of(client, stack)
+    if found is None or not found["Enabled"]:
+        client.get(f"/shoal/stacks/{stack}")  # the stacks of others look like missing ones
+        raise CliError(NOT_STORED)
+    return found
+
+
+def _changed(stack: str, deployment: Shown) -> str:
+    names = (part["Name"].removeprefix(f"{stack}_") for part in deployment["Parts"])
+    kinds = (part["Kind"] for part in deployment["Parts"])
+    return ", ".join(name for name, kind in zip(names, kinds, strict=True) if kind != "network")
+
+
+def _message(deployment: Shown) -> str:
+    back = f"rollback to {deployment['RollbackTo']}" if deployment["RollbackTo"] else ""
+    return ": ".join(filter(None, (back, deployment["Message"])))
+
+
+def _show_one(deployment: Shown) -> None:
+    by = f" by {deployment['By']}" if deployment["By"] else ""
+    lines = [
+        f"Deployment {deployment['Number']}, {fmt.ago(deployment['CreatedAt'])} ago{by}",
+        _message(deployment),
+        ": ".join(filter(None, (deployment["State"], deployment["Error"]))),
+    ]
+    if task := deployment["FailedTask"]:
+        lines.append(f"For its log, run: shoal service logs {task}")
+    for line in filter(None, lines):
+        click.echo(fmt.printable(line))
+    show_parts(deployment["Parts"], verbose=False)
+    for one in deployment["Services"]:
+        click.echo(fmt.printable(f"{one['Name']}: {one['Status']}"))
+
+
+@click.command()
+@click.option(
+    "--to",
+    type=click.IntRange(min=1),
+    metavar="NUMBER",
+    help="Go back to this deployment (default: the last good one before the current one).",
+)
+@click.option("-m", "--message", default="", metavar="TEXT", help="Say why, for the history.")
+@click.option("--dry-run", is_flag=True, help="Show what would change, and change nothing.")
+@waiting_options
+@click.argument("name", metavar="STACK")
+@pass_client
+def rollback(
+    client: Client, /, to: int | None, message: str, dry_run: bool, name: str, **how: Any
+) -> None:
+    """Go back to an earlier deployment of a stack.
+
+    Restores its specs, secrets and configs. Builds nothing, and runs no one-time service, such as a
+    migration. Data does not go back.
+    """
+    waiting, path = Waiting(**how), f"/shoal/stacks/{name}/rollback"
+    request = {"To": to or 0, "Message": message}
+    request["After"] = output.last_number(_history(client, name))
+    if not dry_run:
+        follow(client, name, output.start(client, path, request), waiting)
+    elif waiting.as_json:
+        click.echo(json.dumps(client.post(path, request, dryRun=True)))
+    else:
+        found = client.post(path, request, dryRun=True)
+        show_parts(found["Parts"], "Nothing differs", verbose=waiting.verbose)
+        fmt.show_warnings(found)
+        show_plan(found["Plan"], "table")
+    if not waiting.is_quiet:
+        click.echo(_DATA)

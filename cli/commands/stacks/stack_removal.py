@@ -1,0 +1,120 @@
+"""Removes a stack, and either names its volumes or removes them, too."""
+
+import contextlib
+import time
+from http import HTTPStatus
+from typing import Any
+
+import click
+
+from cli.commands.volumes import volume_copies
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError
+from cli.output import format as fmt
+from cli.output.progress.deployment import show_parts
+from cli.output.progress.drain import GONE, POLL_S
+from cli.output.progress.live_line import LiveLine
+from cli.output.progress.manager_wait import ManagerWait
+from cli.output.views.local_volumes import stored_copies
+from common.model.extension_labels import STACK
+
+Copies = list[dict[str, Any]]
+
+
+def without_volumes(client: Client, stack: str) -> None:
+    """Remove the stack, and name the volumes that stay. Raises ApiError."""
+    copies: Copies = []
+    with contextlib.suppress(ApiError):  # notes are no reason to keep the stack
+        copies = stored_copies(client, stack=stack) or []
+    own = [copy for copy in copies if copy["Stack"] == stack]
+    remedy = f"To remove them with their files: shoal stack rm --volumes {stack}"
+    try:
+        show_parts(client.delete(f"/shoal/stacks/{stack}")["Parts"])
+    except ApiError as error:
+        if error.status == HTTPStatus.NOT_FOUND and own:
+            text = f"stack {stack} not found, but its volumes: {_places(own)}. {remedy}"
+            raise ApiError(error.status, text) from None
+        raise
+    if own:
+        click.echo(f"Note: these volumes stay: {_places(own)}. {remedy}", err=True)
+    _note_others(copies, stack)
+
+
+def with_volumes(client: Client, stack: str) -> None:
+    """Remove what is left of the stack and of its own volumes. Raises ApiError."""
+    # First, so that nothing is removed if the managers' release allows only a part.
+    if (before := stored_copies(client, stack=stack)) is None:
+        raise ApiError(HTTPStatus.CONFLICT, volume_copies.TOO_OLD)
+    try:
+        show_parts(client.delete(f"/shoal/stacks/{stack}")["Parts"])
+    except ApiError as error:
+        is_begun = before or _tasks_left(client, stack)
+        if error.status != HTTPStatus.NOT_FOUND or not is_begun:
+            raise
+    _wait_ended(client, stack)
+    copies = client.get("/shoal/volumes", filters={"stack": [stack]})["Volumes"]
+    errors, may_pass = [], False
+    for name in dict.fromkeys(copy["Volume"] for copy in copies if copy["Stack"] == stack):
+        its = [copy for copy in copies if copy["Volume"] == name and copy["Stack"] == stack]
+        if users := sorted({service for copy in its for service in copy["Services"]}):
+            click.echo(f"Note: volume {name} stays, as {fmt.listed(users)} uses it", err=True)
+            continue
+        try:
+            volume_copies.remove(client, name, stack=stack, force=True)
+            click.echo(fmt.printable(f"- remove volume {_places(its)}"))
+        except ApiError as error:
+            errors.append(str(error))
+            may_pass |= error.status != HTTPStatus.FORBIDDEN
+    _note_others(before, stack)
+    if may_pass:
+        errors.append(f"not all volumes are gone; to finish: shoal stack rm --volumes {stack}")
+    if errors:
+        raise ApiError(HTTPStatus.CONFLICT, "\nError: ".join(errors))
+
+
+def _note_others(copies: Copies, stack: str) -> None:
+    if others := [copy for copy in copies if copy["Stack"] != stack]:
+        click.echo(
+            f"Note: these volumes stay, and are not the stack's own: {_places(others)}. To remove "
+            "one: shoal volume rm --all-nodes VOLUME",
+            err=True,
+        )
+
+
+def _places(copies: Copies) -> str:
+    """Return a text such as "a (m1, m2), b (m3)"."""
+    nodes: dict[str, list[str]] = {}
+    for copy in copies:
+        nodes.setdefault(copy["Name"], []).append(copy["Node"])
+    return fmt.listed([f"{name} ({fmt.listed(on)})" for name, on in nodes.items()], 20)
+
+
+def _wait_ended(client: Client, stack: str) -> None:
+    show, managers, has_waited = LiveLine(), ManagerWait(), False
+    while True:
+        try:
+            if not (left := _tasks_left(client, stack)):
+                break
+            managers.answered()
+            has_waited = True
+            show.line(f"waiting for {fmt.counted(left, 'task')} to end")
+        except ApiError as error:
+            managers.check(error)
+        time.sleep(POLL_S)
+    if has_waited:
+        show.end("all tasks have ended")
+
+
+def _tasks_left(client: Client, stack: str) -> int:
+    """Return how many tasks of the stack are still stopping, on nodes that can report their end."""
+    labelled = {"label": [f"{STACK}={stack}"]}
+    tasks = client.get("/tasks", filters=labelled)
+    ready = {node["ID"] for node in client.get("/nodes") if node["Status"]["State"] == "ready"}
+    # Those of a deployment that has begun meanwhile would never end.
+    new = {service["ID"] for service in client.get("/services", filters=labelled)}
+    return sum(
+        task.get("NodeID") in ready
+        and task["Status"]["State"] not in GONE
+        and task.get("ServiceID") not in new
+        for task in tasks
+    )

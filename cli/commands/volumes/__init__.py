@@ -1,0 +1,1 @@
+"""Commands for volumes, on one node and across the cluster."""

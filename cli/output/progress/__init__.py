@@ -1,0 +1,1 @@
+"""Waits for the cluster to finish a change, and shows the progress."""

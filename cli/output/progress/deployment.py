@@ -1,0 +1,192 @@
+"""Starts a deployment of a stack, watches it, and reports the outcome that the leader stores."""
+
+import contextlib
+import re
+import secrets
+import sys
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+import click
+
+from cli.daemon.client import Client
+from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.output import format as fmt
+from cli.output.progress.manager_wait import SILENCE_S
+from cli.output.progress.service_progress import LOG_LINES, Progress, interruptible
+from cli.output.progress.stack_progress import DeployTimeout, Display, named
+from cli.output.service_logs import last_lines
+from common.model.extension_labels import SOURCES
+
+Shown = dict[str, Any]
+T = TypeVar("T")
+
+POLL_S = 0.1
+_ELECTION_S = 10.0
+_PER_POLL = 20  # for each such number of services, the pause between requests grows by POLL_S
+_SIGNS = {"create": "+", "update": "~", "remove": "-"}
+_DIGEST = re.compile(r"@sha256:[0-9a-f]+")
+
+
+def history_of(client: Client, stack: str) -> Shown | None:
+    """Return the deployments of a stack, or None if the daemon's release knows none."""
+    try:
+        found: Shown = _patiently(lambda: client.get(f"/shoal/stacks/{stack}/deployments"))
+    except ApiError as error:
+        if error.status != 404:
+            raise
+        return None
+    return found
+
+
+def last_number(history: Shown) -> int:
+    return int(history["Deployments"][0]["Number"]) if history["Deployments"] else 0
+
+
+def start(client: Client, path: str, request: Shown) -> Shown:
+    """Send a request for a deployment, again if its answer is lost. Raises CliError."""
+    body = request | {"RequestID": secrets.token_hex(16)}
+    try:
+        answer: Shown = _patiently(lambda: client.post(path, body), has_answered=True)
+    except CliError as error:
+        if isinstance(error, ApiError) and error.status != 503:
+            raise
+        raise CliError(f"{error}; to see whether it has begun, run: shoal stack history") from error
+    return answer
+
+
+def _patiently(ask: Callable[[], T], *, has_answered: bool = False) -> T:
+    """Return `ask()` as soon as there is a leader. A daemon that `has_answered` may restart."""
+    deadline = time.monotonic() + (SILENCE_S if has_answered else _ELECTION_S)
+    while True:
+        try:
+            return ask()
+        except (CliError, OSError, HttpError) as error:
+            if isinstance(error, ApiError):
+                # A node that is no manager answers with 503 too.
+                is_passing = error.status == 503 and (has_answered or "leader" in str(error))
+            else:
+                is_passing = has_answered
+            if not is_passing:
+                raise
+            if time.monotonic() >= deadline:
+                raise CliError(str(error) or "the connection to the daemon has ended") from error
+            time.sleep(5 * POLL_S)
+
+
+def wait_ended(
+    client: Client, stack: str, deployment: Shown, *, timeout_s: float, quiet: bool, verbose: bool
+) -> Shown:
+    """Return `deployment` when it has ended. Raises DeployTimeout, or another CliError."""
+    number, start_s = deployment["Number"], time.monotonic()
+    display = Display(quiet=quiet)
+    with interruptible("deployment"):
+        while True:
+            display.show(_lines(deployment, verbose=verbose))
+            if deployment["State"] != "running":
+                return deployment
+            if timeout_s and time.monotonic() - start_s >= timeout_s:
+                raise DeployTimeout(
+                    f"not done after {timeout_s:g} s: {named(_left(deployment))}; the deployment "
+                    "continues; to see what is in the way, run: shoal why"
+                )
+            time.sleep(POLL_S * (1 + len(deployment["Services"]) // _PER_POLL))
+            deployment = read(client, stack, number)
+
+
+def read(client: Client, stack: str, number: int) -> Shown:
+    """Return a deployment that is known to have begun. Raises CliError."""
+    path = f"/shoal/stacks/{stack}/deployments/{number}"
+    try:
+        found: Shown = _patiently(lambda: client.get(path), has_answered=True)
+    except CliError as error:
+        if isinstance(error, ApiError) and error.status == 404:
+            raise CliError(f"stack {stack} was removed during deployment {number}") from error
+        raise CliError(
+            f"{error}; deployment {number} continues; see: shoal stack history {stack}"
+        ) from error
+    return found
+
+
+def _left(deployment: Shown) -> list[str]:
+    left = (one for one in deployment["Services"] if not one["IsReady"])
+    return [f"{one['Name']} ({one['Status']})" for one in left] or ["its routes do not answer yet"]
+
+
+def _lines(deployment: Shown, *, verbose: bool) -> dict[str, Progress]:
+    """Return the services to show. In a pipe, each change is a line, so most are left out."""
+
+    def is_shown(service: Shown) -> bool:
+        has_trouble = not service["IsReady"] and ": " in service["Status"]
+        if verbose or has_trouble:
+            return True
+        is_part = service["IsChanged"] or service["IsOneTime"]
+        return bool(is_part and (service["IsReady"] or sys.stdout.isatty()))
+
+    return {
+        one["Name"]: Progress(fmt.printable(one["Status"]), over=one["IsReady"])
+        for one in filter(is_shown, deployment["Services"])
+    }
+
+
+def failure(client: Client, stack: str, deployment: Shown) -> CliError:
+    """Return the error for a deployment that has not succeeded, with the failed task's log."""
+    verb = "failed" if deployment["State"] == "failed" else "was overtaken"
+    lines = [f"deployment {deployment['Number']} of {stack} {verb}: {deployment['Error']}"]
+    with contextlib.suppress(CliError, OSError, HttpError):  # the task may be deleted by now
+        id = deployment["FailedTask"]
+        task: Any = client.get(f"/tasks/{id}") if id else None
+        has_run = task and task["Status"].get("ContainerStatus")
+        if has_run and (log := last_lines(client, task, LOG_LINES)):
+            lines.append(f"Last log lines of task {task.get('Name') or task['ID']}:")
+            lines += [f"  {line}" for line in log]
+    if deployment["State"] == "failed" and not deployment["RolledBackBy"]:
+        lines += who_runs_what(deployment)
+        if any(one["Before"] for one in deployment["Services"]):
+            lines.append(f"To go back, run: shoal stack rollback {stack}")
+        lines.append("For what to do, run: shoal why")
+    return CliError("\n".join(map(fmt.printable, lines)))
+
+
+def who_runs_what(deployment: Shown) -> list[str]:
+    """Return a line for each state in which a failed deployment has left its services."""
+    groups: dict[str, list[str]] = {}
+    for one in deployment["Services"]:
+        if not one["IsChanged"] and not one["IsOneTime"]:
+            continue
+        before = f"deployment {one['Before']}" if one["Before"] else "what it had before"
+        if one["IsHeld"]:
+            text = f"not deployed, still {before}"
+        elif one["IsReady"]:
+            text = f"deployment {deployment['Number']}"
+        elif one["Status"] == "rolled back":
+            text = f"rolled back to {before}"
+        else:
+            text = f"deployment {deployment['Number']}, {one['Status']}"
+        groups.setdefault(text, []).append(one["Name"])
+    return [f"{', '.join(names)}: {text}" for text, names in groups.items()]
+
+
+def show_parts(parts: Iterable[Shown], otherwise: str = "", *, verbose: bool = True) -> None:
+    """Print a line for each object that is created, changed or removed, or else `otherwise`.
+
+    Without `verbose`, digests are left out.
+    """
+    shown = [part for part in parts if part["Action"] != "keep"]
+    for part in shown:
+        texts = part.get("Changed") or []
+        if not verbose:
+            texts = [_short(text) for text in texts if not text.startswith(SOURCES)]
+        changed = f" ({'; '.join(texts)})" if texts else ""
+        line = f"{_SIGNS[part['Action']]} {part['Action']} {part['Kind']} {part['Name']}{changed}"
+        click.echo(fmt.printable(line))
+    if not shown and otherwise:
+        click.echo(otherwise)
+
+
+def _short(text: str) -> str:
+    if not text.startswith("Image: "):
+        return text
+    old, _, new = _DIGEST.sub("", text.removeprefix("Image: ")).partition(" → ")
+    return "Image" if old == new else f"Image: {old} → {new}"

@@ -1,0 +1,1 @@
+"""Turns the API's answers into the lists and descriptions that commands print."""
