@@ -34,6 +34,12 @@ def test_links_lead_to_files_and_headings(name):
     assert broken == []
 
 
+def test_the_index_or_the_design_overview_links_each_page():
+    text = (ROOT / "docs/README.md").read_text() + (ROOT / "docs/design.md").read_text()
+    pages = {name.removeprefix("docs/") for name in PAGES if name.startswith("docs/")}
+    assert {page for page in pages if f"]({page})" not in text} == {"README.md"}
+
+
 def unknown_words(words):
     """Return the first unknown command in `words`, or the unknown options before the arguments."""
     command, unknown = shoal, []
