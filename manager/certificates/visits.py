@@ -3,9 +3,6 @@
 A certificate can be valid and each proxy can answer, while all visitors get an error.
 """
 
-import asyncio
-import contextlib
-import random
 from collections.abc import Container
 
 from yarl import URL
@@ -17,11 +14,11 @@ from manager.certificates.lookup import NoAddress, addresses_of
 from manager.certificates.redirects import CDN_NO_TLS, CDN_UNREACHED, Reply, follow
 from manager.certificates.remedies import ORIGIN
 from manager.routes.listing import ServiceRoute, all_routes
+from manager.routes.probes import probe_all
 from manager.routes.status import proxy_nodes
 from manager.store.view import View
 
 VISITS_S = 4.0  # for all together
-_AT_ONCE = 16
 _STRICT = 'set the CDN\'s encryption mode to "Full (strict)"'
 
 
@@ -38,20 +35,10 @@ async def troubles(whole: View, services: Container[str]) -> dict[str, Trouble]:
         return {}
     every = all_routes(whole)
     hosts = {route.host for route in every}
-    # The shortest path of each host name, in random order so that repeated calls reach them all
+    # The shortest path of each host name
     wanted = {one.host: one for one in reversed(every) if one.service.spec.name in services}
-    waiting = iter(random.sample([*wanted.values()], len(wanted)))
-    found: dict[str, Trouble] = {}
-
-    async def work() -> None:
-        for route in waiting:
-            if trouble := await _visit(route, hosts):
-                found[route.host] = trouble
-
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(VISITS_S):
-            await asyncio.gather(*(work() for _ in range(_AT_ONCE)))
-    return found
+    found = await probe_all([*wanted.values()], lambda route: _visit(route, hosts), VISITS_S)
+    return {route.host: trouble for route, trouble in found}
 
 
 async def _visit(route: ServiceRoute, hosts: Container[str]) -> Trouble | None:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import random
 import re
 import ssl
 from collections.abc import Iterable, Sequence
@@ -19,12 +18,12 @@ from common.model.task import Task, TaskState
 from common.wire import transports
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, named_secret
+from manager.routes.probes import probe_all
 from manager.specs import route_password
 from manager.store.view import View
 
 TRY_S = 5.0  # for all requests together; the proxy itself tries a closed port for 3 s
 RESPONSE_S = 4.5  # for one request, once it is sent
-_AT_ONCE = 16
 _HEAD_MAX = 1 << 17  # more than the proxy lets through
 _MARK = re.compile(rf"(?im)^{routes.MARK}: *([a-z-]+)".encode())
 
@@ -101,23 +100,16 @@ async def tried(view: View, found: Sequence[RouteStatus], own_id: str) -> list[R
     if not nodes:
         return list(found)
     address = max(nodes, key=lambda node: node.id == own_id).status.addr
-    answers: dict[str, str] = {}
-    # In random order, so that repeated calls reach all routes, even if there are thousands.
-    waiting = (route for route in random.sample(found, len(found)) if route.tasks)
 
-    async def work() -> None:
-        for route in waiting:
-            login = _login(view, route)
-            with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
-                try:
-                    answers[route.name] = await _ask(address, route, login, secure=True)
-                except ssl.SSLError:  # the host has no certificate
-                    answers[route.name] = await _ask(address, route, login, secure=False)
+    async def ask(route: RouteStatus) -> str:
+        login = _login(view, route)
+        try:
+            return await _ask(address, route, login, secure=True)
+        except ssl.SSLError:  # the host has no certificate
+            return await _ask(address, route, login, secure=False)
 
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(TRY_S):
-            await asyncio.gather(*(work() for _ in range(_AT_ONCE)))
-    return [replace(route, answer=answers.get(route.name, "")) for route in found]
+    answers = dict(await probe_all([route for route in found if route.tasks], ask, TRY_S))
+    return [replace(route, answer=answers.get(route, "")) for route in found]
 
 
 async def hanging_proxies(view: View) -> list[Node]:
@@ -125,19 +117,8 @@ async def hanging_proxies(view: View) -> list[Node]:
 
     A failed connection shows nothing, because a firewall may close the port to other nodes.
     """
-    nodes, found = proxy_nodes(view), []
-    waiting = iter(random.sample(nodes, len(nodes)))
-
-    async def work() -> None:
-        for node in waiting:
-            with contextlib.suppress(OSError):
-                if await _hangs(node.status.addr):
-                    found.append(node)
-
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(TRY_S):
-            await asyncio.gather(*(work() for _ in range(_AT_ONCE)))
-    return sorted(found, key=lambda node: node.id)
+    found = await probe_all(proxy_nodes(view), lambda node: _hangs(node.status.addr), TRY_S)
+    return sorted((node for node, _ in found), key=lambda node: node.id)
 
 
 async def _hangs(address: str) -> bool:
