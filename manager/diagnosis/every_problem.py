@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from common.apart import calculate
 from common.model.alert import Alert
+from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.remedy import OR, command
 from common.model.service import Service
@@ -14,10 +15,12 @@ from manager.api.manager_status import ManagerInfo
 from manager.diagnosis.backup_problems import backup_problems
 from manager.diagnosis.certificate_problems import certificate_problems, visit_problems
 from manager.diagnosis.deployment_problems import deployment_problems
+from manager.diagnosis.path_problems import concerns
 from manager.diagnosis.problems import Problem, all_problems
 from manager.diagnosis.route_problems import tried_routes
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.history.timeline import TimelineEntry
+from manager.specs.local_volumes import names_of
 from manager.store.view import View
 
 
@@ -31,7 +34,7 @@ async def every_problem(
     *,
     only: Service | None = None,
 ) -> list[Problem]:
-    """Return the problems in `view`, errors first. `only` leaves out other services' tasks.
+    """Return the problems in `view`, errors first. With `only`, those that affect this service.
 
     `whole` also has what the caller may not see, such as the proxy. `own_id` is this node's id.
     """
@@ -39,13 +42,27 @@ async def every_problem(
         view.count(Task) * view.count(Node), lambda: all_problems(view, managers, history, only)
     )
     found += other_problems(view, now)
+    if only:
+        found = [problem for problem in found if _affects(problem, only)]
     routed = [only] if only else view.find(Service, routed=True)
     found += await request_problems(whole, routed, own_id)
     return sorted(found, key=lambda problem: problem.severity)
 
 
+def _affects(problem: Problem, service: Service) -> bool:
+    return (
+        problem.id == service.id
+        or (problem.kind, problem.name) == ("stack", service.spec.labels.get(STACK))
+        or (problem.kind == "backup" and problem.name in names_of(service))
+        or concerns(problem.kind, problem.name, service)
+    )
+
+
 async def request_problems(whole: View, routed: Sequence[Service], own_id: str) -> list[Problem]:
-    """Return the problems that only requests to the routes of `routed` show. It takes seconds."""
+    """Return the problems that only requests to the routes of `routed` show. It takes seconds.
+
+    Do not filter them by service: those of the proxy affect every route.
+    """
     inside, outside = await asyncio.gather(
         tried_routes(whole, routed, own_id), visit_problems(whole, routed)
     )

@@ -26,18 +26,18 @@ class RouteWatch:
         self.has_untried = False  # whether some service with routes has no result yet
 
     def problems(self, view: View, whole: View, now: dt.datetime) -> list[Problem]:
-        """Return the last results for the services in `view`. Begin the next try if it is due."""
+        """Return the last results for the routes in `view`. Begin the next try if it is due."""
         if self._task is not None and self._task.done():
             self._found, self._tried, self._task = self._task.result(), self._trying, None
         routed = view.find(Service, routed=True)
         versions = {service.id: service.version.index for service in routed}
         is_due = abs(now - self._began) >= (PAUSE_AFTER_PROBLEM if self._found else PAUSE)
-        if routed and self._task is None and (is_due or versions != self._tried):
+        if self._task is None and (is_due or versions != self._tried):
             requests = request_problems(whole, routed, self._own_id)
             self._task = asyncio.create_task(requests)  # noqa: TID251  # `result` raises its error
             self._trying, self._began = versions, now
         self.has_untried = not versions.keys() <= self._tried.keys()
-        return [problem for problem in self._found if problem.id in versions]
+        return self._found
 
     def close(self) -> None:
         if self._task is not None:

@@ -79,12 +79,14 @@ function ProblemCard({ problem }: { problem: Problem }): JSX.Element {
 function useLastLines(problem: Problem, card: { current: HTMLElement | null }): LogLine[] {
   const [lines, setLines] = useState<LogLine[]>([]);
   const [isSeen, setSeen] = useState(false);
+  // A user who is limited to some stacks sees the proxy's problems, but may not read its log.
+  const hasLog = useCluster().services.has(problem.ID);
   useEffect(() => {
-    if (problem.Kind !== "service" || card.current === null) return;
+    if (problem.Kind !== "service" || !hasLog || card.current === null) return;
     const observer = new IntersectionObserver((entries) => setSeen(entries.at(-1)!.isIntersecting));
     observer.observe(card.current);
     return () => observer.disconnect();
-  }, []);
+  }, [hasLog]);
   useEffect(() => {
     if (!isSeen) return;
     let all: LogLine[] = [];

@@ -10,7 +10,6 @@ from aiohttp import web
 
 from common.clock import Clock
 from common.model.caller import acting_as, restricted_caller
-from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
@@ -47,8 +46,6 @@ class DiagnosisRoutes:
         # Imported on first use, because only managers need them.
         from manager.api.manager_status import managers_of
         from manager.diagnosis.every_problem import every_problem
-        from manager.diagnosis.path_problems import concerns
-        from manager.specs.local_volumes import names_of
 
         manager = leading_manager(self._daemon)
         service = request.query.get("service", "")
@@ -60,16 +57,6 @@ class DiagnosisRoutes:
         found = await every_problem(
             view, whole, managers, _timeline(manager), now, own_id, only=wanted
         )
-        if wanted is not None:
-            stack = ("stack", wanted.spec.labels.get(STACK))
-            found = [
-                problem
-                for problem in found
-                if problem.id == wanted.id
-                or (problem.kind, problem.name) == stack
-                or (problem.kind == "backup" and problem.name in names_of(wanted))
-                or concerns(problem.kind, problem.name, wanted)
-            ]
         return json_response(found)
 
     async def history(self, request: web.Request) -> web.StreamResponse:

@@ -2,14 +2,17 @@
 
 import asyncio
 import datetime as dt
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from common.model.remedy import command
+from common.model.service import Service
 from common.model.task import TaskState
 from manager.certificates.visits import Trouble
+from manager.routes import proxy_service
 from node.api.app import make_app
 from tests.support import build
 from tests.support.api_daemon import api_daemon
@@ -77,3 +80,18 @@ async def test_the_live_view_has_what_visits_find_and_says_when_it_does_not_know
         assert sorted(map(str, tried["Problems"])) == sorted(map(str, listed))
         found.clear()
         assert "endlessly" not in str(msgspec.json.decode(await stream.readline())["Problems"])
+
+
+@pytest.mark.parametrize("path", ["watch", "problems", "problems?service=site"])
+async def test_a_hung_proxy_is_reported_wherever_its_routes_are(daemon, monkeypatch, path):
+    hanging = AsyncMock(return_value=[build.node("m2")])
+    monkeypatch.setattr("manager.diagnosis.route_problems.hanging_proxies", hanging)
+    site = build.service("site", labels={"shoal.route": "app.test:80"})
+    proxy = Service(id="proxy", spec=proxy_service.SPEC)
+    await daemon.manager.store.update(lambda tx: [tx.put(site), tx.put(proxy)])
+    async with TestClient(TestServer(make_app(daemon))) as client:
+        stream = (await client.get(f"/shoal/{path}")).content
+        if path == "watch":
+            assert msgspec.json.decode(await stream.readline())["TryingRoutes"] is True
+        assert b"does not answer on m2" in await stream.readline()
+        assert "m2" not in await (await client.get("/shoal/problems?service=web")).text()
