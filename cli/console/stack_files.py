@@ -143,5 +143,5 @@ def _load(name: str, source: str) -> project.Project:
             2, "the console has no other files; use: shoal stack deploy", str(path)
         )
 
-    request = project.Request(directory=Path("/"), files=(Path(_NAME),), name=name)
+    request = project.Request(Path("/"), files=(Path(_NAME),), name=name, is_on_disk=False)
     return project.load(request, {}, read)

@@ -163,14 +163,14 @@ def _volume(value: Any, directory: Directory) -> Any:
     if isinstance(value, dict) and isinstance(path := value.get("source"), str):
         is_path = value.get("type") == "bind"
         return value | {
-            "source": directory.absolute(path) if is_path else _bind_source(path, directory)
+            "source": directory.mounted(path) if is_path else _bind_source(path, directory)
         }
     return value
 
 
 def _bind_source(text: str, directory: Directory) -> str:
     """Return the source of a mount. A relative path becomes absolute."""
-    return directory.absolute(text) if text.startswith((".", "~")) else text
+    return directory.mounted(text) if text.startswith((".", "~")) else text
 
 
 def _with_path(holder: Any, field: str, directory: Directory) -> Any:

@@ -57,6 +57,7 @@ class Request(msgspec.Struct, frozen=True):
     files: tuple[Path, ...] = ()
     env_files: tuple[Path, ...] = ()
     name: str = ""  # name of the stack
+    is_on_disk: bool = True  # False: `directory` is a placeholder, so nothing in it can be mounted
 
 
 def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> Project:
@@ -66,7 +67,7 @@ def load(request: Request, outside: Mapping[str, str], read_file: ReadFile) -> P
     Invalid.
     """
     problems = Problems()
-    reader = _Files(read_file, request.directory, problems)
+    reader = _Files(read_file, request, problems)
     environment, files = outside, request.files
     if not files:  # .env can set COMPOSE_FILE
         environment = _variables(reader, request, request.directory, outside)
@@ -128,10 +129,11 @@ def _variables(
 class _Files:
     """Reads env files and compose files. Each compose file is parsed only once."""
 
-    def __init__(self, read_file: ReadFile, directory: Path, problems: Problems) -> None:
-        """In messages, the paths of files in `directory` are relative to `directory`."""
+    def __init__(self, read_file: ReadFile, request: Request, problems: Problems) -> None:
+        """In messages, the paths of files in the request's directory are relative to it."""
+        self.are_on_disk = request.is_on_disk
         self._read_file = read_file
-        self._directory = directory
+        self._directory = request.directory
         self._problems = problems
         self._documents: dict[Path, list[Tree]] = {}
         self._includes = 0
@@ -268,7 +270,9 @@ class _Loader:
 
     def _normal(self, file: Path, directory: Path) -> list[Tree]:
         if (file, directory) not in self._known:
-            seen_from = Directory(directory, self.environment.get("HOME", ""))
+            seen_from = Directory(
+                directory, self.environment.get("HOME", ""), self._files.are_on_disk
+            )
             self._known[file, directory] = [
                 merging.normal(document.texts(tree, self._filled), seen_from)
                 for tree in self._files.documents(file)

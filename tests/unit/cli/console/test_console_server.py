@@ -185,6 +185,23 @@ def test_compose_files_are_read_and_checked():
         spec_of("shop", "services:\n  web: {image: web, env_file: other.env}\n")
 
 
+@pytest.mark.parametrize("path", [".", "./data", "../../etc", "~/data", "${UNSET:-.}"])
+@pytest.mark.parametrize(
+    ("mount", "volume"),
+    [
+        ("'PATH:/app'", "{}"),
+        ("{type: bind, source: 'PATH', target: /app}", "{}"),
+        ("'data:/app'", "{driver_opts: {type: none, o: bind, device: 'PATH'}}"),
+    ],
+)
+def test_a_bind_mount_needs_an_absolute_path(mount, volume, path):
+    source = f"services: {{web: {{image: web, volumes: [{mount}]}}}}\nvolumes: {{data: {volume}}}"
+    with pytest.raises(CliError, match="use an absolute path"):
+        spec_of("shop", source.replace("PATH", path))
+    spec, _ = spec_of("shop", source.replace("PATH", "/srv/app"))
+    assert "/srv/app" in str(spec["Services"][0]["TaskTemplate"]["ContainerSpec"]["Mounts"])
+
+
 DEPLOYED = """
 services:
   web: {image: web, env_file: /app/a.env, environment: [MODE=live, OLD=1, FROM_SHELL]}
