@@ -135,7 +135,8 @@ class UsageHistory:
             while True:
                 now = self._clock.now().timestamp()
                 await asyncio.sleep(STEP_S - now % STEP_S)
-                step = int(self._clock.now().timestamp() // STEP_S)
+                # The timer can fire a little early, which must not count as the previous step.
+                step = int((self._clock.now().timestamp() + 1) // STEP_S)
                 self.hour.add(step, self._rates(await self._measure()))
                 if step % SAVE_STEPS == 0:
                     await asyncio.to_thread(self._save, self.hour.pack())

@@ -36,17 +36,17 @@ export function Timeline(): JSX.Element {
 }
 
 /** Return the sum of the nodes' CPU and memory use. The newest value of each node can have another time. */
-export function total(nodes: Record<string, UsageSeries>): UsageSeries {
+function total(nodes: Record<string, UsageSeries>): UsageSeries {
   const all = Object.values(nodes);
   const newest = all.reduce((a, b) => (a.End > b.End ? a : b));
   const end = new Date(newest.End).getTime();
   const sum = (what: "CPUs" | "MemoryBytes"): (number | null)[] =>
     newest[what].map((_, place) => {
-      const values = all.map((series) => {
+      const known = all.flatMap((series) => {
         const behind = (end - new Date(series.End).getTime()) / 1000 / series.StepSeconds;
-        return series[what][place + behind] ?? null;
+        // If a busy node has missed one measurement, the sum must not dip.
+        return series[what][place + behind] ?? series[what][place + behind - 1] ?? [];
       });
-      const known = values.filter((value): value is number => value !== null);
       return known.length === 0 ? null : known.reduce((a, b) => a + b, 0);
     });
   return { ...newest, CPUs: sum("CPUs"), MemoryBytes: sum("MemoryBytes") };

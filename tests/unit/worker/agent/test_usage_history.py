@@ -2,12 +2,14 @@
 
 import asyncio
 import contextlib
+import datetime as dt
 import math
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from common.protocol.usage_history import LENGTH, UsageSeries
+from common.protocol.usage_history import LENGTH, STEP_S, UsageSeries
 from manager.history.usage import total
 from node.host import damaged_files
 from tests.support.memory_proposer import LoopClock
@@ -98,3 +100,25 @@ async def test_a_history_that_cannot_be_used_is_not_overwritten(tmp_path, is_rea
         assert str(aside) in damaged_files.warnings(tmp_path)[0]
     else:
         assert path.is_symlink()
+
+
+async def test_a_timer_that_fires_early_leaves_no_gap(tmp_path, monkeypatch):
+    now, errors = 1000.0 * STEP_S, [0.001, -0.001, 0.001]
+
+    async def sleep(seconds):
+        nonlocal now
+        if not errors:
+            raise EOFError
+        now += seconds + errors.pop()
+
+    async def measure():
+        nonlocal now
+        now += 0.1
+        return []
+
+    clock = SimpleNamespace(now=lambda: dt.datetime.fromtimestamp(now, dt.UTC))
+    history = UsageHistory(measure, clock, tmp_path / "usage-history")
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    with pytest.raises(EOFError):
+        await history.run()
+    assert None not in history.series("").memory[-3:]
