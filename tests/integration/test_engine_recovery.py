@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from common.errors import ShoalError, Unavailable
+from common.errors import Unavailable
 from common.fd_ready import ready
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
 from common.model.task import HealthConfig
@@ -196,86 +196,6 @@ async def lose_shim(engine: Engine) -> None:
     async with asyncio.timeout(60):
         while engine.shim_pid == shim or not engine._shared.shim.connected:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-
-
-def of_process(pid: int, name: str) -> str:
-    return Path(f"/proc/{pid}/{name}").read_text()
-
-
-def need_prepared_processes(engine: Engine) -> None:
-    if engine._shared.hierarchy.version == 2:
-        pytest.skip("with cgroup version 2 a child is forked into its container's cgroup")
-
-
-async def prepared_process(engine: Engine) -> int:
-    """Return the pid of the process that the shim has prepared for the next container."""
-    return (await helpers(engine))[0]
-
-
-async def helpers(engine: Engine) -> list[int]:
-    """Return the shim's children that belong to no container.
-
-    These are the process prepared for the next container, and the process whose memory it shares.
-    Wait until those of the previous start have ended.
-    """
-    shim, running = engine.shim_pid, {c.pid for c in engine.list(all=True)}
-    async with asyncio.timeout(10):
-        while True:
-            children = {int(pid) for pid in of_process(shim, f"task/{shim}/children").split()}
-            with contextlib.suppress(OSError):  # one of the processes has just ended
-                found = sorted(children - running, key=in_own_pids, reverse=True)
-                if [in_own_pids(pid) for pid in found] == [True, False]:
-                    return found
-            await asyncio.sleep(0.001)
-
-
-def in_own_pids(pid: int) -> bool:
-    return os.readlink(f"/proc/{pid}/ns/pid") != os.readlink("/proc/self/ns/pid")
-
-
-@pytest.mark.built_in
-async def test_the_shim_prepares_a_process_for_the_next_container(node: EngineNode) -> None:
-    """The prepared process cannot use the machine's mounts and files."""
-    engine = node.engine
-    need_prepared_processes(engine)
-    await started(engine, "sleep 100")
-    ready_one = await prepared_process(engine)
-    ref = await started(engine, "sleep 100")
-    assert engine.find(ref).pid == ready_one
-    ready_one = await prepared_process(engine)
-    async with asyncio.timeout(10):
-        while "/dev/mqueue" not in (seen := of_process(ready_one, "mountinfo")):  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
-    assert str(node.config.state_dir) not in seen
-    assert len(os.listdir(f"/proc/{ready_one}/fd")) < 16
-    for wish in (HostConfig(pid_mode="host"), HostConfig(pids_limit=10**9)):
-        ref = await engine.create(body("sleep 100", host_config=wish))
-        with contextlib.suppress(ShoalError):
-            await engine.start(ref)
-        assert engine.find(ref).pid != ready_one
-        await wait_ended(ready_one)
-        await started(engine, "sleep 100")
-        ready_one = await prepared_process(engine)
-    left = await helpers(engine)
-    await lose_shim(engine)
-    for pid in left:
-        await wait_ended(pid)
-
-
-@pytest.mark.built_in
-async def test_a_container_starts_with_a_small_table_of_open_files(node: EngineNode) -> None:
-    """The shim has a large one in this test."""
-    engine = node.engine
-    need_prepared_processes(engine)
-    first = await started(engine, "sleep 100")
-    viewers = [await engine.streams.attach(first) for _ in range(64)]
-    await started(engine, "sleep 100")
-    ready_one = await prepared_process(engine)
-    ref = await started(engine, "sleep 100")
-    assert engine.find(ref).pid == ready_one
-    assert "FDSize:\t64\n" in of_process(ready_one, "status")
-    for viewer in viewers:
-        await viewer.close()
 
 
 async def test_repeatedly_killed_shims_lose_no_log_lines_or_exit_codes(

@@ -10,7 +10,7 @@ Settings for which OCI has no field are annotations:
     org.shoal.user            "user[:group]", resolved in the image's own passwd and group files
     org.shoal.groups          more groups, names or numbers, as a JSON list
     org.shoal.seccomp         a file with the seccomp filter in the kernel's form
-    org.shoal.confined        "true": the seccomp filter is the built-in one
+    org.shoal.confined        "true": the seccomp filter is the built-in one (for shims up to 0.3.0)
     org.shoal.init            "true": the first process is a small init program
     org.shoal.log             "none": the container's output is not stored
     org.shoal.log.max-size    maximum size of one log file in bytes; 0: no limit
@@ -109,7 +109,6 @@ def plan(config: dict[str, Any]) -> Plan:
         log=_log(notes),
         stdin=notes.get(f"{PREFIX}stdin", ""),
         runtime=notes.get(f"{PREFIX}runtime", ""),
-        confined=notes.get(f"{PREFIX}confined") == "true",
     )
 
 

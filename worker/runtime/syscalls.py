@@ -14,10 +14,7 @@ import os
 import signal
 import struct
 
-CLONE_VM = 0x00000100
 CLONE_FS = 0x00000200
-CLONE_FILES = 0x00000400
-CLONE_PARENT = 0x00008000
 CLONE_NEWNS = 0x00020000
 CLONE_NEWCGROUP = 0x02000000
 CLONE_NEWUTS = 0x04000000
@@ -77,7 +74,7 @@ _OPEN_TREE, _MOVE_MOUNT, _FSOPEN, _FSCONFIG, _FSMOUNT = 428, 429, 430, 431, 432
 _PIDFD_OPEN, _CLONE3, _CLOSE_RANGE, _OPENAT2, _MOUNT_SETATTR = 434, 435, 436, 437, 442
 _PIVOT_ROOT = {"x86_64": 155, "aarch64": 41}.get(os.uname().machine, -1)
 
-_CLOSE_RANGE_UNSHARE, _CLOSE_RANGE_CLOEXEC = 2, 4
+_CLOSE_RANGE_CLOEXEC = 4
 _LAST_FILE = 0xFFFFFFFF
 _ATTR_ATIME = 0x70
 _MOST_RACES = 1000
@@ -96,7 +93,6 @@ _libc = ctypes.CDLL(None, use_errno=True)
 _syscall = _libc.syscall
 _forking_syscall = ctypes.PyDLL(None, use_errno=True).syscall
 _syscall.restype = _forking_syscall.restype = ctypes.c_long
-_libc.mmap.restype = ctypes.c_void_p
 _prctl = _libc.prctl
 _prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
 
@@ -130,8 +126,7 @@ def clone3(flags: int, cgroup_fd: int = -1) -> tuple[int, int]:
             ctypes.addressof(pidfd),
             0,
             0,
-            # With CLONE_PARENT, the kernel uses the caller's exit signal.
-            0 if flags & CLONE_PARENT else signal.SIGCHLD,
+            signal.SIGCHLD,
             0,
             0,
             0,
@@ -151,20 +146,6 @@ def clone3(flags: int, cgroup_fd: int = -1) -> tuple[int, int]:
     if pid < 0:
         raise OSError(code, f"clone3: {os.strerror(code)}")
     return pid, pidfd.value
-
-
-def executable(program: bytes) -> int:
-    """Copy the machine code `program` to executable memory, and return the address.
-
-    The memory is never freed. Raises OSError.
-    """
-    anything, private, anonymous = 7, 0x02, 0x20
-    size = ctypes.c_size_t(len(program))
-    address = int(_libc.mmap(None, size, anything, private | anonymous, -1, None))
-    if address == ctypes.c_size_t(-1).value:
-        _check("mmap", -1)
-    ctypes.memmove(address, program, len(program))
-    return address
 
 
 def setns(fd: int, kinds: int) -> None:
@@ -358,15 +339,6 @@ def close_on_exec_from(first: int) -> None:
     This includes descriptors that Python does not know.
     """
     _call("close_range", _CLOSE_RANGE, first, _LAST_FILE, _CLOSE_RANGE_CLOEXEC)
-
-
-def part_descriptors(first: int) -> None:
-    """Give this process its own table of descriptors, without the descriptors from `first` on.
-
-    Call this in a process that shares the table of another process (CLONE_FILES). The new table is
-    as small as possible.
-    """
-    _call("close_range", _CLOSE_RANGE, first, _LAST_FILE, _CLOSE_RANGE_UNSHARE)
 
 
 def close_all_but(*kept: int) -> None:

@@ -317,22 +317,33 @@ def test_memory_of_the_preparation_does_not_count_for_the_container() -> None:
         hierarchy.discard_empty(GROUP)
 
 
+def create_as_released(hierarchy: cgroups.Hierarchy, path: str) -> None:
+    """Create a container's cgroups of version 1 as the shims up to release 0.3.0 do."""
+    hierarchy.create(path, {"devices": [DENY_ALL, *USUAL]})
+    for controller in ("cpuset", "devices", "freezer"):
+        own = Path(cgroups.ROOT, controller, path)
+        if own.with_name("usual").exists():
+            own.rmdir()
+        else:
+            own.rename(own.with_name("usual"))
+
+
 def test_containers_that_share_a_cgroup_are_limited_separately() -> None:
-    """In cgroup v1, containers without limits of their own share a controller's cgroup."""
+    """After an upgrade, they are still joined, measured, limited, paused and removed."""
     hierarchy, pids = cgroups.detect(), dict[str, int]()
     if hierarchy.version != 1:
         pytest.skip("cgroup version 2 has one cgroup for each")
     freezer = f"{cgroups.ROOT}/freezer/{GROUP}"
     try:
         for path in (f"{GROUP}/a", f"{GROUP}/b"):
-            hierarchy.create(path, {"devices": [DENY_ALL, *USUAL]}, common=True)
+            create_as_released(hierarchy, path)
             pids[path] = spawn(hierarchy, path)[0]
         (one, first), (_, second) = pids.items()
-        while set(Path(f"{freezer}/usual/cgroup.procs").read_text().split()) != {
-            str(pid) for pid in pids.values()
-        }:
-            os.sched_yield()
-        assert os.listdir(f"{cgroups.ROOT}/devices/{GROUP}").count("usual") == 1
+        for controller in ("freezer", "devices"):
+            members = f"{cgroups.ROOT}/{controller}/{GROUP}/usual"
+            while set(base.processes(members)) != {first, second}:
+                os.sched_yield()
+        assert hierarchy.usage(one).pids == 1
         hierarchy.update(one, {"cpu": {"cpus": "0"}})
         assert os.sched_getaffinity(first) == {0}
         assert os.sched_getaffinity(second) == os.sched_getaffinity(0)
@@ -362,7 +373,7 @@ def test_the_cgroup_of_a_container_that_ends_frozen_is_removed(
     hierarchy, path = cgroups.detect(), f"{GROUP}/c1"
     if hierarchy.version != 1:
         pytest.skip("cgroup version 2 makes none for it")
-    hierarchy.create(path, {}, common=True)
+    create_as_released(hierarchy, path)
 
     def rmdir(directory: str) -> bool:
         with contextlib.suppress(FileNotFoundError):

@@ -93,11 +93,9 @@ class Bench:
         self.machine, self._api, self._settle_s = machine, machine.api, settle_s
         self._objects = objects(machine)
         self._pid = self._api.get("/containers/old/json")["State"]["Pid"]
-        # Without a prepared child, the shim reserves a descriptor's number with a second copy.
-        self._usual = Counter({"descriptor of the shim: mnt": 2})
         spare = "the daemon has prepared a network namespace"
         wait_until(lambda: inventory(machine)["mount run/netns/*"] > 1, spare, 60)
-        self._usual |= inventory(machine)
+        self._usual = inventory(machine)
         self._until_restart: Counter[str] = Counter()
         self._warm: set[str] = set()
 

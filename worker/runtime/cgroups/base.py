@@ -94,12 +94,8 @@ class Hierarchy(Protocol):
         The kernel is asked only once.
         """
 
-    def create(self, path: str, resources: dict[str, Any], common: bool = False) -> None:
-        """Create the cgroup and set its limits. Raises OSError.
-
-        With `common`, containers with the usual settings share a cgroup for some controllers of
-        version 1 (`shared_v1.py`).
-        """
+    def create(self, path: str, resources: dict[str, Any]) -> None:
+        """Create the cgroup and set its limits. Raises OSError."""
 
     def update(self, path: str, resources: dict[str, Any]) -> None:
         """Set the limits in `resources` (OCI format) for the cgroup at `path`.

@@ -1,10 +1,15 @@
-"""Manages cgroups of version 1, where each controller has its own directory and tree of cgroups."""
+"""Manages cgroups of version 1, where each controller has its own directory and tree of cgroups.
+
+Shims up to release 0.3.0 put most containers into one cgroup `usual` for each of the controllers
+cpuset, devices and freezer. Such a container stays there after an upgrade, and its execs join it
+there. It gets its own cgroup when it is paused, bound to some CPUs, or restarted.
+"""
 
 import contextlib
 import errno
 import itertools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from worker.runtime.cgroups.base import (
@@ -30,7 +35,6 @@ from worker.runtime.cgroups.base import (
     write,
     write_all,
 )
-from worker.runtime.cgroups.shared_v1 import USUAL_DEVICES, SharedCgroups
 
 _THROTTLES = {
     "rbps": "read_bps_device",
@@ -40,6 +44,8 @@ _THROTTLES = {
 }
 _UNLIMITED = 1 << 62
 LISTING = ("pids", "memory", "cpu")  # controllers in which every container has its own cgroup
+_ONCE_SHARED = ("cpuset", "devices", "freezer")
+_SHARED_NAME = "usual"
 
 
 def writes(resources: dict[str, Any], swap_first: bool = False) -> list[Write]:
@@ -162,7 +168,6 @@ class V1:
         self._root = root
         self.controllers = controllers
         self._parents: set[str] = set()
-        self._shared = SharedCgroups(root, controllers, self.pids)
         self._listing = next(name for name in LISTING if name in controllers)
         self._supported: Supported | None = None
 
@@ -182,30 +187,21 @@ class V1:
             self._supported = supported(files)
         return self._supported
 
-    def create(self, path: str, resources: dict[str, Any], common: bool = False) -> None:
+    def create(self, path: str, resources: dict[str, Any]) -> None:
         parent = os.path.dirname(path)
         if parent and parent not in self._parents:
             self._make_parent(parent)
-        shared = self._shared.usable(resources) if common and parent else set()
         for controller in self.controllers:
-            make = self._make_shared if controller in shared else self._make
             try:
-                make(controller, path)
+                mkdir(self._dir(controller, path))
             except FileNotFoundError:  # another program has removed the parent cgroup
                 self._make_parent(parent)
-                make(controller, path)
+                mkdir(self._dir(controller, path))
         if not parent and "cpuset" in self.controllers:  # the top cgroup passes on no CPUs
             self._inherit_cpuset(path)
         self._apply(path, writes(resources))
-        if self.filters_devices and "devices" not in shared:
+        if self.filters_devices:
             self._allow(path, resources.get("devices") or [])
-
-    def _make(self, controller: str, path: str) -> None:
-        mkdir(self._dir(controller, path))
-
-    def _make_shared(self, controller: str, path: str) -> None:
-        rules = USUAL_DEVICES if controller == "devices" else []
-        self._shared.make(controller, path, lambda begun: self._allow(begun, rules))
 
     def update(self, path: str, resources: dict[str, Any]) -> None:
         limit = (resources.get("memory") or {}).get("limit") or 0
@@ -213,7 +209,7 @@ class V1:
         both = int(read_if(file, str(_UNLIMITED)))
         entries = writes(resources, swap_first=limit > both or limit < 0)
         bound = any(entry.controller == "cpuset" for entry in entries)
-        with self._shared.own_cgroup("cpuset", path) if bound else contextlib.nullcontext():
+        with self._own_cgroup("cpuset", path) if bound else contextlib.nullcontext():
             self._apply(path, entries)
 
     def _apply(self, path: str, entries: list[Write]) -> None:
@@ -270,7 +266,7 @@ class V1:
             memory = os.open(f"{self._dir('memory', path)}/tasks", os.O_WRONLY | os.O_CLOEXEC)
         for controller in self.controllers:
             if controller != "memory":
-                directory = self._shared.place(controller, path)
+                directory = self._place(controller, path)
                 write(f"{directory}/tasks", Write(controller, "tasks", "0"))
 
         def finish() -> None:
@@ -284,7 +280,7 @@ class V1:
         return -1
 
     def bind_sources(self, path: str, whole: bool = False) -> list[tuple[str, str]]:
-        return [(self._shared.place(c, path), c) for c in self.controllers]
+        return [(self._place(c, path), c) for c in self.controllers]
 
     def watch_oom(self, path: str) -> tuple[int, ...]:
         directory = self._dir("memory", path)
@@ -316,7 +312,7 @@ class V1:
     def freeze(self, path: str, frozen: bool) -> None:
         wanted = "FROZEN" if frozen else "THAWED"
         own = self._dir("freezer", path)
-        if not frozen and self._shared.place("freezer", path) != own:
+        if not frozen and self._place("freezer", path) != own:
             self.pids(path)  # raises FileNotFoundError if the container does not exist
             return
 
@@ -324,10 +320,10 @@ class V1:
         def attempt() -> bool:
             write(f"{own}/freezer.state", Write("freezer", "freezer.state", wanted))
             # An exec may have started another process in the meantime.
-            gathered = self._shared.gather("freezer", path)
+            gathered = self._gather("freezer", path)
             return gathered and read(f"{own}/freezer.state").strip() == wanted
 
-        with self._shared.own_cgroup("freezer", path):
+        with self._own_cgroup("freezer", path):
             try:
                 until(attempt, f"{path} did not become {wanted}")
             except TimeoutError:
@@ -371,7 +367,8 @@ class V1:
         self._parents.discard(path)
         for name in self._hierarchies():
             with contextlib.suppress(OSError):
-                self._shared.discard(name, path)
+                if name in _ONCE_SHARED:
+                    rmdir(self._dir(name, f"{path}/{_SHARED_NAME}"))
                 os.rmdir(self._dir(name, path))
 
     def remove(self, path: str) -> bool:
@@ -388,6 +385,41 @@ class V1:
         Shoal does not use all of them, but other runtimes create cgroups in them.
         """
         return os.listdir(self._root)
+
+    # --- containers in the shared cgroups of earlier releases
+
+    def _place(self, controller: str, path: str) -> str:
+        """Return the directory of the cgroup that the container's processes are in."""
+        own = self._dir(controller, path)
+        if controller not in _ONCE_SHARED or os.path.isdir(own):
+            return own
+        return f"{os.path.dirname(own)}/{_SHARED_NAME}"
+
+    @contextlib.contextmanager
+    def _own_cgroup(self, controller: str, path: str) -> Iterator[None]:
+        """Move the container to its own cgroup for good, then run the `with` block.
+
+        Raises FileNotFoundError if the container has ended, and TimeoutError if it starts processes
+        faster than they can be moved.
+        """
+        self.pids(path)
+        try:
+            if controller in self.controllers:
+                mkdir(self._dir(controller, path))
+                until(lambda: self._gather(controller, path), f"{path} forks too fast to be moved")
+            yield
+        except FileNotFoundError:
+            rmdir(self._dir(controller, path))  # the container has ended meanwhile
+            raise
+
+    def _gather(self, controller: str, path: str) -> bool:
+        """Move the container's processes to its own cgroup. Return whether all were there."""
+        own = self._dir(controller, path)
+        missing = set(self.pids(path)) - set(processes(own))
+        for pid in missing:
+            with contextlib.suppress(ProcessLookupError):
+                write(f"{own}/cgroup.procs", Write(controller, "cgroup.procs", str(pid)))
+        return not missing
 
 
 def disk_rows(what: str, text: str) -> list[tuple[int, int, str, str, int]]:

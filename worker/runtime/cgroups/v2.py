@@ -226,7 +226,7 @@ class V2:
             self.discard_empty(parent)
         return self._supported
 
-    def create(self, path: str, resources: dict[str, Any], common: bool = False) -> None:
+    def create(self, path: str, resources: dict[str, Any]) -> None:
         parent = os.path.dirname(path)
         if parent not in self._parents:
             self._make_parent(parent)

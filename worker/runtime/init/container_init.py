@@ -1,9 +1,8 @@
 """Turns a forked child into the first process of a container, or into an exec.
 
 The parent is the shim (the process that starts containers and outlives the daemon), or the
-program `shoal-runtime`. `mount_base` makes the mounts that are the same for most containers, in the
-child's own mount namespace. `Child.container` does the other steps, and executes the program. The
-child runs Python with a copy of the parent's memory, so it must end with exec or `os._exit`.
+program `shoal-runtime`. The child runs Python with a copy of the parent's memory, so it must end
+with exec or `os._exit`.
 """
 
 import errno
@@ -21,7 +20,7 @@ from worker.runtime.cgroups import Hierarchy
 from worker.runtime.init import masked_paths, mounts, process_setup, tmpfs_modes
 from worker.runtime.init import pid1 as pid_one
 from worker.runtime.init.exec import NotExecutable, execute, find_executable, tell
-from worker.runtime.plan import BaseMounts, Capabilities, Plan, Process
+from worker.runtime.plan import BaseMounts, Capabilities, Plan, Process, base_of
 
 if TYPE_CHECKING:
     # Imported only for type checks, to save memory: the shim process runs no hooks.
@@ -42,31 +41,21 @@ class Stdio(NamedTuple):
     console: int = -1
 
 
-class ChildFds(NamedTuple):
-    """The descriptors that the child for a container needs. -1 means that there is none."""
+class StartContext(NamedTuple):
+    """The plan for starting a container, and the descriptors for its child (-1: none)."""
 
+    plan: Plan
+    filter: bytes
+    stdio: Stdio
     report: int  # a pipe for errors; it closes when the child executes its program
-    stdin: int
-    stdout: int
-    stderr: int
-    console: int
     connected: int  # a pipe in which a byte arrives when the network is ready
     network: int  # the network namespace to enter
     users: int  # the user namespace to enter at the end of the start
-
-
-class StartContext(NamedTuple):
-    """The plan for starting a container, and the descriptors for its child."""
-
-    plan: Plan
-    base: BaseMounts  # the part of the plan that can be prepared before the start
-    filter: bytes
-    held: ChildFds
     join: bool  # whether the child has to join the cgroup itself
 
 
 class MountedBase(NamedTuple):
-    """The result of `mount_base`. The numbers are descriptors."""
+    """The result of `_mount_base`. The numbers are descriptors."""
 
     namespace: int  # the child's mount namespace
     place: int  # the directory where the container's root will be mounted
@@ -94,16 +83,18 @@ class Program(NamedTuple):
         execute(self.path, self.args, self.environment)
 
 
-def mount_base(base: BaseMounts, place: int) -> MountedBase:
+def _mount_base(plan: Plan, base: BaseMounts) -> MountedBase:
     """Mount the kernel's file systems at /proc and /dev; they are moved into the container later.
 
     Call this in a child that has its own mount namespace, and in which no files of the container
     are visible yet.
     """
+    place = mounts.open_place(plan.root)
+    sc.make_private("/")
     os.setsid()
     os.umask(0)
-    if base.mapping.uids:
-        userns.act_as_root(base.mapping)
+    if plan.process.mapping.uids:
+        userns.act_as_root(plan.process.mapping)
     root = os.open("/", secure_join.DIRECTORY)
     parts, covered = mounts.make_base(base.mounts, root)
     os.close(root)
@@ -153,33 +144,25 @@ class Child:
         # Containers get the present limit of open files. The shim process raises its own limit
         # later.
         self.open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self.machine = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
+        self._machine = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
 
-    def container(
-        self,
-        stage: StartContext,
-        mounted: MountedBase,
-        cgroup_made: Callable[[], None],
-        gate: "Gate | None" = None,
-    ) -> None:
-        """Become the first process of a container, and use the mounts that `mount_base` has made.
-
-        `cgroup_made` waits until the container's cgroup exists.
-        """
-        plan, base, held, process = stage.plan, stage.base, stage.held, stage.plan.process
-        self._reset_process(process, Stdio(*held[1:5]))
-        root, sources, finish_join = self._from_outside(stage, cgroup_made)
+    def container(self, stage: StartContext, gate: "Gate | None") -> None:
+        """Become the first process of a container."""
+        plan, base, process = stage.plan, base_of(stage.plan), stage.plan.process
+        mounted = _mount_base(plan, base)
+        self._reset_process(process, stage.stdio)
+        root, sources, finish_join = self._from_outside(stage)
         apparmor = process_setup.AppArmorSwitch(process)
         sc.setns(mounted.namespace, sc.CLONE_NEWNS)
         self._mount(plan, base, mounted, root, sources)
         if gate is not None:
-            gate.await_runtime(held.report)
+            gate.await_runtime(stage.report)
             gate.run("createContainer")
         mounts.enter(root)
-        if held.connected >= 0:
-            process_setup.await_network(held.connected)
+        if stage.connected >= 0:
+            process_setup.await_network(stage.connected)
         if process.tty:
-            process_setup.console(process, held.console, bind=True)
+            process_setup.console(process, stage.stdio.console, bind=True)
         process_setup.write_sysctls(plan, mounted.sysctls)
         masked_paths.hide(
             tuple(path for path in plan.masked if path not in base.masked),
@@ -197,16 +180,14 @@ class Child:
             sc.mount_setattr(root, sc.MOUNT_ATTR_RDONLY)
         os.umask(0o022)
         apparmor.set()
-        program = self._prepare(process, account, directory, stage.filter, held.users)
+        program = self._prepare(process, account, directory, stage.filter, stage.users)
         if gate is None:
             program.execute(plan.init)
         else:
             preserved = gate.preserved
-            gate.execute_after_start(held.report, lambda: program.execute(plan.init, preserved))
+            gate.execute_after_start(stage.report, lambda: program.execute(plan.init, preserved))
 
-    def _from_outside(
-        self, stage: StartContext, cgroup_made: Callable[[], None]
-    ) -> tuple[int, mounts.Sources, Callable[[], None]]:
+    def _from_outside(self, stage: StartContext) -> tuple[int, mounts.Sources, Callable[[], None]]:
         """Open the container's root and the sources of its mounts, and enter its network namespace.
 
         Return the root, the sources, and a function that completes the move to the cgroup. The root
@@ -214,18 +195,17 @@ class Child:
         shared. This happens before files of the image are visible, so that the container cannot
         replace a source.
         """
-        plan, held = stage.plan, stage.held
-        sc.setns(self.machine, sc.CLONE_NEWNS)
-        root = mounts.make_root(plan, held.users)
-        binds = mounts.open_binds(plan, held.users)
+        plan = stage.plan
+        sc.setns(self._machine, sc.CLONE_NEWNS)
+        root = mounts.make_root(plan, stage.users)
+        binds = mounts.open_binds(plan, stage.users)
         modes = tmpfs_modes.inherited(plan, root)
-        if held.network >= 0:
-            sc.setns(held.network, sc.CLONE_NEWNET)
+        if stage.network >= 0:
+            sc.setns(stage.network, sc.CLONE_NEWNET)
         if plan.hostname:
             sc.sethostname(plan.hostname)
         if plan.domainname:
             sc.setdomainname(plan.domainname)
-        cgroup_made()
         finish_join = self._hierarchy.begin_join(plan.cgroup) if stage.join else lambda: None
         sources = mounts.Sources(binds, mounts.open_cgroups(plan, self._cgroups(plan)), modes)
         return root, sources, finish_join

@@ -15,11 +15,9 @@ from typing import TYPE_CHECKING
 from worker.runtime import syscalls as sc
 from worker.runtime import userns
 from worker.runtime.cgroups import Hierarchy
-from worker.runtime.init import container_init, mounts
-from worker.runtime.init.container_init import ChildFds, StartContext, Stdio
-from worker.runtime.init.prefork import Prefork
-from worker.runtime.plan import Plan, Process, base_of
-from worker.runtime.reactor import Reactor
+from worker.runtime.init import container_init
+from worker.runtime.init.container_init import StartContext, Stdio
+from worker.runtime.plan import Plan, Process
 
 if TYPE_CHECKING:
     # Imported only for type checks, to save memory: the shim process runs no hooks.
@@ -38,7 +36,6 @@ class Launcher:
         self._filters: dict[str, bytes] = {}
         self._own_pids = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         self._child = container_init.Child(hierarchy)
-        self._spares = Prefork(self._child)
 
     @property
     def open_files(self) -> tuple[int, int]:
@@ -50,11 +47,10 @@ class Launcher:
         plan: Plan,
         stdio: Stdio,
         report: int,
-        make_cgroup: Callable[[], None],
         gate: "Gate | None" = None,
         connected: int = -1,
     ) -> tuple[int, int]:
-        """Start a container, and return the pid and pidfd of its process.
+        """Start a container in its cgroup, which must exist. Return its pid and pidfd.
 
         The process reports errors through the pipe `report`, which closes when the process executes
         its program. With a `gate`, the pipe closes earlier: when the container is created, and its
@@ -62,25 +58,24 @@ class Launcher:
 
         If `connected` is a pipe, the process waits after its mounts for a byte from this pipe. The
         byte means that the network is ready. -1 means that the process need not wait. Raises
-        OSError, also from `make_cgroup`.
+        OSError.
         """
         users = self._users.get(plan.process.mapping)
         others: dict[int, int] = {}
         try:
             for join in plan.joins:
                 others[join.kind] = os.open(join.path, os.O_RDONLY | os.O_CLOEXEC)
-            network = others.get(sc.CLONE_NEWNET, -1)
-            held = ChildFds(report, *stdio, connected, network, users)
             stage = StartContext(
-                plan, base_of(plan), self._filter(plan.process), held, self._hierarchy.version == 1
+                plan=plan,
+                filter=self._filter(plan.process),
+                stdio=stdio,
+                report=report,
+                connected=connected,
+                network=others.get(sc.CLONE_NEWNET, -1),
+                users=users,
+                join=self._hierarchy.version == 1,
             )
-            taken = None
-            if gate is None and stage.join:
-                taken = self._spares.take(stage, make_cgroup)
-            if taken is None:
-                make_cgroup()
-                taken = self._fork(stage, others, gate)
-            return taken
+            return self._fork(stage, others, gate)
         finally:
             for fd in others.values():
                 os.close(fd)
@@ -92,12 +87,9 @@ class Launcher:
             for kind, fd in others.items():
                 if kind not in (sc.CLONE_NEWPID, sc.CLONE_NEWNET):
                     sc.setns(fd, kind)
-            place = mounts.open_place(stage.plan.root)
-            sc.make_private("/")
-            mounted = container_init.mount_base(stage.base, place)
-            self._child.container(stage, mounted, lambda: None, gate)
+            self._child.container(stage, gate)
 
-        flags = stage.base.namespaces
+        flags = stage.plan.namespaces
         if stage.join:
             # The child creates its cgroup namespace later, after it has joined its cgroup.
             flags &= ~sc.CLONE_NEWCGROUP
@@ -106,19 +98,11 @@ class Launcher:
             with self._children_in(others.get(sc.CLONE_NEWPID, -1)):
                 pid, pidfd = sc.clone3(flags, into)
                 if pid == 0:
-                    container_init.run(stage.held.report, body)
+                    container_init.run(stage.report, body)
         finally:
             if into >= 0:
                 os.close(into)
         return pid, pidfd
-
-    def replenish(self, reactor: Reactor) -> None:
-        """Fork a child for the next start, if possible, so that this start takes less time."""
-        self._spares.replenish(reactor)
-
-    def close(self) -> None:
-        """End the child that was forked in advance. `replenish` forks another one."""
-        self._spares.close()
 
     def run_in_child(self, body: Callable[[], None], report: int) -> tuple[int, int]:
         """Fork a child that calls `body`, and ends unless that executes a program.

@@ -170,13 +170,8 @@ class Containers:
             stdio = _stdio(stack, steps.process.tty, console.socket)
             preserved = console.preserved + console.sockets
             gate = oci_hooks.Gate(ready, start, known, shown, preserved)
-            pid, pidfd = launcher.Launcher(self._hierarchy).start(
-                steps,
-                stdio,
-                reported,
-                lambda: self._hierarchy.create(steps.cgroup, steps.resources),
-                gate,
-            )
+            self._hierarchy.create(steps.cgroup, steps.resources)
+            pid, pidfd = launcher.Launcher(self._hierarchy).start(steps, stdio, reported, gate)
             stack.callback(os.close, pidfd)
             os.close(reported)
             try:

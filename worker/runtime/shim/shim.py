@@ -26,7 +26,7 @@ from typing import Any
 from worker.runtime import cgroups, ipc, logfile, oci_plan, state_file
 from worker.runtime.init import container_init, launcher, trial
 from worker.runtime.init.exec import TRIAL_S
-from worker.runtime.plan import Plan, powerless
+from worker.runtime.plan import Plan
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import renewal, restore
 from worker.runtime.shim import stdio as relay
@@ -41,9 +41,6 @@ from worker.runtime.shim.unwritten_output import UnwrittenOutput
 # While no daemon is connected, the shim process checks at this interval, in seconds, whether a
 # container runs. If none does, it exits.
 _LONELY_S = 20.0
-# After a container's start, wait this many seconds before a child is forked for the next start,
-# because the daemon needs the CPU first.
-_ANSWERED_S = 0.003
 _LIST_RETRY_S = 0.01
 _LIST_S = 10.0
 _BREAK_OFF_S = 5.0  # together less than the daemon waits for an answer
@@ -79,7 +76,6 @@ class Shim:
         self._waiting_viewers: dict[str, relay.Relay] = {}
         # Containers with new output that was not reported to the daemon yet.
         self._grown: set[str] = set()
-        self._has_started = False  # True from a start until a child is forked for the next one
         # Number and session of the last request for a renewal; None if none is in progress.
         self._renewal_asked: tuple[int, int] | None = None
 
@@ -137,9 +133,6 @@ class Shim:
         for identity in self._grown:
             self._link.send({"event": "log", "container": identity})
         self._grown.clear()
-        if self._has_started and not self._supervisor.is_starting:
-            self._has_started = False
-            self._reactor.later(_ANSWERED_S, lambda: self._launcher.replenish(self._reactor))
         if self._link.left and self._supervisor.idle:
             self._reactor.running = False
 
@@ -220,7 +213,6 @@ class Shim:
         container = Container(identity, directory, stdio)
         restore.set_from_plan(container, steps)
         self._containers[identity] = container
-        self._has_started = True
         try:
             self._start(container, steps, request["n"], fds[0] if fds else -1)
         except Exception:
@@ -257,14 +249,9 @@ class Shim:
                 return
             stdio = self._stdio(container, steps, ends)
             report, reported = ends.pipe()
-
-            def make_cgroup() -> None:
-                self._hierarchy.create(steps.cgroup, steps.resources, powerless(steps))
-                self._supervisor.watch_oom(container, steps)
-
-            pid, pidfd = self._launcher.start(
-                steps, stdio, reported, make_cgroup, connected=connected
-            )
+            self._hierarchy.create(steps.cgroup, steps.resources)
+            self._supervisor.watch_oom(container, steps)
+            pid, pidfd = self._launcher.start(steps, stdio, reported, connected=connected)
             ends.keep(report)
         finally:
             ends.close()
@@ -454,7 +441,6 @@ class Shim:
         return expected and self._supervisor.quiet and not (self._foreign and self._foreign.busy)
 
     def stop_work(self) -> None:
-        self._launcher.close()
         self._packer.interrupt()
 
     def report_refusal(self, reason: str) -> None:

@@ -38,7 +38,6 @@ from worker.engine.config import mount_points as points
 from worker.engine.logs import options as logoptions
 from worker.engine.model.container import ContainerRecord, MountPoint
 from worker.network.model import HostPort
-from worker.runtime import oci_plan, plan
 from worker.runtime import user_lookup as users
 from worker.runtime.shim import external_runtime
 
@@ -419,17 +418,15 @@ def test_the_generated_etc_files_are_read_only_if_the_root_is(read_only: bool) -
     ("host", "expected"),
     [
         (HostConfig(), True),
-        (HostConfig(cap_add=("SYS_ADMIN",)), False),
-        (HostConfig(cgroupns_mode="host"), False),
         (HostConfig(security_opt=("seccomp=unconfined",)), False),
         (HostConfig(security_opt=('seccomp={"defaultAction": "SCMP_ACT_ALLOW"}',)), False),
     ],
 )
-def test_only_containers_that_cannot_mount_cgroups_are_powerless(
+def test_earlier_shims_learn_whether_a_container_may_share_cgroups(
     host: HostConfig, expected: bool
 ) -> None:
     """Without the built-in seccomp profile, a container can mount cgroups in a user namespace."""
-    assert plan.powerless(oci_plan.plan(configuration(host))) is expected
+    assert ("org.shoal.confined" in configuration(host)["annotations"]) is expected
 
 
 def test_an_external_runtime_gets_only_the_annotations_of_the_user() -> None:

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from worker.runtime.init import clone_vm, pid1
+from worker.runtime.init import pid1
 
 CHILD, BUSY = 0x11223344, 0x55667788
-_LINE = re.compile(r'^    (?:code\.\w+\(.*?\)|"[0-9a-f ]+")  # (.+)$', re.MULTILINE)
+_LINE = re.compile(r"^    code\.\w+\(.*?\)  # (.+)$", re.MULTILINE)
 
 
 def assemble_comments(module: object, directory: Path, **symbols: int) -> bytes:
@@ -26,10 +26,6 @@ def assemble_comments(module: object, directory: Path, **symbols: int) -> bytes:
     command = ["objcopy", "-O", "binary", "-j", ".text", "code.o", "code"]
     subprocess.run(command, cwd=directory, check=True)
     return (directory / "code").read_bytes()
-
-
-def test_clone_vm_matches_its_assembly_code(tmp_path: Path) -> None:
-    assert assemble_comments(clone_vm, tmp_path) == clone_vm._PROGRAM
 
 
 def test_pid1_matches_its_assembly_code(tmp_path: Path) -> None:
