@@ -278,7 +278,7 @@ async def test_resource_limits_apply_inside_a_container(node: EngineNode) -> Non
     )  # fmt: skip
     files = "memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us pids/pids.max cpu/cpu.shares"
     limits = [str(64 << 20), "50000", "20", "512"]
-    if node.engine._shared.hierarchy.version == 2:
+    if node.engine._hierarchy.version == 2:
         files = "memory.max cpu.max pids.max cpu.weight"
         limits = [str(64 << 20), "50000", "100000", "20", "20"]
     script = f"cd /sys/fs/cgroup; cat {files}; ulimit -n; cat /proc/self/oom_score_adj; nproc"

@@ -204,7 +204,7 @@ async def test_a_paused_container_writes_no_output(engine: Engine) -> None:
     await engine.start(container_id)
     await engine.pause(container_id)
     for _ in range(2):  # after two answers, the shim has read all output from before the pause
-        await engine._shared.shim.request("hello")
+        await engine._shim.request("hello")
     before = len(await output(engine, container_id))
     with pytest.raises(Conflict):
         await engine.start(container_id)
@@ -290,7 +290,7 @@ async def test_image_and_volumes_are_in_use_while_a_container_is_created(
 ) -> None:
     """Otherwise, a prune at this moment would remove them."""
     seen: list[tuple[list[str], list[str]]] = []
-    create = engine._shared.disk.create
+    create = engine._disk.create
 
     def users(record: ContainerRecord) -> tuple[list[str], list[str]]:
         return engine.references.image_users(record.image_id), engine.volumes.users(
@@ -301,7 +301,7 @@ async def test_image_and_volumes_are_in_use_while_a_container_is_created(
         seen.append(users(record))
         create(record, lower)
 
-    monkeypatch.setattr(engine._shared.disk, "create", slow)
+    monkeypatch.setattr(engine._disk, "create", slow)
     container_id = await engine.create(sh("true", volumes={"/anon": {}}))
     record = engine.find(container_id).record
     assert seen == [users(record)] == [([container_id], [container_id])]
@@ -326,7 +326,7 @@ async def test_a_start_that_the_shim_answers_too_late_is_undone(
 ) -> None:
     """Otherwise, nobody could start, stop or remove the container any more."""
     container_id = await engine.create(sh("sleep 100"))
-    ask = engine._shared.shim.request
+    ask = engine._shim.request
 
     async def late(op: str, *arguments: Any, **fields: Any) -> dict[str, Any]:
         answer = await ask(op, *arguments, **fields)
@@ -335,7 +335,7 @@ async def test_a_start_that_the_shim_answers_too_late_is_undone(
         return answer
 
     with monkeypatch.context() as patch:
-        patch.setattr(engine._shared.shim, "request", late)
+        patch.setattr(engine._shim, "request", late)
         with pytest.raises(Unavailable):
             await engine.start(container_id)
         async with asyncio.timeout(10):

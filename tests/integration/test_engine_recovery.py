@@ -158,7 +158,7 @@ async def test_an_exec_ends_although_its_shim_has_died(node: EngineNode) -> None
     assert is_expected_exit_code(shown["ExitCode"], 3)
     await pipes.close()
     async with asyncio.timeout(20):
-        while not engine._shared.shim.connected:  # noqa: ASYNC110 - there is no event for it
+        while not engine._shim.connected:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.01)
 
 
@@ -194,7 +194,7 @@ async def lose_shim(engine: Engine) -> None:
     shim = engine.shim_pid
     await kill_process(shim)
     async with asyncio.timeout(60):
-        while engine.shim_pid == shim or not engine._shared.shim.connected:  # noqa: ASYNC110
+        while engine.shim_pid == shim or not engine._shim.connected:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 

@@ -226,7 +226,7 @@ async def test_a_container_can_be_removed_if_the_shim_died_at_its_start(
         os.close(shim)
         await asyncio.gather(starting, return_exceptions=True)
         async with asyncio.timeout(20):
-            while not engine._shared.shim.connected:  # noqa: ASYNC110 - it has no event for this
+            while not engine._shim.connected:  # noqa: ASYNC110 - it has no event for this
                 await asyncio.sleep(0.01)
         await engine.remove(ref, force=True)
 

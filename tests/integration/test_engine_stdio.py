@@ -337,7 +337,7 @@ async def test_followed_logs_are_complete_while_the_files_are_rotated(
     numbers = [int(line.decode().strip().removeprefix("line-")) for line in lines]
     assert numbers == sorted(numbers)
     assert numbers[-1] == 30000
-    directory = engine._shared.disk.directory(ref)
+    directory = engine._disk.directory(ref)
     older = [directory / "container.log.1", directory / "container.log.2"]
     if more:
         packed = b"\x1f\x8b"

@@ -39,7 +39,7 @@ async def test_a_trial_runs_nothing_and_changes_nothing(node: EngineNode, tmp_pa
 
 
 async def test_a_trial_that_fails_itself_refuses_nothing(node: EngineNode, caplog) -> None:  # noqa: F811
-    shim = node.engine._shared.shim
+    shim = node.engine._shim
     await trial_start.try_process(shim, {"process": "not an object"}, [])
     assert "cannot try the start of a container" in caplog.text
     pid = node.engine.shim_pid

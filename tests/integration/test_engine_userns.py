@@ -1,6 +1,5 @@
 """Tests user namespaces: the container's root has no rights on the machine."""
 
-import dataclasses
 import io
 import os
 import tarfile
@@ -26,8 +25,7 @@ class RemappedNode(EngineNode):
     def _new(self) -> Engine:
         engine = super()._new()
         ids = ((0, FIRST, COUNT),)
-        shared = dataclasses.replace(engine._shared, users=userns_remap.UsernsMap(ids, ids))
-        engine._creation._shared = engine._bundles._shared = shared
+        engine._creation._users = engine._bundles._users = userns_remap.UsernsMap(ids, ids)
         return engine
 
 

@@ -235,10 +235,10 @@ class EngineNode:
 async def abandon(engine: Engine) -> None:
     """Stop an engine as if it were killed."""
     engine._closing = True
-    await engine._shared.background.close()
-    engine._shared.shim._on(Event.CLOSE)
-    if engine._shared.shim._connection is not None:
-        engine._shared.shim._disconnect()
+    await engine._background.close()
+    engine._shim._on(Event.CLOSE)
+    if engine._shim._connection is not None:
+        engine._shim._disconnect()
 
 
 @contextlib.asynccontextmanager

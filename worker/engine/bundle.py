@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from common.config import DaemonConfig
 from common.errors import Conflict, Unavailable
 from worker.engine.apparmor import AppArmor
 from worker.engine.config import (
@@ -19,10 +20,13 @@ from worker.engine.config import (
     namespaces,
     oci_spec,
 )
-from worker.engine.config.runtimes import init_binary
+from worker.engine.config.runtimes import Runtimes, init_binary
+from worker.engine.config.userns_remap import UsernsMap
+from worker.engine.container_table import ContainerTable
+from worker.engine.filesystem.tmpfs_files import MemoryFiles
 from worker.engine.model.container import Container, InMemoryFile
-from worker.engine.model.container_store import CONFIG, replace
-from worker.engine.shared import Shared
+from worker.engine.model.container_store import CONFIG, Disk, replace
+from worker.runtime.cgroups import Hierarchy
 from worker.runtime.plan import Mapping
 from worker.runtime.seccomp import profile as seccomp_profile
 from worker.runtime.seccomp.default import FilterCache, default_profile, kernel_version
@@ -31,10 +35,27 @@ from worker.runtime.seccomp.default import FilterCache, default_profile, kernel_
 class Bundles:
     """Decides how the processes of a container are confined, and writes its bundle."""
 
-    def __init__(self, shared: Shared) -> None:
-        self._shared = shared
-        self._filters = FilterCache(shared.config.state_dir / "seccomp")
+    def __init__(
+        self,
+        *,
+        config: DaemonConfig,
+        containers: ContainerTable,
+        disk: Disk,
+        memory: MemoryFiles,
+        hierarchy: Hierarchy,
+        runtimes: Runtimes,
+        users: UsernsMap,
+    ) -> None:
+        self._containers = containers
+        self._disk = disk
+        self._memory = memory
+        self._hierarchy = hierarchy
+        self._runtimes = runtimes
+        self._users = users
+        self._filters = FilterCache(config.state_dir / "seccomp")
         self.apparmor = AppArmor()
+        # The cgroup that contains all containers without a `--cgroup-parent`.
+        self.parent = config.cgroup_parent.strip("/")
 
     def donors(self, container: Container) -> dict[str, oci_spec.Donor]:
         """Return the containers whose namespaces `container` shares, by kind of namespace.
@@ -45,7 +66,7 @@ class Bundles:
         """
         found = {}
         for kind, ref in namespaces.donors(container.host_config).items():
-            donor = self._shared.find(ref)
+            donor = self._containers.find(ref)
             if donor is container or not donor.live:
                 # If the other container is about to restart, let this one's restart policy wait.
                 refused = Unavailable if donor.state == "restarting" else Conflict
@@ -68,8 +89,8 @@ class Bundles:
         layers: dict[str, tuple[Path, ...]],
         donors: dict[str, oci_spec.Donor],
     ) -> None:
-        directory, sandbox = self._shared.disk.directory(container.id), container.sandbox
-        if self._shared.memory.missing(container.id, container.record.files):
+        directory, sandbox = self._disk.directory(container.id), container.sandbox
+        if self._memory.missing(container.id, container.record.files):
             raise Conflict(f"the secrets and configs of {container.name} are not on this node yet")
         if sandbox is not None:
             etc_files.write(directory, container, sandbox)
@@ -82,7 +103,7 @@ class Bundles:
         layers: dict[str, tuple[Path, ...]],
         donors: dict[str, oci_spec.Donor],
     ) -> dict[str, Any]:
-        directory, sandbox = self._shared.disk.directory(container.id), container.sandbox
+        directory, sandbox = self._disk.directory(container.id), container.sandbox
         around = oci_spec.Surroundings(
             directory=directory,
             lower=layers[container.image_id],
@@ -91,16 +112,16 @@ class Bundles:
             cgroup=self.cgroup(container),
             seccomp=self.seccomp(container),
             device_filter=self.device_filter,
-            files=self._shared.disk.directory(self._files_of(container, donors)),
-            memory=self._shared.memory.directory(container.id),
+            files=self._disk.directory(self._files_of(container, donors)),
+            memory=self._memory.directory(container.id),
             devices=devices.find(container.host_config),
             donors=donors,
             userns=self.userns(container),
             apparmor=self.apparmor.profile(container.host_config),
-            limits=self._shared.hierarchy.supported(self.parent),
+            limits=self._hierarchy.supported(self.parent),
         )
         configuration = oci_spec.configuration(container.record, around)
-        runtime = self._shared.runtimes.path(container.host_config.runtime)
+        runtime = self._runtimes.path(container.host_config.runtime)
         if runtime:
             init = init_binary() if container.host_config.init else ""
             profile = self._profile(container)
@@ -114,7 +135,7 @@ class Bundles:
         which may in turn be the file of a third container.
         """
         while (donor := donors.get("network")) is not None:
-            container = self._shared.find(donor.id)
+            container = self._containers.find(donor.id)
             ids = namespaces.donors(container.host_config)
             donors = {kind: oci_spec.Donor(ref, 0) for kind, ref in ids.items()}
         return container.id
@@ -125,14 +146,9 @@ class Bundles:
         return f"{own or self.parent}/{container.id}"
 
     @property
-    def parent(self) -> str:
-        """The cgroup that contains all containers without a `--cgroup-parent`."""
-        return self._shared.config.cgroup_parent.strip("/")
-
-    @property
     def device_filter(self) -> bool:
         """Whether the machine's cgroups can restrict which devices a container opens."""
-        return self._shared.hierarchy.filters_devices
+        return self._hierarchy.filters_devices
 
     def seccomp(self, container: Container, privileged: bool = False) -> str:
         """Return the path of the seccomp filter for the container's processes, or "" for none.
@@ -149,18 +165,18 @@ class Bundles:
         return str(self._filters.path(frozenset(oci_spec.granted(host)), profile))
 
     def id_mapping(self, container: Container) -> Mapping:
-        return self._shared.users.mapping(container.host_config)
+        return self._users.mapping(container.host_config)
 
     def userns(self, container: Container) -> str:
         """Return the id mapping of the container's user namespace, or "" if it has none."""
-        return self._shared.users.annotation(container.host_config)
+        return self._users.annotation(container.host_config)
 
     def files_of(self, container: Container) -> list[InMemoryFile]:
         """Return the container's in-memory files, with the owners' ids as the machine sees them.
 
         The ids are converted here, because not all kernels can do that in a tmpfs. Raises Invalid.
         """
-        return self._shared.users.outside(container.host_config, container.record.files)
+        return self._users.outside(container.host_config, container.record.files)
 
     def _profile(self, container: Container) -> dict[str, Any] | None:
         """Return the OCI setting `linux.seccomp` for another runtime; None without a filter."""

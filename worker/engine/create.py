@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import random
 import socket
 from collections.abc import AsyncIterator
 from functools import partial
@@ -11,10 +10,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from common import random_names
 from common.asyncio_tasks import run_in_own_thread
-from common.errors import Conflict, Invalid, NotFound, NotSupported, ShoalError
-from common.model.container import ContainerConfig, ContainerCreate, HostConfig
+from common.clock import Clock
+from common.errors import Invalid, NotFound, NotSupported, ShoalError
+from common.ids import Ids
+from common.model.container import ContainerConfig, ContainerCreate, HostConfig, LogConfig
 from worker.engine.config import (
     container_settings,
     cpuset,
@@ -22,6 +22,9 @@ from worker.engine.config import (
     mount_propagation,
     namespaces,
 )
+from worker.engine.config.runtimes import Runtimes
+from worker.engine.config.userns_remap import UsernsMap
+from worker.engine.container_table import ContainerTable
 from worker.engine.logs import options
 from worker.engine.model.container import (
     Container,
@@ -30,44 +33,12 @@ from worker.engine.model.container import (
     MountPoint,
     State,
 )
+from worker.engine.model.container_store import Disk
+from worker.engine.model.interfaces import Images
 from worker.engine.network_connections import Connections
-from worker.engine.shared import Shared
 from worker.network.model import Attachment, HostPort
 from worker.volumes.populate import copy_up
-
-
-class Names:
-    """The names of containers. A name is already reserved while its container is being created."""
-
-    def __init__(self, rng: random.Random) -> None:
-        self._rng = rng
-        self._ids: dict[str, str] = {}
-
-    def find(self, name: str) -> str:
-        """Return the id of the container with this name, or ""."""
-        return self._ids.get(name, "")
-
-    def take(self, name: str, container_id: str) -> str:
-        """Reserve `name` for a container, and return it. If it is empty, choose a random name.
-
-        Raises Conflict, Invalid.
-        """
-        chosen = (
-            container_settings.check_name(name) if name else random_names.new(self._rng, self._ids)
-        )
-        holder = self._ids.get(chosen, container_id)
-        if holder != container_id:
-            raise Conflict(
-                f'Conflict. The container name "/{chosen}" is already in use by container '
-                f'"{holder}". You have to remove (or rename) that container to be able to reuse '
-                "that name."
-            )
-        self._ids[chosen] = container_id
-        return chosen
-
-    def free(self, name: str, container_id: str) -> None:
-        if self._ids.get(name) == container_id:
-            del self._ids[name]
+from worker.volumes.volume_service import Volumes
 
 
 class ResourcesInUse(NamedTuple):
@@ -86,12 +57,30 @@ class ResourcesInUse(NamedTuple):
 
 class Creation:
     def __init__(
-        self, shared: Shared, *, available: int, names: Names, connections: Connections
+        self,
+        *,
+        default_log: LogConfig,
+        clock: Clock,
+        ids: Ids,
+        containers: ContainerTable,
+        disk: Disk,
+        images: Images,
+        volumes: Volumes,
+        runtimes: Runtimes,
+        users: UsernsMap,
+        available: int,
+        connections: Connections,
     ) -> None:
-        self._default_log = options.default(shared.config)
+        self._default_log = default_log
         self._connections = connections
-        self._shared = shared
-        self._names = names
+        self._clock = clock
+        self._ids = ids
+        self._containers = containers
+        self._disk = disk
+        self._images = images
+        self._volumes = volumes
+        self._runtimes = runtimes
+        self._users = users
         self._available = available  # mask of the capabilities that this machine can give
         self.in_use: dict[str, ResourcesInUse] = {}
 
@@ -108,14 +97,14 @@ class Creation:
 
         Raises NotFound if the image is missing, other ShoalErrors, and OSError.
         """
-        image = self._shared.images.get(body.image)
-        container_id = self._shared.ids.hex(64)
+        image = self._images.get(body.image)
+        container_id = self._ids.hex(64)
         namespaces.check(body)
         # Do not check the CPUs of tasks, because a service may run on nodes with different CPUs.
         if not owner:
             cpuset.check(body.host_config)
-        runtime = self._shared.runtimes.for_new(body.host_config.runtime)
-        self._shared.users.check(body.host_config, runtime)
+        runtime = self._runtimes.for_new(body.host_config.runtime)
+        self._users.check(body.host_config, runtime)
         host = self._completed(body.host_config)
         body = msgspec.structs.replace(body, host_config=host)
         config, line = container_settings.merged(self._named(body, container_id), image.config)
@@ -129,7 +118,7 @@ class Creation:
             record = ContainerRecord(
                 id=container_id,
                 name=chosen,
-                created_at=self._shared.clock.now(),
+                created_at=self._clock.now(),
                 image_id=image.id,
                 config=config,
                 host_config=host,
@@ -143,10 +132,10 @@ class Creation:
                 host_ports=host_ports or container_settings.host_ports(config, host),
                 owner=owner,
             )
-            lower = self._shared.images.lower_dirs(image.id)
-            await asyncio.to_thread(self._shared.disk.create, record, lower)
+            lower = self._images.lower_dirs(image.id)
+            await asyncio.to_thread(self._disk.create, record, lower)
             for volume in in_use.own:
-                await asyncio.to_thread(self._shared.volumes.keep, volume)
+                await asyncio.to_thread(self._volumes.keep, volume)
         return Container(record, State())
 
     @contextlib.asynccontextmanager
@@ -158,19 +147,19 @@ class Creation:
         After an error within this context, free the name, and remove the container's files and
         anonymous volumes.
         """
-        chosen = self._names.take(name, container_id)
+        chosen = self._containers.names.take(name, container_id)
         self.in_use[container_id] = in_use
         try:
             yield chosen
         except BaseException:
             del self.in_use[container_id]
-            self._names.free(chosen, container_id)
+            self._containers.names.free(chosen, container_id)
             # Raise the first error, even if the disk also refuses to remove files.
             for volume in in_use.own:
                 with contextlib.suppress(ShoalError, OSError):
-                    await self._shared.volumes.remove(volume, force=True)
+                    await self._volumes.remove(volume, force=True)
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(self._shared.disk.remove, container_id)
+                await asyncio.to_thread(self._disk.remove, container_id)
             raise
         del self.in_use[container_id]
 
@@ -187,7 +176,7 @@ class Creation:
         for text in host.volumes_from or ():
             ref, mode = mount_points.volumes_from(text)
             try:
-                others = self._shared.find(ref).record.mounts
+                others = self._containers.find(ref).record.mounts
             except NotFound as error:
                 # Do not raise NotFound: clients would take it for a missing image, and pull the
                 # image.
@@ -205,7 +194,7 @@ class Creation:
             if not ref:
                 continue
             try:
-                changes[field] = namespaces.CONTAINER + self._shared.find(ref).id
+                changes[field] = namespaces.CONTAINER + self._containers.find(ref).id
             except NotFound as error:
                 # Do not raise NotFound: clients would take it for a missing image, and pull the
                 # image.
@@ -225,7 +214,7 @@ class Creation:
         if host.network_mode == "host" or host.uts_mode == "host":
             name = socket.gethostname()
         elif ref := namespaces.donor(host.uts_mode) or namespaces.donor(host.network_mode):
-            name = self._shared.find(ref).config.hostname
+            name = self._containers.find(ref).config.hostname
         return msgspec.structs.replace(body, hostname=name)
 
     def _networks_of(
@@ -257,8 +246,8 @@ class Creation:
         if point.type != "volume":
             return point
         in_use.volumes.add(point.name)
-        known = self._shared.volumes.has(point.name)
-        volume = await self._shared.volumes.create(
+        known = self._volumes.has(point.name)
+        volume = await self._volumes.create(
             point.name,
             driver=request.driver,
             opts=dict(request.options),
@@ -271,16 +260,16 @@ class Creation:
         in_use.volumes.add(name)
         if point.anonymous and not known:
             in_use.own.append(name)
-        path = self._shared.volumes.path(name)
+        path = self._volumes.path(name)
         if request.copy:
-            lower = self._shared.images.lower_dirs(image)
-            async with self._shared.volumes.filling(name):
+            lower = self._images.lower_dirs(image)
+            async with self._volumes.filling(name):
                 await run_in_own_thread(partial(copy_up, lower, point.destination, path))
         return msgspec.structs.replace(point, name=name, source=str(path), driver=volume["Driver"])
 
     def _with_image(self, point: MountPoint, in_use: ResourcesInUse) -> MountPoint:
         try:
-            image = self._shared.images.get(point.source)
+            image = self._images.get(point.source)
         except NotFound as error:
             # Do not raise NotFound: clients would take it for a missing image, and pull the new
             # container's image.
@@ -293,17 +282,17 @@ class Creation:
         async with container.lock:
             if container.removed:
                 raise NotFound(f"No such container: {container.id}")
-            old, new = container.name, self._names.take(name, container.id)
+            old, new = container.name, self._containers.names.take(name, container.id)
             if new == old:
                 raise Invalid("Renaming a container with the same name as its current name")
             record = msgspec.structs.replace(container.record, name=new)
             try:
-                await asyncio.to_thread(self._shared.disk.save_record, record)
+                await asyncio.to_thread(self._disk.save_record, record)
             except OSError:
-                self._names.free(new, container.id)
+                self._containers.names.free(new, container.id)
                 raise
             container.record = record
-            self._names.free(old, container.id)
+            self._containers.names.free(old, container.id)
 
 
 def _mount_requests(

@@ -13,7 +13,6 @@ directly: `execs`, `files`, `freezer`, `limits`, `references`, `statistics`, `st
 import asyncio
 import contextlib
 import functools
-import logging
 import random
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any, TypeVar
@@ -32,30 +31,24 @@ from common.to_process import run_in_process
 from worker.background_tasks import BackgroundTasks
 from worker.engine import inspect, userns_probe
 from worker.engine.bundle import Bundles
-from worker.engine.config import (
-    cpuset,
-    device_requests,
-    devices,
-    oom,
-    userns_remap,
-)
+from worker.engine.config import cpuset, device_requests, devices, oom, userns_remap
 from worker.engine.config.runtimes import Runtimes
 from worker.engine.config.update import ContainerUpdate
-from worker.engine.create import Creation, Names
+from worker.engine.container_table import ContainerTable
+from worker.engine.create import Creation
 from worker.engine.events import EventBus
 from worker.engine.exec import Execs
 from worker.engine.filesystem.archive import Files
 from worker.engine.filesystem.tmpfs_files import MemoryFiles
 from worker.engine.health import CheckCounts, Monitors
 from worker.engine.lifecycle import Lifecycle
+from worker.engine.logs import options as log_options
 from worker.engine.logs.forwarding import Forwarding
 from worker.engine.logs.logs import Logs
 from worker.engine.model.container import (
     Container,
-    ContainerRecord,
     InMemoryFile,
     Predicate,
-    State,
     volumes_of,
 )
 from worker.engine.model.container_store import Disk
@@ -65,7 +58,6 @@ from worker.engine.references import References
 from worker.engine.removal import Removal
 from worker.engine.resource_limits import ResourceLimits
 from worker.engine.restore import Recovery
-from worker.engine.shared import Shared
 from worker.engine.statistics import Statistics
 from worker.engine.streams import Streams
 from worker.network.model import Attachment, HostPort
@@ -74,8 +66,6 @@ from worker.runtime.shim_client import ShimClient
 from worker.volumes.disk_errors import disk_errors
 from worker.volumes.driver_registry import DriverRegistry
 from worker.volumes.volume_service import Volumes
-
-_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -103,104 +93,125 @@ class Engine:
         # A lock for each container that is paused while its files are read for a commit.
         self._freezing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._network_id = functools.cache(lambda name: str(networks.inspect(name)["Id"]))
-        self._names = names = Names(rng)
-        self._shared = shared = self._make_shared(config, images, networks, clock, Ids(rng))
-        self.runtimes, self.events, self.volumes = shared.runtimes, shared.events, shared.volumes
-        self._bundles = bundles = Bundles(shared)
+        try:
+            self._hierarchy = hierarchy = cgroups.detect(str(config.cgroup_root))
+        except OSError as error:
+            raise Invalid(f"cgroup_root: {error.strerror}") from error
+        self._clock, ids = clock, Ids(rng)
+        self._containers = containers = ContainerTable(rng)
+        self._background = background = BackgroundTasks()
+        self._disk = disk = Disk(config.state_dir / "containers")
+        self._memory = memory = MemoryFiles(config.run_dir / "files")
+        self.events = events = EventBus(clock)
+        self.runtimes = runtimes = Runtimes(
+            configured=config.runtimes, default=config.runtime, cgroup_root=config.cgroup_root
+        )
+        self._users = users = userns_remap.load(config.userns_remap)
+        self._shim = shim = ShimClient(
+            run_dir=config.run_dir,
+            containers=disk.root,
+            cgroup_root=config.cgroup_root,
+            on_event=self._on_event,
+            on_lost=self._on_shim_lost,
+            open_files=config.container_open_files,
+        )
+        ours = (config.state_dir, config.run_dir)
+        self.volumes = volumes = Volumes(
+            root=config.state_dir / "volumes",
+            clock=clock,
+            ids=ids,
+            publish=events.publish,
+            in_use=lambda name: self.references.volume_users(name),
+            plugged=DriverRegistry(config.plugin_dirs, ids, ours, background, config.proxies),
+        )
+        self._bundles = bundles = Bundles(
+            config=config,
+            containers=containers,
+            disk=disk,
+            memory=memory,
+            hierarchy=hierarchy,
+            runtimes=runtimes,
+            users=users,
+        )
         self._lifecycle = lifecycle = Lifecycle(
-            shared, bundles=bundles, auto_remove=lambda one: self._removal.remove_after_end(one)
+            config=config,
+            clock=clock,
+            background=background,
+            disk=disk,
+            hierarchy=hierarchy,
+            shim=shim,
+            events=events,
+            images=images,
+            networks=networks,
+            volumes=volumes,
+            bundles=bundles,
+            auto_remove=lambda one: self._removal.remove_after_end(one),
         )
         lifecycle.on_started, lifecycle.on_ended = self._on_started, self._on_ended
-        self.freezer = lifecycle.freezer
+        self.freezer = freezer = lifecycle.freezer
         available = capabilities.own()
         if not bundles.device_filter:
             available &= ~capabilities.mask(["CAP_MKNOD"])
         self.limits = ResourceLimits(
-            shared, available=available, bundles=bundles, lifecycle=lifecycle
+            disk=disk, hierarchy=hierarchy, events=events, available=available, bundles=bundles
         )
-        self._connections = Connections(shared)
+        self._connections = Connections(containers=containers, disk=disk, networks=networks)
         self._creation = Creation(
-            shared, available=available, names=names, connections=self._connections
-        )
-        self.references: References = References(shared, creation=self._creation)
-        self.statistics = Statistics(shared, bundles=bundles)
-        self.files = Files(
-            find=self.find,
-            disk=shared.disk,
+            default_log=log_options.default(config),
+            clock=clock,
+            ids=ids,
+            containers=containers,
+            disk=disk,
             images=images,
-            volumes=self.volumes,
-            id_mapping=bundles.id_mapping,
+            volumes=volumes,
+            runtimes=runtimes,
+            users=users,
+            available=available,
+            connections=self._connections,
         )
-        self.execs = Execs(shared, lifecycle=lifecycle, bundles=bundles)
-        background, directory = shared.background, shared.disk.directory
+        self.references: References = References(
+            containers=containers, images=images, creation=self._creation
+        )
+        self.statistics = Statistics(
+            clock=clock, containers=containers, hierarchy=hierarchy, bundles=bundles
+        )
+        self.files = Files(
+            find=self.find, disk=disk, images=images, volumes=volumes, id_mapping=bundles.id_mapping
+        )
+        self.execs = Execs(ids=ids, shim=shim, events=events, freezer=freezer, bundles=bundles)
         self._monitors = Monitors(
             execs=self.execs,
             clock=clock,
             background=background,
-            publish=lifecycle.publish,
-            wait_for_backup=self.freezer.wait_for_backup,
+            publish=events.publish_for,
+            wait_for_backup=freezer.wait_for_backup,
         )
-        self._logs = logs = Logs(directory=directory, clock=clock, follow=self._follow)
-        self.streams = Streams(shared, logs=logs, lifecycle=lifecycle)
+        self._logs = logs = Logs(directory=disk.directory, clock=clock, follow=self._follow)
+        self.streams = Streams(containers=containers, shim=shim, events=events, logs=logs)
         self._forwarding = Forwarding(
-            directory=directory, logs=logs, background=background, hostname=config.hostname
+            directory=disk.directory, logs=logs, background=background, hostname=config.hostname
         )
         self._recovery = Recovery(
-            shared, lifecycle=lifecycle, monitors=self._monitors, logs=logs, add_lost=self._add_lost
+            containers=containers,
+            background=background,
+            disk=disk,
+            shim=shim,
+            networks=networks,
+            lifecycle=lifecycle,
+            monitors=self._monitors,
+            logs=logs,
         )
         self._removal: Removal = Removal(
-            shared,
-            names=names,
+            containers=containers,
+            disk=disk,
+            memory=memory,
+            events=events,
+            volumes=volumes,
             references=self.references,
             lifecycle=lifecycle,
             logs=logs,
             forwarding=self._forwarding,
             recovery=self._recovery,
-        )
-
-    def _make_shared(
-        self, config: DaemonConfig, images: Images, networks: Networks, clock: Clock, ids: Ids
-    ) -> Shared:
-        try:
-            hierarchy = cgroups.detect(str(config.cgroup_root))
-        except OSError as error:
-            raise Invalid(f"cgroup_root: {error.strerror}") from error
-        background, events = BackgroundTasks(), EventBus(clock)
-        disk, ours = Disk(config.state_dir / "containers"), (config.state_dir, config.run_dir)
-        return Shared(
-            config=config,
-            clock=clock,
-            ids=ids,
-            containers={},
-            find=self.find,
-            running=self.list,
-            background=background,
-            runtimes=Runtimes(
-                configured=config.runtimes, default=config.runtime, cgroup_root=config.cgroup_root
-            ),
-            users=userns_remap.load(config.userns_remap),
-            disk=disk,
-            memory=MemoryFiles(config.run_dir / "files"),
-            hierarchy=hierarchy,
-            shim=ShimClient(
-                run_dir=config.run_dir,
-                containers=disk.root,
-                cgroup_root=config.cgroup_root,
-                on_event=self._on_event,
-                on_lost=self._on_shim_lost,
-                open_files=config.container_open_files,
-            ),
-            events=events,
-            images=images,
-            networks=networks,
-            volumes=Volumes(
-                root=config.state_dir / "volumes",
-                clock=clock,
-                ids=ids,
-                publish=events.publish,
-                in_use=lambda name: self.references.volume_users(name),
-                plugged=DriverRegistry(config.plugin_dirs, ids, ours, background, config.proxies),
-            ),
         )
 
     async def open(self) -> None:
@@ -214,50 +225,26 @@ class Engine:
         here, and OSError.
         """
         await asyncio.to_thread(self._bundles.apparmor.load)
-        if self._shared.users.ranges[0]:
+        if self._users.ranges[0]:
             await run_in_process(
-                userns_probe.check, str(self._shared.disk.root.parent), *self._shared.users.ranges
+                userns_probe.check, str(self._disk.root.parent), *self._users.ranges
             )
         # A crash during an update may have left this cgroup.
         trial = f"{self._bundles.parent}/{devices.TRIAL}"
-        await asyncio.to_thread(self._shared.hierarchy.remove, trial)
-        for record, state in await asyncio.to_thread(self._shared.disk.load):
-            self._add(record, state)
+        await asyncio.to_thread(self._hierarchy.remove, trial)
+        for record, state in await asyncio.to_thread(self._disk.load):
+            self._containers.adopt(record, state)
         await self.volumes.open()
         ended = await self._recovery.at_start()
-        await asyncio.to_thread(self._shared.memory.keep, set(self._shared.containers))
+        await asyncio.to_thread(self._memory.keep, {c.id for c in self._containers})
         await self.volumes.adopt(
-            {c.id: volumes_of(c.record.mounts) for c in self._shared.containers.values() if c.live}
+            {c.id: volumes_of(c.record.mounts) for c in self._containers if c.live}
         )
-        for container in self._shared.containers.values():
+        for container in self._containers:
             if container.state != "created":
                 self._forwarding.begin(container)
         for container in ended:
             await self._removal.remove_after_end(container)
-
-    def _add(self, record: ContainerRecord, state: State) -> Container:
-        """Add a container of an earlier daemon to the list of containers.
-
-        After disk damage, its name can be invalid, or taken by another container. In this case, it
-        gets a new name.
-        """
-        for name in (record.name, f"{record.name}-{record.id[:12]}", record.id):
-            with contextlib.suppress(Conflict, Invalid):
-                self._names.take(name, record.id)
-                break
-        if name != record.name:
-            _log.warning(
-                "container %s is now called %s, because its name was invalid or taken",
-                record.id[:12],
-                name,
-            )
-            record = msgspec.structs.replace(record, name=name)
-        container = self._shared.containers[record.id] = Container(record, state)
-        return container
-
-    async def _add_lost(self, container_id: str) -> Container:
-        """List a container that runs although its directory is missing."""
-        return self._add(await asyncio.to_thread(self._shared.disk.lost, container_id), State())
 
     @property
     def longest_stop_s(self) -> float:
@@ -274,14 +261,14 @@ class Engine:
     async def close(self) -> None:
         """Close all connections and end background work. The containers continue to run."""
         self._closing = True
-        await self._shared.background.close()
-        await self._shared.shim.close()
-        await asyncio.to_thread(self._shared.hierarchy.discard_empty, self._bundles.parent)
+        await self._background.close()
+        await self._shim.close()
+        await asyncio.to_thread(self._hierarchy.discard_empty, self._bundles.parent)
 
     @property
     def shim_pid(self) -> int:
         """The process id of the shim."""
-        return self._shared.shim.shim_pid
+        return self._shim.shim_pid
 
     # --- find containers
 
@@ -290,30 +277,17 @@ class Engine:
 
         The oldest container comes first.
         """
-        found = [
-            c for c in self._shared.containers.values() if all or c.live or c.state == "restarting"
-        ]
-        return sorted(found, key=lambda container: container.record.created_at)
+        return self._containers.by_age() if all else self._containers.running()
 
     def find(self, ref: str) -> Container:
         """Return the container `ref`. Raises NotFound, or Conflict if several containers match."""
-        if ref in self._shared.containers:
-            return self._shared.containers[ref]
-        named = self._shared.containers.get(self._names.find(ref.removeprefix("/")))
-        if named is not None:
-            return named
-        matches = [c for key, c in self._shared.containers.items() if ref and key.startswith(ref)]
-        if not matches:
-            raise NotFound(f"No such container: {ref}")
-        if len(matches) > 1:
-            raise Conflict(f"multiple containers found with id prefix {ref!r}; give more of it")
-        return matches[0]
+        return self._containers.find(ref)
 
     def inspect(self, ref: str) -> dict[str, Any]:
         """Return the container in the JSON format of `docker inspect`."""
         container = self.find(ref)
         shown = inspect.inspect(
-            container, self._shared.disk.directory(container.id), self.runtimes.default
+            container, self._disk.directory(container.id), self.runtimes.default
         )
         self._name_networks(shown)
         return shown | {"AppArmorProfile": self._bundles.apparmor.profile(container.host_config)}
@@ -325,7 +299,7 @@ class Engine:
 
     def summary(self, container: Container) -> dict[str, Any]:
         """Return the container's entry in the list of `GET /containers/json`."""
-        shown = inspect.summary(container, self._shared.clock.now())
+        shown = inspect.summary(container, self._clock.now())
         self._name_networks(shown)
         return shown
 
@@ -367,7 +341,7 @@ class Engine:
         begins with "cannot", followed by `action`.
         """
         with disk_errors(action):
-            return await self._shared.background.finish(work, action)
+            return await self._background.finish(work, action)
 
     async def _create(
         self,
@@ -384,8 +358,8 @@ class Engine:
         host = await self.limits.possible(body.host_config)
         body = msgspec.structs.replace(body, host_config=host)
         container = await self._creation.create(body, name, attachments, host_ports, owner, files)
-        self._shared.containers[container.id] = container
-        self._lifecycle.publish(container, "create")
+        self._containers.add(container)
+        self.events.publish_for(container, "create")
         return container.id
 
     async def fill(self, ref: str, contents: Sequence[bytes]) -> None:
@@ -395,7 +369,7 @@ class Engine:
             if container.removed:
                 raise NotFound(f"No such container: {container.id}")
             points = self._bundles.files_of(container)
-            await asyncio.to_thread(self._shared.memory.write, container.id, points, contents)
+            await asyncio.to_thread(self._memory.write, container.id, points, contents)
 
     async def try_start(self, ref: str) -> None:
         """Raise ShoalError if the start of a task's container would fail. Run nothing in it."""
@@ -437,7 +411,7 @@ class Engine:
         container = self.find(ref)
         self._lifecycle.check_undamaged(container)
         work = self._restart(container, timeout_s, signal)
-        await self._shared.background.finish(work, f"restart {container.name}")
+        await self._background.finish(work, f"restart {container.name}")
 
     async def _restart(
         self, container: Container, timeout_s: float | None, signal: str | None
@@ -452,7 +426,7 @@ class Engine:
             # Wake the clients that follow the log. They wait for the new start, which may have
             # failed.
             self._logs.grown(container.id)
-        self._lifecycle.publish(container, "restart")
+        self.events.publish_for(container, "restart")
 
     async def wait_until_restarted(self, ref: str) -> Container:
         """Return the container. If a restart has stopped it, first wait until it runs again.
@@ -465,10 +439,10 @@ class Engine:
         return container
 
     async def pause(self, ref: str) -> None:
-        await self._lifecycle.freezer.pause(self.find(ref))
+        await self.freezer.pause(self.find(ref))
 
     async def unpause(self, ref: str) -> None:
-        await self._lifecycle.freezer.unpause(self.find(ref))
+        await self.freezer.unpause(self.find(ref))
 
     async def update(self, ref: str, changes: ContainerUpdate) -> None:
         """Change a container's limits and restart policy. This is also possible while it runs."""
@@ -494,27 +468,19 @@ class Engine:
             container.current.frozen_for_commit = is_paused_here = True
             try:
                 try:
-                    await self._lifecycle.freezer.pause(container)
+                    await self.freezer.pause(container)
                 except Conflict:  # the container has just ended, or a user has paused it
                     is_paused_here = False
                 yield
             finally:
                 container.current.frozen_for_commit = False
-                now = self._shared.containers.get(container.id)
+                now = self._containers.get(container.id)
                 if is_paused_here and now is not None and now.state == "paused":
                     try:
-                        await self._shared.background.finish(
-                            self._lifecycle.freezer.unpause(container), "unpause"
-                        )
+                        await self._background.finish(self.freezer.unpause(container), "unpause")
                     except ShoalError:
-                        self._lifecycle.freezer.thaw_later(container)
+                        self.freezer.thaw_later(container)
                         raise
-
-    def publish_event(
-        self, container: Container, action: str, extra: dict[str, str] | None = None
-    ) -> None:
-        """Publish an event of a container."""
-        self._lifecycle.publish(container, action, extra)
 
     async def rename(self, ref: str, name: str) -> None:
         """Rename a container. Raises Conflict if another container has the name `name`."""
@@ -522,7 +488,7 @@ class Engine:
         old = container.name
         await self._finish(self._creation.rename(container, name), f"rename {old}")
         await self._connections.renamed(container)
-        self._lifecycle.publish(container, "rename", {"oldName": f"/{old}"})
+        self.events.publish_for(container, "rename", {"oldName": f"/{old}"})
 
     async def connect(self, ref: str, network: str, point: EndpointConfig) -> None:
         """Connect a container to a network. This is also possible while it runs."""
@@ -532,7 +498,7 @@ class Engine:
 
     async def renew_resolv_confs(self) -> None:
         """Give running containers the machine's present DNS settings."""
-        await self._connections.renew_resolv_confs(list(self._shared.containers.values()))
+        await self._connections.renew_resolv_confs(list(self._containers))
 
     async def disconnect(self, ref: str, network: str) -> None:
         """Disconnect a container from a network. This is also possible while it runs."""
@@ -611,7 +577,7 @@ class Engine:
         if event["event"] == "log":
             self._logs.grown(container_id)
             return
-        container = self._shared.containers.get(container_id)
+        container = self._containers.get(container_id)
         if container is None:
             return
         if event["event"] == "exit":
@@ -620,13 +586,13 @@ class Engine:
         elif event["event"] == "exec":
             self.execs.on_end(event["exec"], event["code"])
         elif event["event"] == "oom":
-            self._lifecycle.publish(container, "oom", oom.attributes(event))
+            self.events.publish_for(container, "oom", oom.attributes(event))
 
     async def _follow(self, container: Container, on: bool) -> None:
         if not container.removed and not self._closing:
             # If the shim is lost, `Recovery` repeats this request to the next one.
             with contextlib.suppress(Unavailable):
-                await self._shared.shim.request("follow", container=container.id, on=on)
+                await self._shim.request("follow", container=container.id, on=on)
 
     def _on_started(self, container: Container) -> None:
         self._monitors.begin(container)
@@ -634,7 +600,7 @@ class Engine:
         # If a client already followed the log before this start, tell the shim.
         if container.id in self._logs.followed():
             work = self._logs.follow_again(container)
-            self._shared.background.start(work, f"follow {container.name}")
+            self._background.start(work, f"follow {container.name}")
 
     def _on_ended(self, container: Container) -> None:
         self._monitors.end(container)
@@ -643,8 +609,6 @@ class Engine:
 
     def _on_shim_lost(self) -> None:
         if not self._closing:
-            self._shared.background.start(self._recovery.after_loss(), "shim recovery")
+            self._background.start(self._recovery.after_loss(), "shim recovery")
             for entry in self.execs.running():
-                self._shared.background.start(
-                    self.execs.watch_orphan(entry), f"exec {entry.id[:12]}"
-                )
+                self._background.start(self.execs.watch_orphan(entry), f"exec {entry.id[:12]}")

@@ -8,6 +8,7 @@ from typing import Any
 from common.clock import Clock
 from common.docker import image_reference
 from common.errors import Invalid
+from worker.engine.model.container import Container
 
 _KEPT = 1024  # number of past events that are kept for clients that use `since` or `until`
 # A client that is this many events behind is disconnected, so that it notices the gap.
@@ -39,6 +40,18 @@ class EventBus:
         self.publish_with_scope(
             kind, action, {"ID": actor_id, "Attributes": dict(attributes or {})}, "local"
         )
+
+    def publish_for(
+        self, container: Container, action: str, extra: dict[str, str] | None = None
+    ) -> None:
+        """Publish an event of a container, with its name, image and labels."""
+        attributes = {
+            **(container.config.labels or {}),
+            "image": container.config.image,
+            "name": container.name,
+            **(extra or {}),
+        }
+        self.publish("container", action, container.id, attributes)
 
     def publish_with_scope(self, kind: str, action: str, actor: dict[str, Any], scope: str) -> None:
         """Publish an event. `scope` is `local` for this node, or `swarm` for the cluster."""

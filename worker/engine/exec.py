@@ -10,15 +10,16 @@ import msgspec
 
 from common.errors import Conflict, Invalid, NotFound
 from common.fd_ready import ready
+from common.ids import Ids
 from common.model.base import Model
 from worker.engine.bundle import Bundles
 from worker.engine.config import container_settings, oci_spec
-from worker.engine.lifecycle import Lifecycle
+from worker.engine.events import EventBus
+from worker.engine.freezer import Freezer
 from worker.engine.model.container import Container
-from worker.engine.shared import Shared
 from worker.engine.stdio import Pipes
 from worker.runtime import syscalls
-from worker.runtime.shim_client import ShimError
+from worker.runtime.shim_client import ShimClient, ShimError
 
 _KEPT = 200  # number of ended processes that can still be inspected
 # Exit codes as in Docker: the program was not found, or there was another error.
@@ -67,9 +68,13 @@ class Exec:
 
 
 class Execs:
-    def __init__(self, shared: Shared, *, lifecycle: Lifecycle, bundles: Bundles) -> None:
-        self._shared = shared
-        self._lifecycle = lifecycle
+    def __init__(
+        self, *, ids: Ids, shim: ShimClient, events: EventBus, freezer: Freezer, bundles: Bundles
+    ) -> None:
+        self._ids = ids
+        self._shim = shim
+        self._events = events
+        self._freezer = freezer
         self._bundles = bundles
         self._execs: dict[str, Exec] = {}
 
@@ -86,7 +91,7 @@ class Execs:
         if not config.cmd:
             raise Invalid("No exec command specified")
         self._drop_old()
-        entry = Exec(self._shared.ids.hex(64), container, config)
+        entry = Exec(self._ids.hex(64), container, config)
         self._execs[entry.id] = entry
         if visible:
             container.exec_ids.append(entry.id)
@@ -113,7 +118,7 @@ class Execs:
         Raises NotFound, Conflict, Unavailable, and Invalid if the command cannot be executed.
         """
         entry = self.find(exec_id)
-        await self._lifecycle.freezer.wait_for_backup(entry.container)
+        await self._freezer.wait_for_backup(entry.container)
         if entry.running or entry.ended.is_set():
             raise Conflict(f"exec {exec_id} has been started already")
         if entry.container.state != "running":
@@ -194,7 +199,7 @@ class Execs:
         own = msgspec.structs.replace(container.config, user=config.user or container.config.user)
         # Call `seccomp` in a thread, because it may write the filter to a file.
         seccomp = await asyncio.to_thread(self._bundles.seccomp, container, config.privileged)
-        answer = await self._shared.shim.request(
+        answer = await self._shim.request(
             "exec",
             fds,
             container=container.id,
@@ -300,9 +305,7 @@ class Execs:
     async def _kill(self, exec_id: str) -> None:
         entry = self.find(exec_id)
         try:
-            await self._shared.shim.request(
-                "signal", container=entry.container.id, exec=exec_id, signal=9
-            )
+            await self._shim.request("signal", container=entry.container.id, exec=exec_id, signal=9)
         except ShimError:
             return
 
@@ -338,7 +341,7 @@ class Execs:
     def _publish(self, entry: Exec, action: str, extra: dict[str, str] | None = None) -> None:
         text = " ".join(entry.config.cmd or ())
         named = action if action == "exec_die" else f"{action}: {text}"
-        self._lifecycle.publish(entry.container, named, {"execID": entry.id, **(extra or {})})
+        self._events.publish_for(entry.container, named, {"execID": entry.id, **(extra or {})})
 
 
 def _unlist(entry: Exec) -> bool:

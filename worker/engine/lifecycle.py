@@ -19,19 +19,26 @@ from typing import Any
 
 import msgspec
 
+from common.clock import Clock
+from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, ShoalError, Unavailable
 from worker import signals
+from worker.background_tasks import BackgroundTasks
 from worker.engine import restart_policy, start_sync, trial_start
 from worker.engine.bundle import Bundles
 from worker.engine.config import (
     oci_spec,
     oom,
 )
+from worker.engine.events import EventBus
 from worker.engine.freezer import Freezer
 from worker.engine.model.container import Container, images_of, volumes_of
-from worker.engine.shared import Shared
+from worker.engine.model.container_store import Disk
+from worker.engine.model.interfaces import Images, Networks
 from worker.network.model import Sandbox, SandboxSpec
-from worker.runtime.shim_client import ShimError
+from worker.runtime.cgroups import Hierarchy
+from worker.runtime.shim_client import ShimClient, ShimError
+from worker.volumes.volume_service import Volumes
 
 # The shim may take this many seconds for a start. A shorter timeout would make a busy machine even
 # busier, because the container would be killed and started again.
@@ -52,17 +59,39 @@ class Lifecycle:
     """
 
     def __init__(
-        self, shared: Shared, *, auto_remove: Callable[[Container], Any], bundles: Bundles
+        self,
+        *,
+        config: DaemonConfig,
+        clock: Clock,
+        background: BackgroundTasks,
+        disk: Disk,
+        hierarchy: Hierarchy,
+        shim: ShimClient,
+        events: EventBus,
+        images: Images,
+        networks: Networks,
+        volumes: Volumes,
+        auto_remove: Callable[[Container], Any],
+        bundles: Bundles,
     ) -> None:
+        self._stop_grace_s = config.stop_grace_s
         self._bundles = bundles
-        self._shared = shared
+        self._clock = clock
+        self._background = background
+        self._disk = disk
+        self._hierarchy = hierarchy
+        self._shim = shim
+        self._events = events
+        self._images = images
+        self._networks = networks
+        self._volumes = volumes
         self.freezer = Freezer(
-            hierarchy=shared.hierarchy,
-            cgroup_root=shared.config.cgroup_root,
+            hierarchy=hierarchy,
+            cgroup_root=config.cgroup_root,
             bundles=bundles,
-            background=shared.background,
+            background=background,
             save=self.save,
-            publish=self.publish,
+            publish=self._events.publish_for,
         )
         self._restarts: dict[str, asyncio.Task[Any]] = {}
         self._delays: dict[str, float] = {}
@@ -85,7 +114,7 @@ class Lifecycle:
         """
         executed = asyncio.get_running_loop().create_future()
         work = self._start_locked(container, lambda: executed.set_result(None))
-        await self._shared.background.finish(work, f"start {container.name}", executed)
+        await self._background.finish(work, f"start {container.name}", executed)
 
     async def _start_locked(self, container: Container, executed: Callable[[], None]) -> None:
         async with container.lock:
@@ -120,19 +149,19 @@ class Lifecycle:
         self.check_undamaged(container)
         ports = trial_start.contested_ports(container, others)
         spec = _sandbox_spec(container)
-        await self._shared.networks.try_sandbox(msgspec.structs.replace(spec, host_ports=ports))
-        layers = {id: self._shared.images.lower_dirs(id) for id in images_of(container.record)}
+        await self._networks.try_sandbox(msgspec.structs.replace(spec, host_ports=ports))
+        layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
         configuration = await asyncio.to_thread(self._bundles.configuration, container, layers, {})
         limits = configuration["linux"]["resources"]
         await asyncio.to_thread(
-            trial_start.try_limits, self._shared.hierarchy, self._bundles.parent, limits
+            trial_start.try_limits, self._hierarchy, self._bundles.parent, limits
         )
         volumes = set(volumes_of(container.record.mounts))
-        shared = set(filter(self._shared.volumes.can_share, volumes))
+        shared = set(filter(self._volumes.can_share, volumes))
         remapped = bool(self._bundles.userns(container))
         unknown = trial_start.unknown_targets(container, volumes - shared, remapped=remapped)
-        async with self._shared.volumes.held(sorted(shared), f"trial of {container.id}"):
-            await trial_start.try_process(self._shared.shim, configuration, unknown)
+        async with self._volumes.held(sorted(shared), f"trial of {container.id}"):
+            await trial_start.try_process(self._shim, configuration, unknown)
 
     def check_undamaged(self, container: Container) -> None:
         """Raise Conflict if the container is corrupt."""
@@ -145,18 +174,18 @@ class Lifecycle:
         try:
             donors = self._bundles.donors(container)
             begin = partial(self._begin, container, donors)
-            await self._shared.volumes.hold(volumes_of(container.record.mounts), container.id)
+            await self._volumes.hold(volumes_of(container.record.mounts), container.id)
             if "network" in donors:
-                await self._shared.networks.share(donors["network"].id)
+                await self._networks.share(donors["network"].id)
                 answer = await begin(None)
             else:
-                connect = partial(self._shared.networks.open_sandbox, _sandbox_spec(container))
+                connect = partial(self._networks.open_sandbox, _sandbox_spec(container))
                 answer = await start_sync.start(connect, begin)
         except (ShoalError, OSError) as error:
             await self._start_failed(container, error)
             raise
         self.record_start(container, answer)
-        self.publish(container, "start")
+        self._events.publish_for(container, "start")
         self.on_started(container)
         executed()
         await self.save(container)
@@ -175,17 +204,17 @@ class Lifecycle:
         the new process waits at the pipe `waiting`.
         """
         container.sandbox = sandbox
-        layers = {id: self._shared.images.lower_dirs(id) for id in images_of(container.record)}
+        layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
         await asyncio.to_thread(self._bundles.write_files, container, layers, donors)
         asked()
         fds = (waiting,) if waiting >= 0 else ()
-        return await self._shared.shim.request("start", fds, _START_S, container=container.id)
+        return await self._shim.request("start", fds, _START_S, container=container.id)
 
     async def _start_failed(self, container: Container, error: Exception) -> None:
         # An error without an exit code means that the shim has refused the request. The
         # container may still run from an earlier start.
         refused = isinstance(error, ShimError) and not error.code
-        if (refused or isinstance(error, Unavailable)) and self._shared.shim.connected:
+        if (refused or isinstance(error, Unavailable)) and self._shim.connected:
             await self.end_late_start(container)
         await self._release_resources(container)
         current = container.current
@@ -197,7 +226,7 @@ class Lifecycle:
         self.on_ended(container)
         container.wake_waiters()
         if container.host_config.auto_remove and container.state in ("created", "exited"):
-            self._shared.background.start(self.auto_remove(container), f"remove {container.name}")
+            self._background.start(self.auto_remove(container), f"remove {container.name}")
         if isinstance(error, ShimError):
             text = f"failed to start container {container.name}: {error}"
             if refused:
@@ -216,14 +245,14 @@ class Lifecycle:
         # After an error, the container does not run any more, or the shim is lost.
         with contextlib.suppress(ShimError, Unavailable):
             for _ in range(round(_KILL_S / _KILL_CHECK_S)):
-                await self._shared.shim.request("signal", container=container.id, signal=9)
+                await self._shim.request("signal", container=container.id, signal=9)
                 await asyncio.sleep(_KILL_CHECK_S)
 
     def record_start(self, container: Container, answer: dict[str, Any]) -> None:
         """Record that a container runs, as the shim has reported."""
         current = container.current
         current.status, current.pid = "running", answer["pid"]
-        current.started_at = moment(answer["started_ns"]) or self._shared.clock.now()
+        current.started_at = moment(answer["started_ns"]) or self._clock.now()
         current.exit_code, current.oom_killed, current.error = 0, False, ""
         container.wake_waiters()
 
@@ -231,7 +260,7 @@ class Lifecycle:
 
     def ended(self, container: Container, event: dict[str, Any]) -> None:
         """Handle the end of a container's first process, as reported by the shim."""
-        self._shared.background.start(self._ended(container, event), f"end of {container.name}")
+        self._background.start(self._ended(container, event), f"end of {container.name}")
 
     async def _ended(self, container: Container, event: dict[str, Any]) -> None:
         async with container.lock:
@@ -240,9 +269,7 @@ class Lifecycle:
                 return
             await self.record_end(container, event)
             if container.host_config.auto_remove and not container.restarted_by_user:
-                self._shared.background.start(
-                    self.auto_remove(container), f"remove {container.name}"
-                )
+                self._background.start(self.auto_remove(container), f"remove {container.name}")
                 return
             self.plan_restart(container)
 
@@ -262,15 +289,15 @@ class Lifecycle:
         current.oom_killed = bool(event.get("oom"))
         if current.oom_killed and current.exit_code and not current.error:
             current.error = oom.reason(event)
-        current.finished_at = moment(event.get("finished_ns") or 0) or self._shared.clock.now()
+        current.finished_at = moment(event.get("finished_ns") or 0) or self._clock.now()
         wait = self._restart_delay(container)
         if wait is not None:
             current.status = "restarting"
         self.on_ended(container)
-        self.publish(container, "die", {"exitCode": str(current.exit_code)})
+        self._events.publish_for(container, "die", {"exitCode": str(current.exit_code)})
         await self.save(container)
         with contextlib.suppress(Unavailable, ShimError):
-            await self._shared.shim.request("forget", container=container.id)
+            await self._shim.request("forget", container=container.id)
         container.exits += 1
         container.wake_waiters()
         await self._release_resources(container)
@@ -281,11 +308,11 @@ class Lifecycle:
         Errors are only logged, so that the container can be started again.
         """
         try:
-            await self._shared.networks.close_sandbox(container.id)
+            await self._networks.close_sandbox(container.id)
         except ShoalError as error:
             _log.error("container %s: %s", container.name, error)
         container.sandbox = None
-        await self._shared.volumes.release(volumes_of(container.record.mounts), container.id)
+        await self._volumes.release(volumes_of(container.record.mounts), container.id)
 
     def _restart_delay(self, container: Container) -> float | None:
         """Return and store the seconds until the next start, or None if there is no restart."""
@@ -308,7 +335,7 @@ class Lifecycle:
         """Start the container again after its restart delay, if its restart policy says so."""
         if container.state == "restarting" and container.id not in self._restarts:
             work = self._restart_later(container, self._delays.get(container.id, 0.1))
-            task = self._shared.background.start(work, f"restart {container.name}")
+            task = self._background.start(work, f"restart {container.name}")
             self._restarts[container.id] = task
 
     async def _restart_later(self, container: Container, seconds: float) -> None:
@@ -364,7 +391,7 @@ class Lifecycle:
         """
         number = signals.number(signal or container.config.stop_signal or "SIGTERM")
         work = self._stop(container, timeout_s, number)
-        await self._shared.background.finish(work, f"stop {container.name}")
+        await self._background.finish(work, f"stop {container.name}")
 
     async def _stop(self, container: Container, timeout_s: float | None, number: int) -> None:
         if not container.live:
@@ -383,7 +410,7 @@ class Lifecycle:
         container.current.manually_stopped = True
         await self.save(container)
         await self._end(container, seen, timeout_s, number)
-        self.publish(container, "stop")
+        self._events.publish_for(container, "stop")
 
     async def _end(
         self, container: Container, seen: int, timeout_s: float | None, number: int
@@ -418,7 +445,7 @@ class Lifecycle:
     def _grace(self, container: Container, timeout_s: float | None) -> float | None:
         if timeout_s is None:
             own = container.config.stop_timeout
-            timeout_s = self._shared.config.stop_grace_s if own is None else float(own)
+            timeout_s = self._stop_grace_s if own is None else float(own)
         return None if timeout_s < 0 else timeout_s
 
     async def _ends(self, container: Container, seen: int, seconds: float | None) -> bool:
@@ -449,7 +476,7 @@ class Lifecycle:
         if number in (9, stop_signal):
             container.current.manually_stopped = True
         if number == 9:
-            await self._shared.background.finish(
+            await self._background.finish(
                 self._kill(container, container.exits), f"kill {container.name}"
             )
         else:
@@ -460,10 +487,10 @@ class Lifecycle:
 
     async def _signal(self, container: Container, number: int) -> None:
         try:
-            await self._shared.shim.request("signal", container=container.id, signal=number)
+            await self._shim.request("signal", container=container.id, signal=number)
         except ShimError:  # the container has just ended
             return
-        self.publish(container, "kill", {"signal": str(number)})
+        self._events.publish_for(container, "kill", {"signal": str(number)})
 
     # --- removal
 
@@ -473,8 +500,8 @@ class Lifecycle:
         The caller holds the container's lock.
         """
         with contextlib.suppress(ShimError):
-            await self._shared.shim.request("forget", container=container.id, removed=True)
-        await self._shared.networks.close_sandbox(container.id)
+            await self._shim.request("forget", container=container.id, removed=True)
+        await self._networks.close_sandbox(container.id)
         container.sandbox = None
         self._delays.pop(container.id, None)
 
@@ -484,31 +511,9 @@ class Lifecycle:
         async with container.saving:  # with this lock, the newest state is written last
             try:
                 copy = msgspec.structs.replace(container.current)
-                await asyncio.to_thread(self._shared.disk.save_state, container.id, copy)
+                await asyncio.to_thread(self._disk.save_state, container.id, copy)
             except OSError as error:
                 _log.error("cannot write the state of container %s: %s", container.name, error)
-
-    def publish(
-        self, container: Container, action: str, extra: dict[str, str] | None = None
-    ) -> None:
-        attributes = {
-            **(container.config.labels or {}),
-            "image": container.config.image,
-            "name": container.name,
-            **(extra or {}),
-        }
-        self._shared.events.publish("container", action, container.id, attributes)
-
-    async def close_strays(self, live: set[str]) -> None:
-        """Close all network sandboxes, except those of the containers with the ids `live`.
-
-        Errors are only logged, so that the daemon can start.
-        """
-        for sandbox_id in set(self._shared.networks.sandboxes()) - live:
-            try:
-                await self._shared.networks.close_sandbox(sandbox_id)
-            except ShoalError as error:
-                _log.error("container %s: %s", sandbox_id[:12], error)
 
 
 def _sandbox_spec(container: Container) -> SandboxSpec:

@@ -14,8 +14,10 @@ from common.model.container import EndpointConfig, EndpointIPAM
 from worker.engine import resolv_files
 from worker.engine.config import etc_files, namespaces
 from worker.engine.config.container_settings import BRIDGE
+from worker.engine.container_table import ContainerTable
 from worker.engine.model.container import Container
-from worker.engine.shared import Shared
+from worker.engine.model.container_store import Disk
+from worker.engine.model.interfaces import Networks
 from worker.network.ipam import derived_mac
 from worker.network.model import Attachment
 
@@ -27,8 +29,10 @@ Find = Callable[[str], Container]
 
 
 class Connections:
-    def __init__(self, shared: Shared) -> None:
-        self._shared = shared
+    def __init__(self, *, containers: ContainerTable, disk: Disk, networks: Networks) -> None:
+        self._containers = containers
+        self._disk = disk
+        self._networks = networks
 
     def attachment(self, name: str, point: EndpointConfig) -> Attachment:
         """Return an attachment to the network `name`, with the settings `point` of a request.
@@ -44,15 +48,15 @@ class Connections:
     def _wanted(self, ref: str, point: EndpointConfig) -> Attachment:
         """Return an attachment to the network `ref`. Raises ShoalError, such as NotFound."""
         try:
-            network = self._shared.networks.inspect(ref)
+            network = self._networks.inspect(ref)
         except NotFound:
-            if not self._shared.networks.in_cluster:
+            if not self._networks.in_cluster:
                 raise
             return _of_cluster(ref, point)
         # If `ref` is only the beginning of this network's id, it can also be the name of a network
         # that only the managers know.
         named = ref in (network["Name"], network["Id"]) or len(ref) >= _SHORT_ID
-        if not named and self._shared.networks.in_cluster:
+        if not named and self._networks.in_cluster:
             return _of_cluster(ref, point)
         return self._of_node(network, point)
 
@@ -67,7 +71,7 @@ class Connections:
             if wish and (":" in wish) is not (version == 6):
                 raise Invalid(f"network {name}: {wish[:80]!r} is not an IPv{version} address")
             if wish:
-                self._shared.networks.check_address(id, wish)
+                self._networks.check_address(id, wish)
         if point.aliases and name == BRIDGE:
             raise Invalid(
                 "network-scoped alias is supported only for containers in user defined networks"
@@ -97,7 +101,7 @@ class Connections:
         for text in texts:
             ref, _, alias = text.partition(":")
             try:
-                other = self._shared.find(ref)
+                other = self._containers.find(ref)
             except NotFound as error:
                 # Do not raise NotFound here. Clients would then pull the new container's image.
                 raise Invalid(f"could not get container for {ref}: {error}") from error
@@ -151,11 +155,9 @@ class Connections:
             now = self._attached(container)
             names = {network}
             try:
-                names.add(self._shared.networks.inspect(network)["Id"])
+                names.add(self._networks.inspect(network)["Id"])
             except NotFound:  # the network was removed, but a stopped container may still have it
-                known = self._shared.networks.in_cluster or any(
-                    _is_called(one, names) for one in now
-                )
+                known = self._networks.in_cluster or any(_is_called(one, names) for one in now)
                 if not known:
                     raise
             left = tuple(one for one in now if not _is_called(one, names))
@@ -179,29 +181,29 @@ class Connections:
     async def _change(self, container: Container, attachments: tuple[Attachment, ...]) -> None:
         before = self._attached(container)
         if container.live:
-            container.sandbox = await self._shared.networks.reconnect(container.id, attachments)
+            container.sandbox = await self._networks.reconnect(container.id, attachments)
             attachments = container.sandbox.attachments
         record = replace(
             container.record, attachments=_asked(attachments), detached=not attachments
         )
         try:
-            await asyncio.to_thread(self._shared.disk.save_record, record)
+            await asyncio.to_thread(self._disk.save_record, record)
         except OSError:
             if container.live:
-                container.sandbox = await self._shared.networks.reconnect(container.id, before)
+                container.sandbox = await self._networks.reconnect(container.id, before)
             raise
         container.record = record
         if container.live and container.sandbox is not None:
-            directory = self._shared.disk.directory(container.id)
+            directory = self._disk.directory(container.id)
             await asyncio.to_thread(etc_files.write_hosts, directory, container, container.sandbox)
-            await resolv_files.renew(self._shared.networks, self._shared.disk, container)
+            await resolv_files.renew(self._networks, self._disk, container)
 
     async def renew_resolv_confs(self, containers: list[Container]) -> None:
-        await resolv_files.renew_all(self._shared.networks, self._shared.disk, containers)
+        await resolv_files.renew_all(self._networks, self._disk, containers)
 
     async def renamed(self, container: Container) -> None:
         """Let other containers find a renamed container by its new name."""
-        await self._shared.networks.rename(container.id, container.name)
+        await self._networks.rename(container.id, container.name)
 
 
 def note_networks(container: Container) -> None:

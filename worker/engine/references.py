@@ -1,25 +1,23 @@
 """Tells which containers use an image or a volume, so that it is not removed under them."""
 
 from common.errors import Invalid, NotFound
+from worker.engine.container_table import ContainerTable
 from worker.engine.create import Creation
-from worker.engine.model.container import (
-    Container,
-    images_of,
-    uses_volume,
-)
-from worker.engine.shared import Shared
+from worker.engine.model.container import Container, images_of, uses_volume
+from worker.engine.model.interfaces import Images
 
 
 class References:
     """Looks up the users of images and volumes among the containers of one engine."""
 
-    def __init__(self, shared: Shared, *, creation: Creation) -> None:
-        self._shared = shared
+    def __init__(self, *, containers: ContainerTable, images: Images, creation: Creation) -> None:
+        self._containers = containers
+        self._images = images
         self._creation = creation
 
     def used_images(self) -> set[str]:
         """Return the ids of the images of all containers, including those being created."""
-        made = [images_of(container.record) for container in self._shared.containers.values()]
+        made = [images_of(container.record) for container in self._containers]
         return set().union(*made, *(one.images for one in self._creation.in_use.values()))
 
     def image_users(self, image_id: str) -> list[str]:
@@ -28,7 +26,7 @@ class References:
         Containers that only mount the image, or that are just being created, also count. So do
         corrupt containers that may need the image.
         """
-        found = [c for c in self._shared.containers.values() if self._may_use(c, image_id)]
+        found = [c for c in self._containers if self._may_use(c, image_id)]
         made = [c.id for c in sorted(found, key=lambda c: not c.live)]
         return made + [id for id, m in self._creation.in_use.items() if image_id in m.images]
 
@@ -40,7 +38,7 @@ class References:
         if image_id in images_of(container.record) or not container.damaged:
             return image_id in images_of(container.record)
         try:
-            self._shared.images.get(container.image_id)
+            self._images.get(container.image_id)
         except (NotFound, Invalid):
             return True
         return False
@@ -48,17 +46,19 @@ class References:
     def runs_image(self, image_id: str) -> bool:
         """Whether a container that uses the image is running or being created."""
         users = self.image_users(image_id)
-        return any(id in self._creation.in_use or self._shared.containers[id].live for id in users)
+        return any(id in self._creation.in_use or self._containers.find(id).live for id in users)
 
     def containers_with_volume(self, name: str) -> tuple[str, ...]:
         """Return the names of the containers that use volume `name`, without those of tasks."""
-        users = (c for c in self._shared.containers.values() if uses_volume(c.record, name))
+        users = (c for c in self._containers if uses_volume(c.record, name))
         return tuple(sorted(c.record.name for c in users if not c.task))
 
     def running_with_volume(self, name: str) -> tuple[str, ...]:
         """Return the names of the running, paused and restarting containers with volume `name`."""
-        return tuple(c.record.name for c in self._shared.running() if uses_volume(c.record, name))
+        return tuple(
+            c.record.name for c in self._containers.running() if uses_volume(c.record, name)
+        )
 
     def volume_users(self, name: str) -> list[str]:
-        made = [c.id for c in self._shared.containers.values() if uses_volume(c.record, name)]
+        made = [c.id for c in self._containers if uses_volume(c.record, name)]
         return made + [id for id, m in self._creation.in_use.items() if name in m.volumes]

@@ -7,16 +7,17 @@ import logging
 import msgspec
 
 from common.errors import Conflict, ShoalError
-from worker.engine.create import Names
+from worker.engine.container_table import ContainerTable
+from worker.engine.events import EventBus
+from worker.engine.filesystem.tmpfs_files import MemoryFiles
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.logs.forwarding import Forwarding
 from worker.engine.logs.logs import Logs
-from worker.engine.model.container import (
-    Container,
-)
+from worker.engine.model.container import Container
+from worker.engine.model.container_store import Disk
 from worker.engine.references import References
 from worker.engine.restore import Recovery
-from worker.engine.shared import Shared
+from worker.volumes.volume_service import Volumes
 
 _KILLS = 5  # how often to try to kill and remove a container that is started again each time
 _log = logging.getLogger(__name__)
@@ -27,17 +28,23 @@ class Removal:
 
     def __init__(
         self,
-        shared: Shared,
         *,
-        names: Names,
+        containers: ContainerTable,
+        disk: Disk,
+        memory: MemoryFiles,
+        events: EventBus,
+        volumes: Volumes,
         references: References,
         lifecycle: Lifecycle,
         logs: Logs,
         forwarding: Forwarding,
         recovery: Recovery,
     ) -> None:
-        self._shared = shared
-        self._names = names
+        self._containers = containers
+        self._disk = disk
+        self._memory = memory
+        self._events = events
+        self._volumes = volumes
         self._references = references
         self._lifecycle = lifecycle
         self._logs = logs
@@ -56,14 +63,14 @@ class Removal:
                 await self._lifecycle.kill(container, "SIGKILL")
         if container.owner:
             record = msgspec.structs.replace(container.record, owner="")
-            await asyncio.to_thread(self._shared.disk.save_record, record)
+            await asyncio.to_thread(self._disk.save_record, record)
             container.record = record
 
     async def kill_and_remove(self, container: Container, volumes: bool, by_user: bool) -> None:
         """Kill and remove a container. If it is started again meanwhile, try again."""
         if by_user:
             # Do not kill a container that cannot be removed. Only tasks and builds must always end.
-            await asyncio.to_thread(self._shared.disk.check_writable)
+            await asyncio.to_thread(self._disk.check_writable)
         for _ in range(_KILLS):
             if container.live:
                 with contextlib.suppress(Conflict):  # the container has just ended
@@ -113,16 +120,14 @@ class Removal:
                 self._logs.grown(container.id)
                 container.wake_waiters()
                 raise
-            del self._shared.containers[container.id]
-            self._names.free(container.name, container.id)
-            container.removed = True
-            await asyncio.to_thread(self._shared.memory.remove, container.id)
+            self._containers.remove(container)
+            await asyncio.to_thread(self._memory.remove, container.id)
         try:
             for name in _anonymous(container) if volumes else ():
-                if not (self._references.volume_users(name) or self._shared.volumes.is_kept(name)):
-                    await self._shared.volumes.remove(name, force=True)
+                if not (self._references.volume_users(name) or self._volumes.is_kept(name)):
+                    await self._volumes.remove(name, force=True)
         finally:
-            self._lifecycle.publish(container, "destroy")
+            self._events.publish_for(container, "destroy")
             self._logs.grown(container.id)
             container.wake_waiters()
 
@@ -133,12 +138,12 @@ class Removal:
         """
         await self._forwarding.finish(container)
         await self._lifecycle.begin_removal(container)
-        mark = self._shared.volumes.mark_for_removal if volumes else self._shared.volumes.keep
+        mark = self._volumes.mark_for_removal if volumes else self._volumes.keep
         for name in _anonymous(container):
             if self._references.volume_users(name) == [container.id]:
                 await asyncio.to_thread(mark, name)
         self._recovery.removed(container.id)
-        await asyncio.to_thread(self._shared.disk.remove, container.id)
+        await asyncio.to_thread(self._disk.remove, container.id)
 
     def _check_removable_now(self, container: Container) -> None:
         """Raise Conflict if the container has been started since its removal was requested."""

@@ -16,10 +16,11 @@ from worker.engine.config import (
     oci_spec,
 )
 from worker.engine.config.update import ContainerUpdate, updated
-from worker.engine.lifecycle import Lifecycle
+from worker.engine.events import EventBus
 from worker.engine.model.container import Container
-from worker.engine.shared import Shared
+from worker.engine.model.container_store import Disk
 from worker.runtime import cgroups
+from worker.runtime.cgroups import Hierarchy
 
 _USUAL_WEIGHT = 100  # the default weight of a cgroup in the BFQ disk scheduler
 
@@ -30,25 +31,30 @@ class ResourceLimits:
     """Keeps a container's stored limits and those of its cgroup the same."""
 
     def __init__(
-        self, shared: Shared, *, available: int, bundles: Bundles, lifecycle: Lifecycle
+        self,
+        *,
+        disk: Disk,
+        hierarchy: Hierarchy,
+        events: EventBus,
+        available: int,
+        bundles: Bundles,
     ) -> None:
         self._available = available
-        self._shared = shared
+        self._disk = disk
+        self._hierarchy = hierarchy
+        self._events = events
         self._bundles = bundles
-        self._lifecycle = lifecycle
 
     async def supported(self) -> cgroups.Supported:
         """Return which limits this machine's kernel can set."""
-        return await asyncio.to_thread(self._shared.hierarchy.supported, self._bundles.parent)
+        return await asyncio.to_thread(self._hierarchy.supported, self._bundles.parent)
 
     async def possible(self, limits: L) -> L:
         """Return `limits` without those that this kernel cannot set."""
         limits = kernel_limits.possible(limits, await self.supported())
         if not (limits.blkio_weight or limits.blkio_weight_device):
             return limits
-        if await asyncio.to_thread(
-            devices.weighs_disks, self._shared.hierarchy, self._bundles.parent
-        ):
+        if await asyncio.to_thread(devices.weighs_disks, self._hierarchy, self._bundles.parent):
             return limits
         return msgspec.structs.replace(limits, blkio_weight=0, blkio_weight_device=None)
 
@@ -60,15 +66,15 @@ class ResourceLimits:
             host = updated(container.host_config, changes, self._available)
             record = msgspec.structs.replace(container.record, host_config=host)
             # Save the record first, so that no limit changes if the disk refuses.
-            await asyncio.to_thread(self._shared.disk.save_record, record)
+            await asyncio.to_thread(self._disk.save_record, record)
             try:
                 if container.live:
                     await self.limit(container, host)
             except BaseException:
-                await asyncio.to_thread(self._shared.disk.save_record, container.record)
+                await asyncio.to_thread(self._disk.save_record, container.record)
                 raise
             container.record = record
-        self._lifecycle.publish(container, "update")
+        self._events.publish_for(container, "update")
 
     async def limit(self, container: Container, host: HostConfig) -> None:
         """Give a running container the limits in its new settings `host`.
@@ -94,10 +100,8 @@ class ResourceLimits:
             if before.blkio_weight and not host.blkio_weight:
                 disks["weight"] = _USUAL_WEIGHT
             found = devices.Devices((), disks)
-        host = kernel_limits.possible(host, self._shared.hierarchy.supported(self._bundles.parent))
+        host = kernel_limits.possible(host, self._hierarchy.supported(self._bundles.parent))
         limits = oci_spec.resources(host, found)
         # If the kernel refuses one of the limits, find out before others are changed.
-        devices.try_limits(
-            self._shared.hierarchy, os.path.dirname(cgroup), limits | {"devices": []}
-        )
-        self._shared.hierarchy.update(cgroup, limits)
+        devices.try_limits(self._hierarchy, os.path.dirname(cgroup), limits | {"devices": []})
+        self._hierarchy.update(cgroup, limits)

@@ -6,20 +6,22 @@ Running containers continue. If a container has ended meanwhile, its end is reco
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 from common.errors import ShoalError, Unavailable
+from worker.background_tasks import BackgroundTasks
 from worker.engine import restart_policy
 from worker.engine.config import namespaces
+from worker.engine.container_table import ContainerTable
 from worker.engine.health import Monitors
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.logs.logs import Logs
-from worker.engine.model.container import Container
+from worker.engine.model.container import Container, State
+from worker.engine.model.container_store import Disk
+from worker.engine.model.interfaces import Networks
 from worker.engine.network_connections import note_networks
-from worker.engine.shared import Shared
 from worker.engine.slots import Slots
-from worker.runtime.shim_client import ShimError
+from worker.runtime.shim_client import ShimClient, ShimError
 
 _RETRY_S = 0.2
 # When many containers start, a slow one delays the others for at most this many seconds.
@@ -32,22 +34,24 @@ class Recovery:
 
     def __init__(
         self,
-        shared: Shared,
         *,
+        containers: ContainerTable,
+        background: BackgroundTasks,
+        disk: Disk,
+        shim: ShimClient,
+        networks: Networks,
         lifecycle: Lifecycle,
         monitors: Monitors,
         logs: Logs,
-        add_lost: Callable[[str], Awaitable[Container]],
     ) -> None:
-        """Prepare the recovery.
-
-        `add_lost` adds a container that runs, but is missing in `containers`.
-        """
-        self._shared = shared
+        self._containers = containers
+        self._background = background
+        self._disk = disk
+        self._shim = shim
+        self._networks = networks
         self._lifecycle = lifecycle
         self._monitors = monitors
         self._logs = logs
-        self._add_lost = add_lost
         self._found: dict[str, dict[str, Any]] = {}
         # Ids of containers whose end was reported after the shim was asked for its list.
         self._ended: set[str] = set()
@@ -76,18 +80,16 @@ class Recovery:
 
         Returns the ended containers that have `--rm`, which the caller removes.
         """
-        await self._shared.shim.open()
+        await self._shim.open()
         await self._sync()
-        await self._lifecycle.freezer.thaw(
-            c for c in self._shared.containers.values() if c.state == "running"
-        )
-        for container in self._shared.containers.values():
+        await self._lifecycle.freezer.thaw(c for c in self._containers if c.state == "running")
+        for container in self._containers:
             if container.state == "restarting":  # the restart timer ended with the old daemon
                 container.current.status = "exited"
-        live = {container.id for container in self._shared.containers.values() if container.live}
-        await self._lifecycle.close_strays(live)
+        live = {container.id for container in self._containers if container.live}
+        await self._close_strays(live)
         gone = []
-        for container in self._shared.containers.values():
+        for container in self._containers:
             if container.live or container.state == "created":
                 continue
             if container.host_config.auto_remove:
@@ -95,6 +97,17 @@ class Recovery:
             else:
                 self._restart_at_boot(container)
         return gone
+
+    async def _close_strays(self, live: set[str]) -> None:
+        """Close all network sandboxes, except those of the containers with the ids `live`.
+
+        Errors are only logged, so that the daemon can start.
+        """
+        for sandbox_id in set(self._networks.sandboxes()) - live:
+            try:
+                await self._networks.close_sandbox(sandbox_id)
+            except ShoalError as error:
+                _log.error("container %s: %s", sandbox_id[:12], error)
 
     def _restart_at_boot(self, container: Container) -> None:
         if restart_policy.at_boot(
@@ -108,7 +121,7 @@ class Recovery:
                 container.current.status = "restarting"
                 container.current.manually_stopped = False
                 container.current.restart_count = 0
-            task = self._shared.background.start(self._start(container), f"start {container.name}")
+            task = self._background.start(self._start(container), f"start {container.name}")
             self._starting[container.id] = task
 
     async def _start(self, container: Container) -> None:
@@ -133,32 +146,34 @@ class Recovery:
         _log.warning("the container shim ended; starting another")
         while True:
             try:
-                await self._shared.shim.open()
+                await self._shim.open()
                 await self._sync()
             except (Unavailable, ShimError) as error:
                 _log.error("%s", error)
                 await asyncio.sleep(_RETRY_S)
             else:
                 # The shim may have been lost since its last answer.
-                if self._shared.shim.connected:
+                if self._shim.connected:
                     break
-        for container in self._shared.containers.values():
+        for container in self._containers:
             if container.host_config.auto_remove and container.state == "exited":
                 work = self._lifecycle.auto_remove(container)
-                self._shared.background.start(work, f"remove {container.name}")
+                self._background.start(work, f"remove {container.name}")
             self._lifecycle.plan_restart(container)
 
     async def _sync(self) -> None:
         self._found, self._ended = {}, set()
-        pids = {container.id: container.pid for container in self._shared.containers.values()}
-        await self._shared.shim.request("list")
+        pids = {container.id: container.pid for container in self._containers}
+        await self._shim.request("list")
         found = self._found
-        sandboxes = self._shared.networks.sandboxes()
-        known = dict(self._shared.containers)
+        sandboxes = self._networks.sandboxes()
+        known = {container.id: container for container in self._containers}
         for container_id in set(found) - set(known):
             leaving = container_id in self._removed or container_id.startswith(".")
             if found[container_id]["running"] and not leaving:
-                known[container_id] = await self._add_lost(container_id)
+                # The container runs although its directory is missing.
+                record = await asyncio.to_thread(self._disk.lost, container_id)
+                known[container_id] = self._containers.adopt(record, State())
             else:
                 await self._forget(container_id, found[container_id])
         self._removed.clear()
@@ -201,7 +216,7 @@ class Recovery:
             except ShoalError as error:
                 _log.warning("cannot resume container %s: %s", container.name, error)
         if container.id in self._logs.followed():
-            await self._shared.shim.request("follow", container=container.id, on=True)
+            await self._shim.request("follow", container=container.id, on=True)
             self._logs.grown(container.id)
         if not container.health:
             self._monitors.begin(container)
@@ -211,5 +226,5 @@ class Recovery:
         with contextlib.suppress(ShimError):
             if report["running"]:
                 _log.warning("container %s was being removed; ending it", container_id[:12])
-                await self._shared.shim.request("signal", container=container_id, signal=9)
-            await self._shared.shim.request("forget", container=container_id)
+                await self._shim.request("signal", container=container_id, signal=9)
+            await self._shim.request("forget", container=container_id)

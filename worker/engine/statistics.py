@@ -5,14 +5,14 @@ import contextlib
 from collections.abc import Sequence
 from typing import Any
 
+from common.clock import Clock
 from common.errors import Conflict
 from worker.engine import stats
 from worker.engine.bundle import Bundles
+from worker.engine.container_table import ContainerTable
 from worker.engine.container_usage import ContainerUsage, RunningContainer, measure
-from worker.engine.model.container import (
-    Container,
-)
-from worker.engine.shared import Shared
+from worker.engine.model.container import Container
+from worker.runtime.cgroups import Hierarchy
 
 Sample = dict[str, Any]
 
@@ -20,8 +20,12 @@ Sample = dict[str, Any]
 class Statistics:
     """Reads the processes and the resource usage of containers from their cgroups."""
 
-    def __init__(self, shared: Shared, *, bundles: Bundles) -> None:
-        self._shared = shared
+    def __init__(
+        self, *, clock: Clock, containers: ContainerTable, hierarchy: Hierarchy, bundles: Bundles
+    ) -> None:
+        self._clock = clock
+        self._containers = containers
+        self._hierarchy = hierarchy
         self._bundles = bundles
 
     async def top(self, ref: str, ps_arguments: str = "") -> dict[str, Any]:
@@ -29,17 +33,15 @@ class Statistics:
 
         Without options, this is the output of `ps -ef`.
         """
-        container = self._shared.find(ref)
+        container = self._containers.find(ref)
         cgroup = self._bundles.cgroup(container)
         with contextlib.suppress(FileNotFoundError):  # the container has just ended
             if container.live and ps_arguments.strip() in ("", "-ef"):
                 return await asyncio.to_thread(
-                    stats.top, self._shared.hierarchy, cgroup, self._shared.clock.now()
+                    stats.top, self._hierarchy, cgroup, self._clock.now()
                 )
             if container.live:
-                return await asyncio.to_thread(
-                    stats.ps, self._shared.hierarchy, cgroup, ps_arguments
-                )
+                return await asyncio.to_thread(stats.ps, self._hierarchy, cgroup, ps_arguments)
         raise Conflict(f"container {container.name} is not running")
 
     async def stats(self, ref: str, before: Sample | None = None) -> Sample:
@@ -48,7 +50,7 @@ class Statistics:
         The sample also contains the CPU times of `before`, an earlier sample. Clients calculate the
         CPU use from both.
         """
-        container = self._shared.find(ref)
+        container = self._containers.find(ref)
         sample = await asyncio.to_thread(self._sample, container)
         empty = {"cpu_usage": {"total_usage": 0}, "throttling_data": {}}
         return sample | {
@@ -60,17 +62,15 @@ class Statistics:
         """Return the resources that each running container uses."""
         running = [
             RunningContainer(container, self._bundles.cgroup(container))
-            for container in self._shared.running()
+            for container in self._containers.running()
         ]
-        return await asyncio.to_thread(measure, running, self._shared.hierarchy)
+        return await asyncio.to_thread(measure, running, self._hierarchy)
 
     def _sample(self, container: Container) -> dict[str, Any]:
         used = None
         if container.live:
             try:
-                used = self._shared.hierarchy.usage(self._bundles.cgroup(container))
+                used = self._hierarchy.usage(self._bundles.cgroup(container))
             except FileNotFoundError:
                 used = None
-        return stats.stats(
-            used, container.name, container.id, container.pid, self._shared.clock.now()
-        )
+        return stats.stats(used, container.name, container.id, container.pid, self._clock.now())

@@ -7,16 +7,14 @@ from collections.abc import AsyncIterator
 from functools import partial
 
 from common.errors import Conflict, NotSupported
-from worker.engine.lifecycle import Lifecycle
+from worker.engine.container_table import ContainerTable
+from worker.engine.events import EventBus
 from worker.engine.logs import options
 from worker.engine.logs.logs import ALL, Batches, LogLine, LogQuery, Logs, each
-from worker.engine.model.container import (
-    Container,
-)
-from worker.engine.shared import Shared
+from worker.engine.model.container import Container
 from worker.engine.stdio import Attachment as Attached
 from worker.engine.stdio import NullStdio
-from worker.runtime.shim_client import ShimError
+from worker.runtime.shim_client import ShimClient, ShimError
 
 # After a container's last output, wait at most this many seconds until its end is recorded.
 _END_S = 2.0
@@ -25,10 +23,13 @@ _END_S = 2.0
 class Streams:
     """Serves `docker logs` and `docker attach`. `ref` is a container's id or name."""
 
-    def __init__(self, shared: Shared, *, logs: Logs, lifecycle: Lifecycle) -> None:
-        self._shared = shared
+    def __init__(
+        self, *, containers: ContainerTable, shim: ShimClient, events: EventBus, logs: Logs
+    ) -> None:
+        self._containers = containers
+        self._shim = shim
+        self._events = events
         self._logs = logs
-        self._lifecycle = lifecycle
 
     def logs(self, ref: str, query: LogQuery = ALL) -> AsyncIterator[LogLine]:
         """Yield the log lines of a container. Close the generator with `contextlib.aclosing`."""
@@ -36,7 +37,7 @@ class Streams:
 
     def log_batches(self, ref: str, query: LogQuery = ALL) -> Batches:
         """Yield the log lines of a container in batches. For long logs, `logs` is much slower."""
-        container = self._shared.find(ref)
+        container = self._containers.find(ref)
         if not options.readable(container.host_config.log_config):
             raise NotSupported("configured logging driver does not support reading")
         return self._logs.batches(container, query)
@@ -54,7 +55,7 @@ class Streams:
 
         The output ends when the container ends.
         """
-        container = self._shared.find(ref)
+        container = self._containers.find(ref)
         if container.state == "paused":
             raise Conflict(f"container {container.name} is paused, unpause it first")
         before: tuple[tuple[int, bytes], ...] = ()
@@ -67,7 +68,7 @@ class Streams:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with theirs:
-                await self._shared.shim.request(
+                await self._shim.request(
                     "attach",
                     (theirs.fileno(),),
                     container=container.id,
@@ -77,7 +78,7 @@ class Streams:
         except BaseException:
             ours.close()
             raise
-        self._lifecycle.publish(container, "attach")
+        self._events.publish_for(container, "attach")
         return Attached(ours, before, partial(self._end_recorded, container, container.exits))
 
     async def _end_recorded(self, container: Container, seen: int) -> None:
@@ -93,12 +94,10 @@ class Streams:
                     pass
 
     async def resize(self, ref: str, rows: int, columns: int) -> None:
-        container = self._shared.find(ref)
+        container = self._containers.find(ref)
         if not container.live:
             raise Conflict(f"container {container.name} is not running")
         try:
-            await self._shared.shim.request(
-                "resize", container=container.id, rows=rows, columns=columns
-            )
+            await self._shim.request("resize", container=container.id, rows=rows, columns=columns)
         except ShimError:  # the container has just ended
             return

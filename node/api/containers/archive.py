@@ -55,7 +55,7 @@ class FileRoutes:
         files, ref, path = self._daemon.engine.files, request.match_info["id"], _path(request)
         found = await files.stat(ref, path)
         headers = {STAT_HEADER: stat_header(found)}
-        self._daemon.engine.publish_event(self._daemon.engine.find(ref), "archive-path")
+        self._daemon.engine.events.publish_for(self._daemon.engine.find(ref), "archive-path")
         return await send_tar(request, files.read(ref, path), headers, IDLE_S)
 
     async def write(self, request: web.Request) -> web.StreamResponse:
@@ -67,7 +67,7 @@ class FileRoutes:
             keep_kinds=params.flag(request, "noOverwriteDirNonDir"),
             to_user=params.flag(request, "copyUIDGID"),
         )
-        self._daemon.engine.publish_event(container, "extract-to-dir")
+        self._daemon.engine.events.publish_for(container, "extract-to-dir")
         return web.Response(status=200)
 
     async def changes(self, request: web.Request) -> web.StreamResponse:
@@ -79,7 +79,7 @@ class FileRoutes:
         container = self._daemon.engine.find(request.match_info["id"])
         chunks = self._daemon.engine.files.export(container.id)
         response = await send_tar(request, chunks, idle_s=IDLE_S)
-        self._daemon.engine.publish_event(container, "export")
+        self._daemon.engine.events.publish_for(container, "export")
         return response
 
     async def commit(self, request: web.Request) -> web.StreamResponse:
@@ -107,7 +107,7 @@ class FileRoutes:
                 container.image_id, chunks, settings, note, named
             )
         told = {"imageID": image_id, "imageRef": named[0].familiar if named else ""}
-        engine.publish_event(container, "commit", {"comment": note.comment} | told)
+        engine.events.publish_for(container, "commit", {"comment": note.comment} | told)
         return json_response({"Id": image_id}, status=201)
 
 

@@ -206,7 +206,7 @@ class ContainerRoutes:
         engine = self._daemon.engine
         container = engine.find(request.match_info["id"])
         await engine.streams.resize(container.id, height, width)
-        engine.publish_event(container, "resize", {"height": str(height), "width": str(width)})
+        engine.events.publish_for(container, "resize", {"height": str(height), "width": str(width)})
         return web.Response(status=200)
 
     async def attach(self, request: web.Request) -> web.StreamResponse:
@@ -226,7 +226,7 @@ class ContainerRoutes:
             duplex,
             tty=container.config.tty,
             detach_keys=keys,
-            detached=lambda: engine.publish_event(container, "detach"),
+            detached=lambda: engine.events.publish_for(container, "detach"),
         )
 
     async def attach_websocket(self, request: web.Request) -> web.StreamResponse:
@@ -252,7 +252,7 @@ class ContainerRoutes:
             duplex,
             tty=container.config.tty,
             detach_keys=keys,
-            detached=lambda: engine.publish_event(container, "detach"),
+            detached=lambda: engine.events.publish_for(container, "detach"),
         )
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
@@ -268,7 +268,7 @@ class ContainerRoutes:
                 "role admin; use aux, -ef, or -eo pid,COLUMN,…"
             )
         found = await engine.statistics.top(container.id, arguments)
-        engine.publish_event(container, "top")
+        engine.events.publish_for(container, "top")
         return json_response(found)
 
     async def update(self, request: web.Request) -> web.StreamResponse:

@@ -13,7 +13,7 @@ from common.errors import Conflict, Invalid
 from common.model.container import RestartPolicy
 from common.model.task import SECOND, HealthConfig
 from worker.engine import restart_policy
-from worker.engine.create import Names
+from worker.engine.container_table import Names
 from worker.engine.events import EventBus, passes
 from worker.engine.health import Verdict, command, rules
 from worker.engine.inspect import duration

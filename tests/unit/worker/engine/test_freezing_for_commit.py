@@ -36,10 +36,9 @@ async def test_a_pause_by_a_user_outlasts_a_commit(by_user: bool, afterwards: st
     engine: Any = SimpleNamespace(
         find=lambda _: container,
         _freezing={},
-        _lifecycle=SimpleNamespace(freezer=FakeFreezer(by_user)),
-        _shared=SimpleNamespace(
-            containers={"c": container}, background=SimpleNamespace(finish=finish)
-        ),
+        freezer=FakeFreezer(by_user),
+        _containers={"c": container},
+        _background=SimpleNamespace(finish=finish),
     )
     async with Engine.frozen(engine, "c"):
         assert container.state == "paused"

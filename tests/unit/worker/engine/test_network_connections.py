@@ -58,7 +58,8 @@ def connections(tmp_path: Path, *known: Container, in_cluster: bool = False) -> 
     for one in known:
         disk.create(one.record)
     networks = Networks(in_cluster=in_cluster)
-    return Connections(cast(Any, SimpleNamespace(networks=networks, disk=disk, find=find)))
+    containers: Any = SimpleNamespace(find=find)
+    return Connections(containers=containers, disk=cast(Any, disk), networks=cast(Any, networks))
 
 
 def test_endpoint_settings_are_stored_in_the_attachment(tmp_path: Path) -> None:

@@ -377,7 +377,7 @@ async def test_health_follows_the_results_of_the_checks(
 
 
 def _now_ns(engine: Engine) -> int:
-    return int(engine._shared.clock.now().timestamp() * 1e9)
+    return int(engine._clock.now().timestamp() * 1e9)
 
 
 async def test_the_health_check_none_turns_checks_off(engine: Engine) -> None:

@@ -31,7 +31,7 @@ async def test_the_daemon_starts_although_a_container_cannot_be_resumed(
         raise FileNotFoundError("cgroup")
 
     following = fake_engine(tmp_path, kept, monkeypatch)
-    monkeypatch.setattr(following._shared.hierarchy, "freeze", gone)
+    monkeypatch.setattr(following._hierarchy, "freeze", gone)
     await following.open()
     assert "cannot resume container web: container web is not running" in caplog.text
     await following.close()
@@ -72,7 +72,7 @@ async def test_the_daemon_starts_although_an_old_network_cannot_be_removed(
         raise Unavailable("the kernel refuses")
 
     engine = fake_engine(tmp_path, Kept(), monkeypatch)
-    await engine._lifecycle._shared.networks.open_sandbox(SandboxSpec(id="a1", mode="none"))
+    await engine._lifecycle._networks.open_sandbox(SandboxSpec(id="a1", mode="none"))
     monkeypatch.setattr(NoNetworks, "close_sandbox", refuse)
     await engine.open()
     assert "container a1: the kernel refuses" in caplog.text
