@@ -17,7 +17,8 @@ from worker.volumes import incoming
 from worker.volumes.api_view import LOCAL, Volume
 from worker.volumes.directories import DATA, MOVED_BY, RECORD, incoming_directory
 from worker.volumes.uninterrupted import uninterrupted
-from worker.volumes.volume_service import Volumes, check_new
+from worker.volumes.volume_checks import check_new
+from worker.volumes.volume_service import Volumes
 
 
 @contextlib.asynccontextmanager

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import re
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Container, Iterable
 from functools import partial
@@ -20,7 +19,7 @@ from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.ids import Ids
 from common.protocol.local_volumes import VolumeMark
 from worker.background_tasks import BackgroundTasks
-from worker.volumes import mark_file, mount, options
+from worker.volumes import mount, options
 from worker.volumes.api_view import (
     ANONYMOUS,
     LOCAL,
@@ -32,18 +31,16 @@ from worker.volumes.api_view import (
     shown,
     warnings,
 )
-from worker.volumes.damaged_record import Lost, warning
+from worker.volumes.damaged_record import Lost
 from worker.volumes.directories import DATA, Directories
 from worker.volumes.disk_errors import disk_errors
 from worker.volumes.driver_registry import DriverRegistry
-from worker.volumes.mount_refs import Mounted, MountRefs, MountSource
+from worker.volumes.marks import Marks
 from worker.volumes.report_feed import ReportFeed, reported
 from worker.volumes.uninterrupted import uninterrupted
+from worker.volumes.volume_checks import check_new, check_same, check_usable, still_known
+from worker.volumes.volume_mounts import VolumeMounts
 
-_NAME = re.compile(r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}\Z")
-# Some drivers accept options in the name of a volume, so these names may have more characters.
-_DRIVERS_NAME = re.compile(r"^(?!\.{1,2}\Z)[^/\x00-\x1f\x7f]+\Z")
-_NAME_MAX = 255  # maximum length of a name in bytes, because it is the name of a directory
 _FILLER = "filling"  # recorded as a volume's user while an image's files are copied into it
 
 _log = logging.getLogger(__name__)
@@ -77,11 +74,10 @@ class Volumes:
         self.feed = ReportFeed()
         self._in_use = in_use
         self._volumes: dict[str, Volume] = {}
-        self._marks: dict[str, VolumeMark] = {}
-        self._unwritten: set[str] = set()  # names of volumes whose mark the disk has refused
+        self._marks = Marks(root)
         self._marked: set[str] = set()  # names of volumes that are removed with their container
         self._plugged = plugged or DriverRegistry((), ids, (), BackgroundTasks())
-        self._holds = MountRefs(self._plugged.mounts)
+        self._mounts = VolumeMounts(root, self._plugged)
         self._uses: Counter[str] = Counter()  # how often `hold` was called for each volume
         # One lock for each volume that is being created, renamed or removed, or into which an
         # image's files are copied.
@@ -98,17 +94,13 @@ class Volumes:
         """
         # The engine does not change containers yet, so another thread can read them.
         self._volumes = await asyncio.to_thread(self._directories.load, self._in_use)
-        self._marks = await asyncio.to_thread(self._read_marks)
+        await asyncio.to_thread(self._marks.load, self._volumes)
         for volume in [v for v in self._volumes.values() if v.lost is not Lost.UNREAD]:
             try:
                 await asyncio.to_thread(self._clean_up, volume)
             except OSError as error:  # the next start of the daemon tries again
                 _log.error("cannot clean up volume %s: %s", volume.name, error)
         self._report(*self._volumes)
-
-    def _read_marks(self) -> dict[str, VolumeMark]:
-        marks = {name: mark_file.read(self.root / name) for name in self._volumes}
-        return {name: mark for name, mark in marks.items() if mark is not None}
 
     def _clean_up(self, volume: Volume) -> None:
         """Complete or undo what an earlier daemon left unfinished in the volume. Raises OSError.
@@ -129,7 +121,7 @@ class Volumes:
         elif volume.driver == LOCAL:
             self._directories.remove(name)
             del self._volumes[name]
-            self._marks.pop(name, None)
+            self._marks.forget(name)
 
     def _is_abandoned(self, name: str) -> bool:
         """Whether the volume was only for a container that does not exist (any more)."""
@@ -256,7 +248,7 @@ class Volumes:
 
     def is_kept(self, name: str) -> bool:
         """Whether a service counts on the volume, so that only `volume rm` may remove it."""
-        return name in self._marks and self._marks[name].is_kept
+        return (mark := self._marks.get(name)) is not None and mark.is_kept
 
     async def protect(self, name: str) -> None:
         """Set `is_kept` in the mark of a plain volume, because a task is about to mount it.
@@ -267,14 +259,7 @@ class Volumes:
             return  # without waiting for the lock, which a driver may hold for long
         async with self._locked(name):
             if name in self._volumes:
-                await self._protect(name)
-
-    async def _protect(self, name: str) -> None:
-        mark = msgspec.structs.replace(self._marks.get(name, mark_file.KEPT), is_kept=True)
-        try:
-            await self._write_mark(name, mark)
-        except OSError as error:
-            _log.warning("cannot store that volume %s is kept for a service: %s", name, error)
+                await self._marks.protect(name)
 
     async def protect_older(self, stamp: Path, in_cluster: bool) -> None:
         """At the first start after an upgrade, keep the named plain volumes of a cluster node.
@@ -285,9 +270,9 @@ class Volumes:
         if await asyncio.to_thread(stamp.exists):
             return
         for volume in self.records() if in_cluster else ():
-            if volume.plain and ANONYMOUS not in volume.labels and volume.name not in self._marks:
+            if volume.plain and ANONYMOUS not in volume.labels and not self._marks.get(volume.name):
                 await self.protect(volume.name)
-        if not self._unwritten:
+        if self._marks.are_written:
             with contextlib.suppress(OSError):  # the next start tries again
                 await asyncio.to_thread(stamp.touch)
 
@@ -295,21 +280,7 @@ class Volumes:
         """Store the leader's mark of a volume, unless the volume is missing. Raises OSError."""
         async with self._locked(name):
             if name in self._volumes:
-                await self._write_mark(name, mark)
-
-    async def _write_mark(self, name: str, mark: VolumeMark) -> None:
-        """Store `mark`. After an OSError, only its `is_kept` counts, and only in this daemon.
-
-        So a full disk neither exposes a volume to a prune, nor keeps a prune from making room.
-        """
-        known = self._marks.get(name)
-        if mark == known and name not in self._unwritten:
-            return
-        self._unwritten.add(name)
-        self._marks[name] = msgspec.structs.replace(known or VolumeMark(), is_kept=mark.is_kept)
-        await run_in_thread_shielded(mark_file.write, self.root / name, mark)
-        self._marks[name] = mark
-        self._unwritten.remove(name)
+                await self._marks.write(name, mark)
 
     # --- what is mounted
 
@@ -320,11 +291,11 @@ class Volumes:
         be mounted already.
         """
         for name in names:
-            _check_usable(self._volumes.get(name))
+            check_usable(self._volumes.get(name))
             await self._finish_filling(name)
             self._uses[name] += 1
-            if content := self._content(name):
-                await self._holds.take(name, holder, content, self.path(name))
+            if volume := self._volumes.get(name):
+                await self._mounts.take(volume, holder)
 
     def can_share(self, name: str) -> bool:
         """Whether it is harmless to mount the volume here while another node may have it.
@@ -351,32 +322,13 @@ class Volumes:
         """
         for name in names:
             try:
-                await self._release(name, holder)
+                # Keep a volume that another container has used since it was marked for removal.
+                if name in self._marked:
+                    await asyncio.to_thread(self.keep, name)
+                if volume := self._volumes.get(name):
+                    await self._mounts.give_back(volume, holder)
             except OSError as error:
                 _log.error("cannot unmount volume %s: %s", name, error)
-
-    async def _release(self, name: str, holder: str) -> None:
-        # Keep a volume that another container has used since it was marked for removal.
-        if name in self._marked:
-            await asyncio.to_thread(self.keep, name)
-        if (content := self._content(name)) is None:
-            return
-        self._holds.give_back(name, holder)
-        unmount = partial(self._holds.unmount_unused, name, content, self.path(name))
-        if self._volumes[name].driver == LOCAL:
-            await unmount()
-        else:
-            await self._plugged.unmount(name, self.path(name), unmount)
-
-    def _content(self, name: str) -> MountSource | None:
-        """Return the source to mount as the volume; None if nothing has to be mounted."""
-        volume = self._volumes.get(name)
-        if volume is None or volume.plain:
-            return None
-        if volume.driver != LOCAL:
-            return self._plugged.drivers.content(volume.driver, name)
-        wanted = options.source(volume.options)
-        return Mounted(name, wanted) if wanted is not None else None
 
     @contextlib.asynccontextmanager
     async def held(self, names: Iterable[str], holder: str) -> AsyncIterator[None]:
@@ -394,28 +346,15 @@ class Volumes:
         `users` has the names of these volumes by container id. Called once, when the daemon starts.
         Volumes of drivers are also removed if they were only for a container that no longer exists.
         """
-        for holder, names in users.items():
-            for name in names:
-                self._holds.note(name, holder)
-        self._holds.complete()
+        self._mounts.note_all(users)
         for name, volume in list(self._volumes.items()):
             if volume.driver == LOCAL:
                 await self.release((name,), "")
-                await self._move_mount(name)
-            elif content := self._content(name):
-                unmount = partial(self._holds.unmount_unused, name, content, self.path(name))
-                self._plugged.unmount_later(name, self.path(name), unmount)
+                await self._mounts.move_old_bind(volume)
+            else:
+                self._mounts.unmount_later(volume)
                 if self._is_abandoned(name):
                     self._plugged.remove_later(name, partial(self._remove, name, True))
-
-    async def _move_mount(self, name: str) -> None:
-        """Move the volume's bind mount, made by release 0.1.0, out of the state directory."""
-        content = self._content(name)
-        if isinstance(content, Mounted) and content.is_bind:
-            try:
-                await self._holds.move_mount(name, content, self.path(name))
-            except (ShoalError, OSError) as error:
-                _log.error("cannot mount volume %s again: %s", name, error)
 
     async def size(self, name: str) -> int:
         """Return the size of a plain directory's files in bytes; -1 for other volumes.
@@ -464,22 +403,9 @@ class Volumes:
             driver = driver.removesuffix(":latest") or await self._driver_of(name)
             found, given = self._volumes.get(name), dict(opts or {})
             check_new(name, driver, given)
-            known = _still_known(found, renew, bool(given) or driver != LOCAL)
-            if known is not None and known.driver != driver:
-                raise Conflict(f"volume {name} exists with driver {known.driver}, not {driver}")
-            if known is not None and given and given != known.options:
-                if as_is:
-                    _log.warning(
-                        "volume %s exists with the options %s, so the options %s are ignored",
-                        name,
-                        known.options,
-                        given,
-                    )
-                else:
-                    raise Conflict(
-                        f"volume {name} exists with other options: remove it, or leave the options "
-                        "out"
-                    )
+            known = still_known(found, renew, bool(given) or driver != LOCAL)
+            if known is not None:
+                check_same(known, driver, given, as_is)
             if known is not None and known.driver == LOCAL:
                 return self._shown(known)
             since = found.created_at if found is not None else self._clock.now()
@@ -487,7 +413,7 @@ class Volumes:
                 name=name, created_at=since, labels=own, options=given, driver=driver
             )
             if found is not None and not found.usable:
-                await self._free_place(volume)
+                await self._mounts.free_place(volume)
             drivers = self._plugged.drivers if driver != LOCAL else None
             missing = drivers is not None and await drivers.describe(driver, name) is None
             if known is None and (pending or driver == LOCAL):
@@ -511,21 +437,6 @@ class Volumes:
     async def _store(self, volume: Volume, pending: bool, sync: bool) -> None:
         with disk_errors(f"create volume {volume.name}"):
             await run_in_thread_shielded(self._directories.make, volume, pending, sync)
-
-    async def _free_place(self, volume: Volume) -> None:
-        """Remove the mount that was made before the record of `volume` was lost.
-
-        If containers use the mount, it stays. Raises Conflict if it stays, and the new `volume` is
-        a plain directory.
-        """
-        place = self._directories.root / volume.name / DATA
-        if not self._holds.is_held(volume.name):
-            await asyncio.to_thread(mount.detach, place)
-        elif volume.plain and await asyncio.to_thread(mount.is_mounted, place):
-            raise Conflict(
-                f"containers that run have volume {volume.name}, which may have options or a "
-                "driver: give these with -o and --driver, or stop the containers first"
-            )
 
     def keep(self, name: str) -> None:
         """Remove the mark of `create` or `mark_for_removal`, so that the volume stays.
@@ -562,7 +473,7 @@ class Volumes:
             raise Conflict(f"the copy of volume {name} is gone from this node")
         self._volumes[name] = volume
         if volume.plain:  # the leader's mark comes later, and one of 0.3.0 sends none
-            await self._protect(name)
+            await self._marks.protect(name)
         self._publish("volume", "create", name, {"driver": LOCAL})
 
     async def rename(self, name: str, new_name: str) -> None:
@@ -600,7 +511,7 @@ class Volumes:
         labels = self._volumes.get(old, volume).labels
         await self._rename(msgspec.structs.replace(volume, labels=labels), name)
         if volume.plain:  # as in `_place`
-            await self._protect(name)
+            await self._marks.protect(name)
 
     @contextlib.asynccontextmanager
     async def _locked(self, *names: str) -> AsyncIterator[None]:
@@ -619,10 +530,7 @@ class Volumes:
         renamed = await run_in_thread_shielded(self._directories.rename, volume, name)
         self._volumes[name] = renamed
         del self._volumes[volume.name]
-        if volume.name in self._marks:
-            self._marks[name] = self._marks.pop(volume.name)
-        if volume.name in self._unwritten:
-            self._unwritten ^= {volume.name, name}
+        self._marks.rename(volume.name, name)
         self._publish("volume", "destroy", volume.name, {"driver": LOCAL})
         self._publish("volume", "create", name, {"driver": LOCAL})
 
@@ -659,7 +567,7 @@ class Volumes:
                 await self._remove_at_driver(driver, name, force)
             if name in self._volumes:
                 with disk_errors(f"remove volume {name}"):
-                    await run_in_thread_shielded(self._unmount, name)
+                    await run_in_thread_shielded(self._mounts.clear, name)
                     await uninterrupted(self._delete(name))
         self._publish("volume", "destroy", name, {"driver": driver})
 
@@ -673,8 +581,7 @@ class Volumes:
         del self._uses[name]
         self._unfinished.pop(name, None)
         self._marked.discard(name)
-        self._marks.pop(name, None)
-        self._unwritten.discard(name)
+        self._marks.forget(name)
         self._report(name)
 
     async def _remove_at_driver(self, driver: str, name: str, force: bool) -> None:
@@ -685,63 +592,10 @@ class Volumes:
                 found = msgspec.structs.replace(known, driver=driver, lost=Lost.NOTHING)
                 self._volumes[name] = found
                 self._report(name)
-            if content := self._content(name):
-                unmount = partial(self._holds.unmount_unused, name, content, self.path(name))
-                await self._plugged.unmount_once(self.path(name), unmount)
+            if volume := self._volumes.get(name):
+                await self._mounts.unmount_once(volume)
             await self._plugged.drivers.remove(driver, name)
         except ShoalError as error:
             if not force or self._is_abandoned(name):
                 raise
             _log.warning("the driver of volume %s may still have the volume: %s", name, error)
-
-    def _unmount(self, name: str) -> None:
-        """Unmount the volume, so that removing it does not delete mounted files.
-
-        Raises Conflict.
-        """
-        directory = self._directories.root / name
-        mount.detach(directory / DATA)
-        if mount.holds_mounts(directory):
-            raise Conflict(f"remove {name}: something is mounted in {directory}; unmount it first")
-
-
-def _check_usable(volume: Volume | None) -> None:
-    """Raise Conflict if containers cannot use `volume`, because parts of its record are lost."""
-    if volume is not None and not volume.usable:
-        raise Conflict(warning(volume.name, volume.lost))
-
-
-def _still_known(volume: Volume | None, renew: bool, has_options: bool) -> Volume | None:
-    """Return `volume` if it can be used with its present record; None if it needs a new record.
-
-    For `renew`, see `create`. `has_options`: whether the request has options or a driver.
-
-    Raises Conflict if the disk cannot read the record now, or if new options would hide the
-    volume's files. Also raises Conflict if the volume's options are lost, and the request has
-    neither options nor `renew`.
-    """
-    if volume is None or volume.lost is Lost.NOTHING:
-        return volume
-    if volume.lost is Lost.LABELS:
-        if has_options:
-            raise Conflict(
-                f"volume {volume.name} has data of its own, which options or a driver would hide: "
-                "use it without them, or another name"
-            )
-        return None if renew else volume
-    if volume.lost is Lost.UNREAD or not (renew or has_options):
-        _check_usable(volume)
-    return None
-
-
-def check_new(name: str, driver: str, given: dict[str, str]) -> None:
-    """Check the name and options of a new volume. Raises Invalid, NotSupported."""
-    if driver != LOCAL:
-        if not _DRIVERS_NAME.match(name) or len(name.encode()) > _NAME_MAX:
-            raise Invalid(f"volume name {name[:200]!r} has a /, or is too long: use another one")
-        return
-    options.source(given)
-    if not _NAME.match(name):
-        raise Invalid(
-            f"volume name {name!r} includes invalid characters: only [a-zA-Z0-9_.-] are allowed"
-        )
