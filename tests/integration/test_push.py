@@ -113,7 +113,7 @@ async def test_images_of_several_platforms_are_pushed_under_one_name(
     name, own = f"{registry.host}/several", manifests.platform()
     platforms = ["linux/s390x", str(own)]
     made = [
-        await images.import_image(chunks(layer({"a": one.encode()})), "", platform=one)
+        await images.archives.import_image(chunks(layer({"a": one.encode()})), "", platform=one)
         for one in platforms
     ]
     assert await images.join(made, [parse(f"{name}:1")]) == made[1]
@@ -156,9 +156,9 @@ async def test_a_committed_image_can_be_pushed_with_all_tags_and_pulled(
 ) -> None:
     name = f"{registry.host}/made"
     top = layer({"new": b"0" * 2_000_000})
-    first = await images.import_image(chunks(layer({"etc/motd": b"hello"})), name, "1")
+    first = await images.archives.import_image(chunks(layer({"etc/motd": b"hello"})), name, "1")
     note = CommitInfo(created="2024-01-01T00:00:00Z", created_by="sh", comment="", author="")
-    second = await images.commit(first, chunks(top), {"Cmd": ["sh"]}, note, ())
+    second = await images.archives.commit(first, chunks(top), {"Cmd": ["sh"]}, note, ())
     await images.tag(second, name, "2")
     told: list[dict[str, Any]] = []
     await images.push(name, progress=told.append)
@@ -181,7 +181,7 @@ async def test_a_failed_push_reports_the_reason(registry: Registry, images: Imag
         await images.push("web", "1")
     with pytest.raises(Invalid, match="digest"):
         await images.push(f"web@{digest(b'')}")
-    await images.import_image(chunks(layer({"a": b""})), "127.0.0.1:1/web", "1")
+    await images.archives.import_image(chunks(layer({"a": b""})), "127.0.0.1:1/web", "1")
     with pytest.raises(Unavailable, match=r"^cannot reach registry 127\.0\.0\.1:1: "):
         await images.push("127.0.0.1:1/web", "1")
 
@@ -195,7 +195,7 @@ async def test_login_push_and_pull_work_with_a_private_ca_and_tokens(
     try:
         with registries.running(tmp_path, tokens=tokens) as registry:
             name = f"{registry.host}/private"
-            await images.import_image(chunks(layer({"a": b"1"})), name, "1")
+            await images.archives.import_image(chunks(layer({"a": b"1"})), name, "1")
             trusted = tmp_path / "certs" / registry.host
             trusted.mkdir(parents=True)
             (trusted / "ca.crt").write_bytes(stranger.read_bytes())

@@ -138,7 +138,7 @@ async def api_daemon(directory: Path, patch: pytest.MonkeyPatch) -> AsyncIterato
     await networks.open()
     await images.open()
     async with contextlib.aclosing(_archive(directory)) as chunks:
-        await images.load(chunks)
+        await images.archives.load(chunks)
     engine = Engine(config=config, images=images, networks=networks, clock=clock, rng=rng)
     builds = Builds(engine, images, clock, config.state_dir / "builds")
     await builds.open()

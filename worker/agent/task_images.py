@@ -18,8 +18,9 @@ from worker.agent.timing import BRIEF_S
 from worker.images.store.singleflight import SingleFlight
 
 if TYPE_CHECKING:
-    from worker.images.image_service import Image, Images
+    from worker.images.image_service import Images
     from worker.images.registry.layer_fetcher import Peers
+    from worker.images.store.image import Image
 
 ANSWER_S = 5.0  # how long a task waits for the digest of a tag
 # After a registry has missed that deadline, tasks wait only BRIEF_S for it during the next
@@ -100,7 +101,7 @@ class TaskImages:
         try:
             self._images.on_use(self._images.get(name).id)
         except NotFound:
-            await self._images.import_image(_empty_tar(), *name.rsplit(":", 1))
+            await self._images.archives.import_image(_empty_tar(), *name.rsplit(":", 1))
 
     async def _digest(self, tag: Reference, auth: RegistryAuth | None) -> str:
         now = asyncio.get_running_loop().time()

@@ -103,7 +103,7 @@ class FileRoutes:
                 await stack.enter_async_context(engine.frozen(container.id))
             layer = engine.files.layer(container.id)
             chunks = await stack.enter_async_context(contextlib.aclosing(layer))
-            image_id = await self._daemon.images.commit(
+            image_id = await self._daemon.images.archives.commit(
                 container.image_id, chunks, settings, note, named
             )
         told = {"imageID": image_id, "imageRef": named[0].familiar if named else ""}

@@ -10,7 +10,7 @@ from common.docker.list_filters import check_names, has_label, parse_bool
 from common.errors import Invalid
 from node.api.server import params
 from node.api.server.backend import Backend
-from worker.images.image_service import Image
+from worker.images.store.image import Image
 
 
 def selected(daemon: Backend, wanted: params.Filters) -> list[Image]:

@@ -21,7 +21,7 @@ from node.api.server.api_versions import IMAGE, IMAGE_ROW
 from node.api.server.backend import Backend
 from node.api.server.route import Route, json_response
 from node.api.server.streaming import send_tar, start
-from worker.images.image_service import Image
+from worker.images.store.image import Image
 from worker.images.store.manifest import platform
 
 # Highest number of progress messages that wait for a slow client. If there are more, the oldest are
@@ -108,7 +108,7 @@ class ImageRoutes:
             repository, tag = query.get("repo", ""), query.get("tag", "")
 
             async def import_archive(progress: Progress) -> None:
-                image_id = await images.import_image(
+                image_id = await images.archives.import_image(
                     chunks,
                     repository,
                     tag,
@@ -151,7 +151,7 @@ class ImageRoutes:
             """
             steps: Progress = (lambda _: None) if quiet else progress
             try:
-                names = await self._daemon.images.load(_chunks(request), steps, aliases)
+                names = await self._daemon.images.archives.load(_chunks(request), steps, aliases)
             except ShoalError as error:
                 progress(failure(error))
                 return
@@ -167,9 +167,9 @@ class ImageRoutes:
         if not names:
             raise Invalid("name at least one image in the names parameter")
         platforms = list(filter(None, request.query.getall("platform", [])))
-        for image in (one for name in names for one in self._daemon.images.saved(name)):
+        for image in (one for name in names for one in self._daemon.images.archives.saved(name)):
             check_descriptions(image, platforms)
-        return await send_tar(request, self._daemon.images.save(names))
+        return await send_tar(request, self._daemon.images.archives.save(names))
 
     async def tag(self, request: web.Request) -> web.StreamResponse:
         repository = request.query.get("repo", "")

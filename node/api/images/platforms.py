@@ -5,7 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from common.errors import Invalid, NotFound
-from worker.images.image_service import Image
+from worker.images.store.image import Image
 from worker.images.store.manifest import Platform, platform
 
 

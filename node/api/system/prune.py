@@ -22,7 +22,7 @@ from node.api.server.params import Filters
 from node.api.server.route import Route, json_response
 from node.listeners.leader_proxy import FORWARDED_HEADER
 from worker.builder.build_service import Cached
-from worker.images.image_service import Image
+from worker.images.store.image import Image
 from worker.volumes.api_view import ANONYMOUS, warnings
 
 # Parameter with the names of the local networks that the client's manager has removed. There is a

@@ -36,7 +36,7 @@ async def load(images, directory, name):
     async def pieces():
         yield archive(directory, name)
 
-    await images.load(pieces())
+    await images.archives.load(pieces())
 
 
 @pytest.fixture
@@ -235,13 +235,13 @@ async def test_a_damaged_layer_is_not_saved_to_an_archive(images, tmp_path, how,
         damage(path, how)
     for _ in range(2):
         with pytest.raises(NotFound, match=f"damaged: {path}; pull or load it again"):
-            [chunk async for chunk in images.save(["a:1"])]
+            [chunk async for chunk in images.archives.save(["a:1"])]
     if how is not None:
         assert f"{path} is damaged" in caplog.text
         assert "It belongs to a:1: pull or load that again" in caplog.text
         assert path.with_name(f"{path.name}.damaged").exists()
     await load(images, tmp_path, "a:1")
-    assert [chunk async for chunk in images.save(["a:1"])]
+    assert [chunk async for chunk in images.archives.save(["a:1"])]
     # loading the image has removed the damaged copy
     assert not path.with_name(f"{path.name}.damaged").exists()
 

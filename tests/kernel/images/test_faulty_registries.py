@@ -416,7 +416,7 @@ async def test_an_image_keeps_its_digest_after_save_and_load(
     image = await images.pull(f"{faulty.host}/web")
     name = f"{faulty.host}/web@{digest(whole)}"
     assert image.repo_digests == (name,)
-    data = b"".join([piece async for piece in images.save([f"{faulty.host}/web"])])
+    data = b"".join([piece async for piece in images.archives.save([f"{faulty.host}/web"])])
     forged = data.replace(b"shoal.digests", b"shoal.digestz")
 
     async def pieces(archive: bytes) -> AsyncIterator[bytes]:
@@ -425,7 +425,7 @@ async def test_an_image_keeps_its_digest_after_save_and_load(
     for archive, known in ((data, (name,)), (forged, ())):
         other = Images(DaemonConfig(state_dir=tmp_path / f"other-{len(known)}"))
         await other.open()
-        await other.load(pieces(archive))
+        await other.archives.load(pieces(archive))
         assert other.get(f"{faulty.host}/web").repo_digests == known
         await other.close()
 

@@ -51,7 +51,7 @@ async def pieces(data: bytes, size: int = 1000) -> AsyncIterator[bytes]:
 
 
 async def saved(images: Images, *refs: str) -> bytes:
-    return b"".join([chunk async for chunk in images.save(refs)])
+    return b"".join([chunk async for chunk in images.archives.save(refs)])
 
 
 def archive(directory: Path, name: str = "a:1", content: bytes = b"1") -> bytes:
@@ -79,7 +79,7 @@ async def test_a_saved_image_can_be_removed_and_loaded_again(
     images: Images, tmp_path: Path, events: list[Event]
 ) -> None:
     data = archive(tmp_path)
-    assert await images.load(pieces(data)) == ["a:1"]
+    assert await images.archives.load(pieces(data)) == ["a:1"]
     image = images.get("a:1")
     (lower,) = images.lower_dirs(image.id)
     assert stat.S_IMODE((lower / "bin" / "x").stat().st_mode) == 0o755
@@ -88,7 +88,7 @@ async def test_a_saved_image_can_be_removed_and_loaded_again(
     with pytest.raises(NotFound):
         images.get(image.id)
     for form in (copy, zstandard.compress(copy)):
-        assert await images.load(pieces(form)) == ["a:1"]
+        assert await images.archives.load(pieces(form)) == ["a:1"]
         assert msgspec.structs.replace(images.get("a:1"), tagged=image.tagged) == image
         await images.remove("a:1", force=False, in_use=lambda _: [])
     assert [event[1] for event in events[:4]] == ["load", "save", "untag", "delete"]
@@ -97,12 +97,12 @@ async def test_a_saved_image_can_be_removed_and_loaded_again(
 async def test_an_oci_layout_without_dockers_manifest_can_be_loaded(
     images: Images, tmp_path: Path
 ) -> None:
-    await images.load(pieces(archive(tmp_path, "team/a:2")))
+    await images.archives.load(pieces(archive(tmp_path, "team/a:2")))
     files = members(await saved(images, "team/a:2"))
     before = images.get("team/a:2")
     await images.remove("team/a:2", force=False, in_use=lambda _: [])
     del files["manifest.json"]
-    assert await images.load(pieces(packed(files))) == ["team/a:2"]
+    assert await images.archives.load(pieces(packed(files))) == ["team/a:2"]
     assert images.get("team/a:2").id == before.id
 
 
@@ -113,7 +113,7 @@ async def test_a_layer_of_two_images_is_only_once_in_their_archive(
     for number in (1, 2):
         own = lab_images.layer({"own": File(b"%d" % number)})
         path = lab_images.archive(tmp_path / "b.tar", f"b:{number}", [base, own], {})
-        await images.load(pieces(path.read_bytes()))
+        await images.archives.load(pieces(path.read_bytes()))
     assert len(await saved(images, "b:1", "b:2")) < 150_000
     assert images.lower_dirs("b:1")[1] == images.lower_dirs("b:2")[1]
 
@@ -124,7 +124,7 @@ async def test_images_with_the_same_layers_share_their_whole_size(
     layer = lab_images.layer({"base": File(os.urandom(100_000))})
     for number in (1, 2):
         path = lab_images.archive(tmp_path / "b.tar", f"b:{number}", [layer], {"User": str(number)})
-        await images.load(pieces(path.read_bytes()))
+        await images.archives.load(pieces(path.read_bytes()))
     engine = SimpleNamespace(list=lambda all: [])
     daemon: Any = SimpleNamespace(images=images, engine=engine, clock=SystemClock())
     answers = (
@@ -142,10 +142,10 @@ async def test_a_layer_that_an_image_has_twice_is_mounted_once(
     """overlayfs accepts each lower directory only once."""
     one, two = (lab_images.layer({name: File(b"x")}) for name in "ab")
     path = lab_images.archive(tmp_path / "c.tar", "c:1", [one, two, one], {})
-    await images.load(pieces(path.read_bytes()))
+    await images.archives.load(pieces(path.read_bytes()))
     assert [os.listdir(directory) for directory in images.lower_dirs("c:1")] == [["a"], ["b"]]
     path = lab_images.archive(tmp_path / "d.tar", "d:1", [], {})
-    await images.load(pieces(path.read_bytes()))
+    await images.archives.load(pieces(path.read_bytes()))
     (empty,) = images.lower_dirs("d:1")
     assert os.listdir(empty) == []
 
@@ -154,7 +154,7 @@ async def test_import_makes_an_image_of_a_root_file_system(
     images: Images, events: list[Event]
 ) -> None:
     root = lab_images.layer({"etc/hello": File(b"hi")})
-    image_id = await images.import_image(
+    image_id = await images.archives.import_image(
         pieces(root), "made", "1", "by hand", ("CMD /bin/true", "ENV A=1", "LABEL kind=x")
     )
     assert events[0] == ("image", "import", image_id, {"kind": "x"})
@@ -164,7 +164,7 @@ async def test_import_makes_an_image_of_a_root_file_system(
     assert json.loads(image.raw)["history"][0]["comment"] == "by hand"
     assert (images.lower_dirs(image_id)[0] / "etc" / "hello").read_bytes() == b"hi"
     assert images.get(image_id[7:19]).repo_tags == ("made:1",)
-    await images.import_image(pieces(root), "other", platform="linux/arm/v7")
+    await images.archives.import_image(pieces(root), "other", platform="linux/arm/v7")
     other = images.get("other")
     assert (other.os, other.architecture, other.variant) == ("linux", "arm", "v7")
 
@@ -189,7 +189,7 @@ async def test_an_invalid_archive_is_refused_and_leaves_no_files(
     images: Images, tmp_path: Path, change: Any, words: str
 ) -> None:
     with pytest.raises(Invalid, match=words):
-        await images.load(pieces(packed(change(members(archive(tmp_path))))))
+        await images.archives.load(pieces(packed(change(members(archive(tmp_path))))))
     assert images.list() == []
     left = [path for path in (tmp_path / "state" / "images").rglob("*") if path.is_file()]
     assert sorted(path.name for path in left) == ["index.json", "index.json.copy"]
@@ -198,7 +198,7 @@ async def test_an_invalid_archive_is_refused_and_leaves_no_files(
 async def test_unfinished_files_of_a_crash_are_removed_at_the_start(
     images: Images, tmp_path: Path
 ) -> None:
-    await images.load(pieces(archive(tmp_path)))
+    await images.archives.load(pieces(archive(tmp_path)))
     directory = tmp_path / "state" / "images"
     (directory / "layers" / ".1-1" / "fs").mkdir(parents=True)
     (directory / "layers" / ("f" * 64) / "fs").mkdir(parents=True)
@@ -222,7 +222,7 @@ async def test_an_unfinished_download_is_removed_after_a_day(
     for name, hours in (("d" * 64, 25), ("e" * 64, 23)):
         (directory / name).write_bytes(b"half a download")
         os.utime(directory / name, (now, now - hours * 3600))
-    await images.load(pieces(archive(tmp_path)))
+    await images.archives.load(pieces(archive(tmp_path)))
     assert os.listdir(directory) == ["e" * 64]
 
 
@@ -231,7 +231,7 @@ async def test_a_damaged_configuration_affects_only_its_own_image(
 ) -> None:
     """The image's layers stay, because containers may use them."""
     for name in ("a:1", "b:1"):
-        await images.load(pieces(archive(tmp_path, name, name.encode())))
+        await images.archives.load(pieces(archive(tmp_path, name, name.encode())))
     lost = images.get("a:1")
     blob = lost.id.replace(":", "/")
     (tmp_path / "state/images/blobs" / blob).write_bytes(b"")
@@ -252,8 +252,8 @@ async def test_images_that_are_loaded_at_the_same_time_keep_their_names(
     data = [archive(tmp_path, name, name.encode()) for name in names]
     async with asyncio.TaskGroup() as group:
         for one in data:
-            group.create_task(images.load(pieces(one)))
-        group.create_task(images.load(pieces(data[0])))
+            group.create_task(images.archives.load(pieces(one)))
+        group.create_task(images.archives.load(pieces(data[0])))
     assert sorted(tag for image in images.list() for tag in image.repo_tags) == names
     await images.tag("n:1", "other/name", "x")
     assert images.get("other/name:x").id == images.get("n:1").id

@@ -93,7 +93,7 @@ async def load(images: Images, directory: Path, name: str) -> None:
         layers = [lab_images.layer({"name": File(name.encode())})]
         yield lab_images.archive(directory / "a.tar", name, layers, {}).read_bytes()
 
-    await images.load(pieces())
+    await images.archives.load(pieces())
 
 
 async def test_only_images_that_can_be_pulled_again_are_removed(

@@ -39,7 +39,7 @@ async def images(tmp_path: Path) -> AsyncIterator[Images]:
 
 async def waited_for(images: Images) -> None:
     """Wait until another task waits for its turn to write the image index."""
-    while not images._writing._waiters:  # noqa: ASYNC110  a lock tells nobody
+    while not images._catalog._writing._waiters:  # noqa: ASYNC110  a lock tells nobody
         await asyncio.sleep(0.01)
 
 
@@ -48,7 +48,7 @@ async def load(images: Images, directory: Path, name: str) -> None:
         layers = [lab_images.layer({"name": File(name.encode())})]
         yield lab_images.archive(directory / f"{name[0]}.tar", name, layers, {}).read_bytes()
 
-    await images.load(pieces())
+    await images.archives.load(pieces())
 
 
 async def test_an_image_can_be_loaded_while_it_is_being_removed(
@@ -94,7 +94,7 @@ async def test_no_image_is_lost_if_a_client_disconnects_during_a_load(
 async def test_an_image_can_be_removed_while_it_is_saved(images: Images, tmp_path: Path) -> None:
     """The archive is still complete."""
     await load(images, tmp_path, "a:1")
-    chunks = images.save(["a:1"])
+    chunks = images.archives.save(["a:1"])
     first = await anext(chunks)
     await images.remove("a:1", force=False, in_use=lambda _: [])
     rest = [chunk async for chunk in chunks]

@@ -96,7 +96,7 @@ class Shoal(Client):
     def open(self, method: str, path: str, **given: Any) -> Any:
         data = pieces(b"".join(given["body"]))
         try:
-            self.runner.run(self.images.load(data, None, given["query"]["alias"]))
+            self.runner.run(self.images.archives.load(data, None, given["query"]["alias"]))
         except ShoalError as error:
             return io.BytesIO(json.dumps({"error": str(error)}).encode())
         return io.BytesIO()
@@ -142,7 +142,7 @@ def test_each_name_of_docker_finds_the_copy_which_is_made_once(
 
 def test_a_copy_of_an_earlier_release_gets_its_digest(docker: Docker, shoal: Shoal) -> None:
     _, pinned = docker.add(f"{PULLED}:1", is_pulled=True)
-    shoal.runner.run(shoal.images.load(pieces(packed(docker.archives[f"{PULLED}:1"]))))
+    shoal.runner.run(shoal.images.archives.load(pieces(packed(docker.archives[f"{PULLED}:1"]))))
     assert copied(docker, shoal) == ["images: 1 copied, 0 here already"]
     assert shoal.images.get(f"{PULLED}:1").repo_digests == (pinned,)
 

@@ -88,7 +88,7 @@ async def test_ids_digests_and_local_images_need_no_registry(
     async def files() -> AsyncIterator[bytes]:
         yield layer({"f": b"not pushed yet"})
 
-    made_here = await node.images.import_image(files(), node.name)
+    made_here = await node.images.archives.import_image(files(), node.name)
     assert await node.task() == made_here
     assert faulty.seen == []
 

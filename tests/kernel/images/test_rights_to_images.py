@@ -119,9 +119,9 @@ async def test_imported_and_loaded_images_need_no_proof(node: Node) -> None:
     async def files() -> AsyncIterator[bytes]:
         yield layer({"f": b"made here"})
 
-    await node.images.import_image(files(), "made:1")
+    await node.images.archives.import_image(files(), "made:1")
     await node.images.pull(node.name, LOGIN)
-    await node.images.load(node.images.save([node.name]))
+    await node.images.archives.load(node.images.archives.save([node.name]))
     node.is_down = True
     await node.task("shop", name="made:1")
     await node.task("shop")

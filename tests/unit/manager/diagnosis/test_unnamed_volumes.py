@@ -53,7 +53,7 @@ async def cluster(tmp_path, monkeypatch):
         monkeypatch.setattr(LoopClock, "now", lambda _: cluster.now)
         await cluster.begin()
         cluster.outcome, cluster.file = runs, tmp_path / "compose.yaml"
-        cluster.load_image = lambda: daemon.images.load(archive())
+        cluster.load_image = lambda: daemon.images.archives.load(archive())
         yield cluster
 
 

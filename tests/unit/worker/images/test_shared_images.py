@@ -38,7 +38,7 @@ async def imported(images: Images, platform: str) -> str:
             tar.addfile(tarfile.TarInfo(platform.replace("/", "-")))
         yield data.getvalue()
 
-    return await images.import_image(chunks(), "", platform=platform)
+    return await images.archives.import_image(chunks(), "", platform=platform)
 
 
 async def test_a_manager_keeps_all_platforms_until_nothing_needs_them(images: Images) -> None:
