@@ -29,9 +29,9 @@ from manager.component_types import Term
 from manager.control.loop import Loop
 from manager.deployments.deployer import Deployer
 from manager.deployments.route_checks import RouteChecks
+from manager.dispatcher.assignments.secret_plugin_client import asking
 from manager.dispatcher.dispatcher import Dispatcher
-from manager.dispatcher.node_listener import takes_connections
-from manager.dispatcher.secret_drivers import asking
+from manager.dispatcher.liveness.node_listener import takes_connections
 from manager.local_volumes.abandoned_copies import AbandonedCopies
 from manager.local_volumes.owners import VolumeOwners
 from manager.local_volumes.returns import Returns

@@ -35,7 +35,7 @@ from common.model.task import (
 from manager import leader_loops
 from manager.api.services import Services
 from manager.control.loop import Loop
-from manager.dispatcher.task_usage import TaskUsageCache
+from manager.dispatcher.requests.task_usage import TaskUsageCache
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs

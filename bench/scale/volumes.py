@@ -23,8 +23,8 @@ from common.protocol.local_volumes import (
     VolumesChanged,
 )
 from manager import leader_loops
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dispatcher.volume_reports import VolumeReports
-from manager.dispatcher.volume_requests import VolumeRequests
 from manager.orchestrator.home_reconciler import HomeReconciler
 from worker.volumes.report_feed import ReportFeed
 

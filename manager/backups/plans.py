@@ -14,7 +14,7 @@ from common.model.node import Node
 from common.protocol.backups import CREATE, LIST, OPEN
 from manager.backups import retention
 from manager.backups.repository import RemoteRepository, cluster_id_of, plan_of
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.prepared import Progress
 from manager.specs import cron
 from manager.specs.node_release import REPOSITORY_BACKUPS, check_managers, check_release

@@ -32,7 +32,7 @@ from manager.backups import recovery_nodes, recovery_report, recovery_volumes
 from manager.backups.recovery_volumes import Versions, listed, lost_home
 from manager.backups.repository import RemoteRepository, cluster_id_of, plan_of
 from manager.backups.versions import LATEST
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.move_plan import source_of
 from manager.local_volumes.node_disks import NodeDisks
 from manager.specs.local_volumes import HOME

@@ -8,7 +8,7 @@ from common.model.backups import BackupPlan, Snapshot
 from common.model.cluster import Cluster
 from common.protocol.backups import LIST, BackupResult, BackupTask
 from common.protocol.local_volumes import BACKUPS, VolumeReply, VolumeRequest
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.store.view import View
 
 

@@ -18,7 +18,7 @@ from manager.backups import coverage, schedule, steps
 from manager.backups.coverage import Target
 from manager.backups.repository import RemoteRepository, cluster_id_of, needed_plan, plan_of
 from manager.backups.steps import Before, Say, Steps
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.change_log import ChangeLog
 from manager.local_volumes.prepared import Progress
 from manager.store.store import Store, View

@@ -1,6 +1,6 @@
 """Finds problems between nodes: lost overlay traffic, full conntrack tables, clocks, releases.
 
-`manager/dispatcher/path_checks.py` stores the facts.
+`manager/dispatcher/requests/path_checks.py` stores the facts.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

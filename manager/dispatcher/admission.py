@@ -23,7 +23,7 @@ from common.protocol.dispatcher import (
 from manager.ca import revocation, root_rotation
 from manager.ca.authority import removed
 from manager.dispatcher import node_status, validate
-from manager.dispatcher.liveness import RATE_PERIODS, RateLimit
+from manager.dispatcher.liveness.liveness import RATE_PERIODS, RateLimit
 from manager.dispatcher.volume_reports import VolumeReports
 from manager.store.store import Store
 

@@ -12,7 +12,7 @@ from common.protocol.dispatcher import (
 )
 from manager.ca import revocation, root_rotation
 from manager.dispatcher import node_status
-from manager.dispatcher.liveness import Liveness, MessageLimit
+from manager.dispatcher.liveness.liveness import Liveness, MessageLimit
 from manager.dispatcher.session import Connection, QueuedMessage
 from manager.store.store import Store
 

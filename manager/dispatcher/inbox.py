@@ -23,9 +23,9 @@ from common.protocol.path_checks import PathReport
 from common.protocol.task_usage import UsageReport
 from common.protocol.volumes import VolumesUnmounted
 from common.wire.message_stream import Stream, StreamClosed
-from manager.dispatcher.assignment_sender import AssignmentSender
+from manager.dispatcher.assignments.sender import AssignmentSender
 from manager.dispatcher.connections import loop_time
-from manager.dispatcher.liveness import MessageLimit
+from manager.dispatcher.liveness.liveness import MessageLimit
 from manager.dispatcher.session import Connection
 from manager.dispatcher.shared import Shared
 

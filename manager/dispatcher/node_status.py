@@ -16,7 +16,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Hello, Manager
 from manager.control.chunked import for_each_in_chunks, sorted_by_age
-from manager.dispatcher import attachments
+from manager.dispatcher.requests import attachments
 from manager.orchestrator.node_return import keep_tasks
 from manager.store.store import Tx, View
 

@@ -9,23 +9,23 @@ from common.clock import Clock
 from common.ids import Ids
 from common.model.task import SECOND
 from manager.dispatcher.admission import Admission
-from manager.dispatcher.assignments import Assignments
-from manager.dispatcher.attachments import AttachmentIntake
+from manager.dispatcher.assignments.assignments import Assignments
+from manager.dispatcher.assignments.leaving_nodes import LeavingNodes
+from manager.dispatcher.assignments.send_pause import Pace
+from manager.dispatcher.assignments.stop_barrier import StopBarrier
+from manager.dispatcher.assignments.volume_assignments import VolumeAssignments
 from manager.dispatcher.connections import Connections
-from manager.dispatcher.exec_relay import ExecRelay
-from manager.dispatcher.leaving_nodes import LeavingNodes
-from manager.dispatcher.liveness import Liveness
-from manager.dispatcher.log_broker import LogRelay
-from manager.dispatcher.path_checks import PathChecks
-from manager.dispatcher.send_pause import Pace
-from manager.dispatcher.silent_nodes import SilentNodes, TakesConnections
+from manager.dispatcher.liveness.liveness import Liveness
+from manager.dispatcher.liveness.silent_nodes import SilentNodes, TakesConnections
+from manager.dispatcher.requests.attachments import AttachmentIntake
+from manager.dispatcher.requests.exec_relay import ExecRelay
+from manager.dispatcher.requests.log_broker import LogRelay
+from manager.dispatcher.requests.path_checks import PathChecks
+from manager.dispatcher.requests.task_usage import TaskUsageCache
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dispatcher.status_updates import StatusIntake
-from manager.dispatcher.stop_barrier import StopBarrier
-from manager.dispatcher.task_usage import TaskUsageCache
 from manager.dispatcher.twins import Twins
-from manager.dispatcher.volume_assignments import VolumeAssignments
 from manager.dispatcher.volume_reports import VolumeReports
-from manager.dispatcher.volume_requests import VolumeRequests
 from manager.store.store import Store
 
 MEASURED = dt.timedelta(seconds=5)  # shortest period over which CPU use is measured for autoscaling

@@ -16,10 +16,10 @@ from common.protocol.dispatcher import (
     Refused,
 )
 from manager.dispatcher import node_status
-from manager.dispatcher.assignment_sender import AssignmentSender
+from manager.dispatcher.assignments.sender import AssignmentSender
 from manager.dispatcher.connections import loop_time
+from manager.dispatcher.liveness.start_patience import may_be_starting
 from manager.dispatcher.shared import Shared
-from manager.dispatcher.start_patience import may_be_starting
 from manager.store.store import Event, View, Watcher, WatchLagged
 
 # In a cluster with at least this many nodes, the time between heartbeats is so long that all agents

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Mapping
 
 from common.protocol.dispatcher import Hello, Refused
-from manager.dispatcher.liveness import Liveness
+from manager.dispatcher.liveness.liveness import Liveness
 from manager.dispatcher.session import Connection
 
 log = logging.getLogger(__name__)

@@ -22,7 +22,7 @@ from common.protocol.local_volumes import (
     VolumeReport,
     VolumeRequest,
 )
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.specs import local_volumes
 from manager.store.store import Event, Store, Tx, View, WatchLagged
 from manager.store.watch import Kinds

@@ -9,7 +9,7 @@ import contextlib
 from common.errors import ShoalError
 from common.model.service import Service
 from common.protocol.local_volumes import DISCARD, VolumeRequest
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.store.store import Store
 
 

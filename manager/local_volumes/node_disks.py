@@ -5,7 +5,7 @@ from collections.abc import Callable
 from common.errors import Conflict
 from common.model.node import Node
 from common.protocol.local_volumes import LIST, LocalVolume, VolumeReply, VolumeRequest
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.volume_rules.nodes import name_of
 
 NAMES_MAX = 20  # number of names that are tried for an old copy: NAME, NAME-2, NAME-3 …

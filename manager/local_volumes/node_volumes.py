@@ -16,7 +16,7 @@ from manager.store.view import View
 class Asks(Protocol):
     """The interface to send requests about local volumes to nodes.
 
-    `manager.dispatcher.volume_requests.VolumeRequests` implements it.
+    `manager.dispatcher.requests.volume_requests.VolumeRequests` implements it.
     """
 
     async def ask(self, node_id: str, request: VolumeRequest) -> VolumeReply: ...

@@ -22,7 +22,7 @@ from common.model.service import MovedVolume, Service
 from common.model.volume import is_path
 from common.protocol.local_volumes import FETCH, LIST, OFFER, LocalVolume, VolumeReply
 from manager.api.nodes import find_node
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dry_run.planner import Planner
 from manager.local_volumes import move_checks, move_plan, stored_changes
 from manager.local_volumes.change_runner import ChangeRunner

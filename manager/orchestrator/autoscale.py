@@ -41,7 +41,7 @@ NANO = 1_000_000_000
 class Usage(Protocol):
     """The interface to get the measured CPU and memory use of tasks.
 
-    `manager/dispatcher/task_usage.py` implements it.
+    `manager/dispatcher/requests/task_usage.py` implements it.
     """
 
     def request(self, tasks: Mapping[str, str]) -> None: ...

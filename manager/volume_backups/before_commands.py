@@ -16,7 +16,7 @@ from common.errors import Conflict, ShoalError, describe
 from common.model.service import PreparedRun, Service
 from common.model.task import Task, TaskState
 from common.protocol.exec import ExecRequest
-from manager.dispatcher.exec_relay import ExecRelay
+from manager.dispatcher.requests.exec_relay import ExecRelay
 from manager.orchestrator.dependencies import is_prepared
 from manager.orchestrator.jobs import iteration
 from manager.orchestrator.time_limit import has_hit

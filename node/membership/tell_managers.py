@@ -11,7 +11,7 @@ from common.errors import (
     describe,
 )
 from common.wire.rpc import CALL_S
-from manager.dispatcher.node_listener import takes_connections
+from manager.dispatcher.liveness.node_listener import takes_connections
 from node.membership.member import ClusterMembership
 
 log = logging.getLogger(__name__)

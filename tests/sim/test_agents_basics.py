@@ -235,7 +235,7 @@ async def test_the_loss_of_a_node_does_not_wait_for_the_next_batch(
         dead, other = world.machines[:2]
         id, _ = await world.create(dead), await world.create(other)
         await world.until(lambda: other.networks.active(id))
-        monkeypatch.setattr("manager.dispatcher.send_pause.pause_s", lambda *_: 600)
+        monkeypatch.setattr("manager.dispatcher.assignments.send_pause.pause_s", lambda *_: 600)
         await world.create(other)
         await asyncio.sleep(1)  # that batch is applied, and the pause has begun
         dead.silence(True)
@@ -533,7 +533,7 @@ async def test_a_shutdown_waits_for_nodes_without_assignments(
         await world.until(lambda: node_state(world, 0) is NodeState.READY)
         await world.end_term()
         # the new leader sends no assignments
-        monkeypatch.setattr("manager.dispatcher.assignment_sender.SETS_MAX", 0)
+        monkeypatch.setattr("manager.dispatcher.assignments.sender.SETS_MAX", 0)
         world.lead()
         connected = world.dispatcher.listener_of
         await world.until(lambda: all(connected(machine.id) for machine in world.machines))
@@ -762,7 +762,7 @@ async def test_followed_logs_have_a_task_that_waits_for_the_next_batch(
     async with world.running():
         machine = world.machines[0]
         await world.until_state(await world.create(machine), S.RUNNING)
-        monkeypatch.setattr("manager.dispatcher.send_pause.pause_s", lambda *_: 6)
+        monkeypatch.setattr("manager.dispatcher.assignments.send_pause.pause_s", lambda *_: 6)
         await world.create(machine)
         await asyncio.sleep(1)  # the pause has begun
         id = await world.create(machine, "late")

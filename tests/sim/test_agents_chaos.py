@@ -12,7 +12,7 @@ import pytest
 
 from common.model.node import Node, NodeState
 from common.model.task import Task, TaskState
-from manager.dispatcher import assignments
+from manager.dispatcher.assignments import assignments
 from tests.support.agents_world import AgentsWorld, Machine
 
 S = TaskState

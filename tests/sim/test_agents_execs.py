@@ -8,7 +8,7 @@ import pytest
 from common.model.node import NodeDescription
 from common.model.task import TaskState
 from common.protocol.exec import PIECE, ExecRequest
-from manager.dispatcher.exec_relay import RemoteExec
+from manager.dispatcher.requests.exec_relay import RemoteExec
 from tests.support.agents_world import AgentsWorld
 from worker.agent.session import REQUEST_LIMITS
 

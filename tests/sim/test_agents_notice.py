@@ -11,8 +11,8 @@ from common.model import extension_labels, routes
 from common.model.mounts import Mount
 from common.model.service import Service
 from common.model.task import TaskState
-from manager.dispatcher.stop_barrier import NOTICE_S, POLL_S
-from manager.dispatcher.task_lists import possible_proxies
+from manager.dispatcher.assignments.stop_barrier import NOTICE_S, POLL_S
+from manager.dispatcher.assignments.task_lists import possible_proxies
 from tests.support import build
 from tests.support.agents_world import AgentsWorld
 

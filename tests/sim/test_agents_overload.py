@@ -7,8 +7,8 @@ import pytest
 
 from common.model.node import Node, NodeState
 from common.model.task import TaskState
-from manager.dispatcher.liveness import BUSY_S
-from manager.dispatcher.loss_limit import ROUND_S
+from manager.dispatcher.liveness.liveness import BUSY_S
+from manager.dispatcher.liveness.loss_limit import ROUND_S
 from tests.support.agents_world import AgentsWorld, Machine
 from tests.support.virtual_time import VirtualTimeLoop
 

@@ -16,8 +16,8 @@ from common.model.task import (
     TaskSpec,
     TaskState,
 )
-from manager.dispatcher.driver_secrets import SecretRequest
-from manager.dispatcher.secret_provider import Value
+from manager.dispatcher.assignments.secret_fetcher import Value
+from manager.dispatcher.assignments.secret_values import SecretRequest
 from tests.support.agents_world import AgentsWorld
 
 S = TaskState

@@ -7,7 +7,7 @@ import pytest
 
 from common.model.task import SECOND, TaskState
 from common.protocol.task_usage import TaskUsage, UsageReport
-from manager.dispatcher.task_usage import TaskUsageCache
+from manager.dispatcher.requests.task_usage import TaskUsageCache
 from tests.support.agents_world import AgentsWorld
 from tests.support.memory_proposer import LoopClock
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from manager.dispatcher import volume_fence as leader_fence
+from manager.dispatcher.assignments import volume_fence as leader_fence
 from manager.orchestrator import orchestrator
 from manager.volume_rules import sharing
 from tests.support.data_chaos import run

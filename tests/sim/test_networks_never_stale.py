@@ -21,7 +21,7 @@ import pytest
 from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.dispatcher import attachments
+from manager.dispatcher.requests import attachments
 from tests.support.network_world import NetMachine, NetworkWorld
 from worker.network import endpoint_table as table
 from worker.network.controller import vips

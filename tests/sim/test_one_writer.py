@@ -17,7 +17,7 @@ from common.model.service import (
     UpdateConfig,
 )
 from common.model.task import ContainerSpec, Task, TaskState
-from manager.dispatcher import volume_fence as leader_fence
+from manager.dispatcher.assignments import volume_fence as leader_fence
 from tests.support import build
 from tests.support.agents_world import Machine
 from tests.support.cluster_chaos import ClusterWorld, Workload, live

@@ -16,8 +16,8 @@ from common.model.node import NodeDescription
 from common.model.task import NetworkAttachment, Task, TaskState
 from common.wire.message_stream import Stream
 from manager.ca.authority import removed
+from manager.dispatcher.assignments.secret_fetcher import Ask
 from manager.dispatcher.dispatcher import Dispatcher, _no_drivers
-from manager.dispatcher.secret_provider import Ask
 from manager.store.store import Store
 from tests.support import build
 from tests.support.fake_engine import FakeEngine, FakeNetworks

@@ -24,9 +24,9 @@ from lab import images as lab_images
 from manager.api.api import Api
 from manager.backups.plans import Plans
 from manager.backups.runner import Backups
-from manager.dispatcher.exec_relay import ExecRelay
-from manager.dispatcher.exec_runs import Runs
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.exec_relay import ExecRelay
+from manager.dispatcher.requests.exec_runs import Runs
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.history.timeline import Timeline
 from manager.local_volumes.change_runner import ChangeRunner
 from manager.raft.status import RaftStatus

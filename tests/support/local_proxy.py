@@ -25,7 +25,7 @@ from common.model.service import Service
 from common.model.task import NetworkAttachment, Task
 from common.protocol.routes import RouteChange
 from lab.api import wait_until
-from manager.dispatcher import route_table as leader
+from manager.dispatcher.assignments import route_table as leader
 from tests.support import build
 from tests.support.ports import free_port
 from worker.proxy import haproxy_config, plan

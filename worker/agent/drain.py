@@ -1,7 +1,7 @@
 """Lets a task answer its last requests before it gets its stop signal.
 
 The leader tells a node to stop a task only when no node sends it new requests any more
-(`manager/dispatcher/stop_barrier.py`). So a task without connections can stop at once.
+(`manager/dispatcher/assignments/stop_barrier.py`). So a task without connections can stop at once.
 
 Most clients keep idle connections, so theirs delay the signal only for a moment. Shoal's proxies
 close idle connections to a task (`SERVER_OPTIONS` in `worker/proxy/plan.py`). So each connection on

@@ -1,8 +1,9 @@
 """Keeps a task from starting while a container that was told to stop has one of its volumes.
 
-The leader does the same for the tasks that it knows (`manager/dispatcher/volume_fence.py`). Only
-the node knows the others: orphaned and deleted tasks, and containers that belong to no service. It
-also starts tasks without a leader, and under a leader of an earlier release.
+The leader does the same for the tasks that it knows
+(`manager/dispatcher/assignments/volume_fence.py`). Only the node knows the others: orphaned and
+deleted tasks, and containers that belong to no service. It also starts tasks without a leader, and
+under a leader of an earlier release.
 """
 
 import contextlib

@@ -37,7 +37,7 @@ from node.api.server.route import Route, json_response
 from worker.engine.exec import ExecConfig
 
 if TYPE_CHECKING:
-    from manager.dispatcher.exec_relay import RemoteExec
+    from manager.dispatcher.requests.exec_relay import RemoteExec
     from manager.manager import Manager
 
 _INPUT, _INPUT_END = b"\x00", b"\x01"

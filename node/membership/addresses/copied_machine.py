@@ -17,7 +17,7 @@ from common.crypto.tls import peer_identity
 from common.errors import Forbidden, ShoalError, Unavailable
 from common.model.node import HAS_COPY
 from common.wire import rpc
-from manager.dispatcher.node_listener import takes_connections
+from manager.dispatcher.liveness.node_listener import takes_connections
 
 log = logging.getLogger(__name__)
 

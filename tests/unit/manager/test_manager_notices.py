@@ -5,7 +5,7 @@ import itertools
 from msgspec.structs import replace
 
 from common.model.node import Node
-from manager.dispatcher.manager_notices import AT_ONCE, FIRST_S, MOST_S, NoticeSchedule
+from manager.dispatcher.liveness.manager_notices import AT_ONCE, FIRST_S, MOST_S, NoticeSchedule
 from tests.support import build
 
 

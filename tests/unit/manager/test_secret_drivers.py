@@ -13,9 +13,9 @@ from common.errors import Unavailable
 from common.model.secret import Driver, Secret, SecretSpec
 from common.model.service import Endpoint, EndpointSpec
 from common.model.task import ContainerSpec, PortConfig
-from manager.dispatcher.driver_secrets import SecretRequest
-from manager.dispatcher.secret_drivers import asking
-from manager.dispatcher.secret_provider import Ask, Providers, Value
+from manager.dispatcher.assignments.secret_fetcher import Ask, Providers, Value
+from manager.dispatcher.assignments.secret_plugin_client import asking
+from manager.dispatcher.assignments.secret_values import SecretRequest
 from tests.support import build
 from tests.support.fake_plugin import FakePlugin, running
 from tests.support.memory_proposer import memory_store

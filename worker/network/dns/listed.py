@@ -1,7 +1,7 @@
 """Remembers for which services this node's containers have asked DNS for the list of tasks.
 
 Such a container may be a proxy, and needs time to notice that a task stops
-(`manager/dispatcher/task_lists.py`). Does no I/O. Times are in seconds.
+(`manager/dispatcher/assignments/task_lists.py`). Does no I/O. Times are in seconds.
 """
 
 import math

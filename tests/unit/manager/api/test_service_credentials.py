@@ -9,7 +9,7 @@ from common.model.image import RegistryAuth
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, TaskState
 from common.protocol.dispatcher import Assign
-from manager.dispatcher.assignments import Assignments
+from manager.dispatcher.assignments.assignments import Assignments
 from manager.specs import pull_credentials
 from manager.specs.task_dirty import is_dirty
 from node.api.cluster.services import _shown

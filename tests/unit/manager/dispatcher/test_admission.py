@@ -9,10 +9,10 @@ from common.protocol.dispatcher import Hello, Refused, Welcome
 from manager.allocator.allocator import Allocator
 from manager.control import loop as control
 from manager.dispatcher.admission import Admission
-from manager.dispatcher.liveness import Liveness
+from manager.dispatcher.liveness.liveness import Liveness
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dispatcher.twins import Twins
 from manager.dispatcher.volume_reports import VolumeReports
-from manager.dispatcher.volume_requests import VolumeRequests
 from manager.store.store import Store
 from tests.support import build
 from tests.support.memory_proposer import LoopClock, memory_store

@@ -35,7 +35,7 @@ from common.protocol.endpoint_table import (
     digest,
     key,
 )
-from manager.dispatcher.assignments import Assignments
+from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
 from worker.network.dns.names import Found, Scope, lookup
 from worker.network.endpoint_table import Table

@@ -17,7 +17,7 @@ from common.wire.message_stream import StreamClosed
 from manager.api.networks import Networks
 from manager.api.nodes import Nodes
 from manager.dispatcher import node_status
-from manager.dispatcher.attachments import ASKED_MAX, PER_TX, AttachmentIntake, write
+from manager.dispatcher.requests.attachments import ASKED_MAX, PER_TX, AttachmentIntake, write
 from manager.store.store import Store
 from tests.support import build
 from tests.support.memory_proposer import memory_store

@@ -21,7 +21,7 @@ from common.protocol.exec import (
     ExecResize,
     ToAgentExec,
 )
-from manager.dispatcher.exec_relay import KEPT, OPEN_MAX, ExecRelay, RemoteExec
+from manager.dispatcher.requests.exec_relay import KEPT, OPEN_MAX, ExecRelay, RemoteExec
 
 REQUEST = ExecRequest(request_id="", task_id="t1", command=("sh",), stdin=True)
 

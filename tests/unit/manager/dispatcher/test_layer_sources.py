@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from common.model.task import TaskState
 from common.protocol.layer_peers import HOLDERS_MAX, ImagePeer, source
-from manager.dispatcher.assignments import Assignments
+from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manager.dispatcher.liveness import (
+from manager.dispatcher.liveness.liveness import (
     MESSAGES_AT_ONCE,
     MESSAGES_PER_S,
     Liveness,

@@ -18,7 +18,7 @@ from common.protocol.dispatcher import (
     LogLine,
     LogRequest,
 )
-from manager.dispatcher.log_broker import CREDIT, LogRelay
+from manager.dispatcher.requests.log_broker import CREDIT, LogRelay
 from tests.support import build
 
 

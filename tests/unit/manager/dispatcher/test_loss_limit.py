@@ -2,7 +2,7 @@
 
 import pytest
 
-from manager.dispatcher.loss_limit import ROUND_S, LossLimit
+from manager.dispatcher.liveness.loss_limit import ROUND_S, LossLimit
 
 
 def admitted(limit: LossLimit, now: float, silent: int, nodes: int) -> int:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from manager.dispatcher.node_listener import takes_connections
+from manager.dispatcher.liveness.node_listener import takes_connections
 
 pytestmark = pytest.mark.real_time
 

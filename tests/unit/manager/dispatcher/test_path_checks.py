@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from common.model.node import EngineDescription, Node, NodeChecks
 from common.protocol.path_checks import PathCheck, PathReport
-from manager.dispatcher import path_checks
-from manager.dispatcher.path_checks import PathChecks, clock_offset
+from manager.dispatcher.requests import path_checks
+from manager.dispatcher.requests.path_checks import PathChecks, clock_offset
 from tests.support import build
 from tests.support.memory_proposer import LoopClock, memory_store
 

@@ -12,8 +12,8 @@ from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
 from common.model.task import NetworkAttachment, Task, TaskState
 from common.protocol.dispatcher import Assign, EncodedAssign, decode_to_agent, encode
-from manager.dispatcher import route_table
-from manager.dispatcher.assignments import Assignments
+from manager.dispatcher.assignments import route_table
+from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
 from worker.proxy.route_table import RouteTable
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manager.dispatcher.send_pause import EACH_S, LONGEST_S, SHARE, Pace, pause_s
+from manager.dispatcher.assignments.send_pause import EACH_S, LONGEST_S, SHARE, Pace, pause_s
 
 
 def test_busy_agents_of_a_large_cluster_get_larger_batches() -> None:

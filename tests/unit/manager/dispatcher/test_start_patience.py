@@ -3,8 +3,8 @@
 import pytest
 
 from common.model.node import NodeState
-from manager.dispatcher.liveness import BUSY_S, Liveness
-from manager.dispatcher.start_patience import may_be_starting, patience_s
+from manager.dispatcher.liveness.liveness import BUSY_S, Liveness
+from manager.dispatcher.liveness.start_patience import may_be_starting, patience_s
 
 
 @pytest.mark.parametrize(

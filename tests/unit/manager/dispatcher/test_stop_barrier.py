@@ -1,6 +1,6 @@
 """Tests which nodes must confirm before a task gets its stop signal."""
 
-from manager.dispatcher.stop_barrier import LAG_S, POLL_S, StopBarrier
+from manager.dispatcher.assignments.stop_barrier import LAG_S, POLL_S, StopBarrier
 
 
 def test_a_stop_is_released_after_all_nodes_confirm_and_the_drain_time() -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from common.ids import Ids
 from common.model.service import VolumeMove
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.abandoned_copies import AbandonedCopies
 from tests.support import build
 from tests.support.memory_proposer import memory_store

@@ -11,7 +11,7 @@ from common.model.mounts import Mount
 from common.model.node import EngineDescription, NodeDescription
 from common.model.task import ContainerSpec, TaskSpec
 from common.protocol.local_volumes import CANCEL, LIST, LocalVolume, VolumeReply, VolumeRequest
-from manager.dispatcher.volume_requests import VolumeRequests
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.node_volumes import services_with
 from manager.specs.node_release import check_release
 from tests.support import build

@@ -18,7 +18,7 @@ from manager.control import chunked
 from manager.control.chunked import finish
 from manager.control.loop import Loop
 from manager.dispatcher.node_status import known
-from manager.dispatcher.task_usage import TaskUsageCache
+from manager.dispatcher.requests.task_usage import TaskUsageCache
 from manager.orchestrator import orchestrator as loop
 from manager.orchestrator import slot_tracker
 from manager.orchestrator.autoscale import Autoscaler

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 
 from common.model.volume import ClusterVolume, PublishState, PublishStatus
-from manager.dispatcher.volume_assignments import VolumeAssignments
+from manager.dispatcher.assignments.volume_assignments import VolumeAssignments
 from tests.support import build
 from tests.support.fake_agents import until
 from tests.support.memory_proposer import memory_store

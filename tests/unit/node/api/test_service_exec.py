@@ -22,7 +22,7 @@ from common.protocol.exec import (
     ToAgentExec,
 )
 from common.wire.rpc import WebSocketStream
-from manager.dispatcher.exec_relay import ExecRelay
+from manager.dispatcher.requests.exec_relay import ExecRelay
 from node.api.app import _errors, _versions
 from node.api.cluster.service_exec import ServiceExecRoutes
 from node.api.server.streaming import frame

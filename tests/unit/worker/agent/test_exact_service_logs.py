@@ -17,7 +17,7 @@ import pytest
 
 from common.ids import Ids
 from common.protocol.dispatcher import LogChunk, LogCredit, LogEnd, LogRequest
-from manager.dispatcher.log_broker import LogRelay
+from manager.dispatcher.requests.log_broker import LogRelay
 from tests.support.seeds import for_seeds
 from tests.support.virtual_time import VirtualTimeLoop
 from tests.unit.worker.logdrivers.test_forwarding import RECORD

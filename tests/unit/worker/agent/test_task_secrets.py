@@ -16,7 +16,7 @@ from common.model.task import (
     TaskState,
 )
 from common.protocol.dispatcher import Assign
-from manager.dispatcher.assignments import Assignments
+from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
 from worker.agent.task_secrets import TaskFiles, wanted
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from common.model.secret import Secret
 from common.model.task import Task, TaskState
-from manager.dispatcher import endpoint_entries
+from manager.dispatcher.assignments import endpoint_entries
 
 Find = Callable[[str], Secret | None]
 

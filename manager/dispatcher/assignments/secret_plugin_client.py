@@ -6,8 +6,8 @@ import msgspec
 
 from common.docker.docker_plugins import SECRET_PROVIDER, DockerPlugins
 from common.model.service import Service
-from manager.dispatcher.driver_secrets import SecretRequest
-from manager.dispatcher.secret_provider import Ask, Value
+from manager.dispatcher.assignments.secret_fetcher import Ask, Value
+from manager.dispatcher.assignments.secret_values import SecretRequest
 from manager.store.store import Store
 
 _ASK_S = 10.0

@@ -5,8 +5,8 @@ import asyncio
 from common.docker.docker_plugins import PluginError
 from common.errors import Unavailable
 from common.model.secret import Driver, Secret, SecretSpec
-from manager.dispatcher.driver_secrets import SecretRequest
-from manager.dispatcher.secret_provider import CALLS_MAX, Ask, Providers, Value
+from manager.dispatcher.assignments.secret_fetcher import CALLS_MAX, Ask, Providers, Value
+from manager.dispatcher.assignments.secret_values import SecretRequest
 from tests.support import build
 
 

@@ -15,7 +15,7 @@ from common.model.service import Service
 from common.model.stack_run import END, RunEnd, is_run
 from common.model.task import Task
 from common.protocol.exec import ExecCancel, ExecEnd, ExecOutput, ExecRequest
-from manager.dispatcher.exec_relay import ExecRelay, RemoteExec, Send
+from manager.dispatcher.requests.exec_relay import ExecRelay, RemoteExec, Send
 from manager.orchestrator.reconcile_state import has_exited
 from manager.store.store import Store, Tx, View, WatchLagged
 

@@ -17,7 +17,7 @@ from common.backoff import Backoff
 from common.docker.docker_plugins import PluginError
 from common.errors import ShoalError, Unavailable
 from common.model.secret import SECRET_BYTES_MAX
-from manager.dispatcher.driver_secrets import SecretRequest
+from manager.dispatcher.assignments.secret_values import SecretRequest
 
 PATIENCE_S = 60.0  # for this many seconds, a driver that does not answer is asked again
 RETRY_S = 1.0  # seconds before the second attempt; this time doubles after each further attempt

@@ -34,8 +34,8 @@ import heapq
 from collections import deque
 from collections.abc import Callable
 
-from manager.dispatcher.loss_limit import LossLimit
-from manager.dispatcher.start_patience import StartingNodes
+from manager.dispatcher.liveness.loss_limit import LossLimit
+from manager.dispatcher.liveness.start_patience import StartingNodes
 
 MISSED_BEATS = 3
 SILENT_BEATS = 1.5  # a node counts as silent after this many heartbeat periods without a message

@@ -16,7 +16,7 @@ from common.model.secret import Secret
 from common.model.service import Service
 from common.model.task import Task
 from common.protocol.routes import RouteChange, RouteEntry, RouteOptions
-from manager.dispatcher.endpoint_entries import bare, has_endpoints
+from manager.dispatcher.assignments.endpoint_entries import bare, has_endpoints
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, routes_of
 from manager.specs import extensions, route_password

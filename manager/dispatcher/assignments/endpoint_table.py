@@ -19,7 +19,7 @@ from common.protocol.endpoint_table import (
     encode_items,
     key,
 )
-from manager.dispatcher.endpoint_entries import Entry, Topics
+from manager.dispatcher.assignments.endpoint_entries import Entry, Topics
 
 Key = tuple[str, ...]
 

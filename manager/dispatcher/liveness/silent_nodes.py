@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 from common.loop_lateness import LoopLateness
 from common.model.node import Node
-from manager.dispatcher.liveness import Liveness
+from manager.dispatcher.liveness.liveness import Liveness
 from manager.store.store import Store
 
 LOOKS = 4  # number of searches for silent nodes in each heartbeat period

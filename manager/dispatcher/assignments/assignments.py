@@ -29,13 +29,19 @@ from common.protocol.dispatcher import EncodedAssign, task_fingerprint
 from common.protocol.endpoint_table import Digest, EncodedChange
 from common.protocol.layer_peers import HOLDERS_MAX
 from common.protocol.routes import RouteChange
-from manager.dispatcher import endpoint_entries
-from manager.dispatcher.driver_secrets import Provisions, SecretRequest, needs_files
-from manager.dispatcher.endpoint_entries import EVERYWHERE, NO_TOPICS, Topics
-from manager.dispatcher.endpoint_table import Deltas, Group, Table, change_for, delta_topics
-from manager.dispatcher.route_table import RouteTable
-from manager.dispatcher.task_lists import Proxies, possible_proxies
-from manager.dispatcher.volume_fence import VolumeFence
+from manager.dispatcher.assignments import endpoint_entries
+from manager.dispatcher.assignments.endpoint_entries import EVERYWHERE, NO_TOPICS, Topics
+from manager.dispatcher.assignments.endpoint_table import (
+    Deltas,
+    Group,
+    Table,
+    change_for,
+    delta_topics,
+)
+from manager.dispatcher.assignments.route_table import RouteTable
+from manager.dispatcher.assignments.secret_values import Provisions, SecretRequest, needs_files
+from manager.dispatcher.assignments.task_lists import Proxies, possible_proxies
+from manager.dispatcher.assignments.volume_fence import VolumeFence
 from manager.specs import pull_credentials
 
 _LOOKED_AT = 256  # maximum number of tasks to check, to find nodes that have or pull an image

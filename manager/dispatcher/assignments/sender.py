@@ -16,15 +16,15 @@ from common.protocol.dispatcher import (
     Heartbeat,
     Refused,
 )
-from manager.dispatcher.assignment_numbers import AssignmentNumbers
-from manager.dispatcher.assignments import Hold
+from manager.dispatcher.assignments.assignment_numbers import AssignmentNumbers
+from manager.dispatcher.assignments.assignments import Hold
+from manager.dispatcher.assignments.endpoint_entries import Topics
+from manager.dispatcher.assignments.secret_fetcher import Ask, Providers
+from manager.dispatcher.assignments.secret_values import SecretRequest
+from manager.dispatcher.assignments.task_lists import ListedByDns, Proxies, is_for_traefik
 from manager.dispatcher.connections import loop_time
-from manager.dispatcher.driver_secrets import SecretRequest
-from manager.dispatcher.endpoint_entries import Topics
-from manager.dispatcher.secret_provider import Ask, Providers
 from manager.dispatcher.session import Connection
 from manager.dispatcher.shared import Shared
-from manager.dispatcher.task_lists import ListedByDns, Proxies, is_for_traefik
 
 log = logging.getLogger("manager.dispatcher.dispatcher")  # one `part` in the log for all of it
 

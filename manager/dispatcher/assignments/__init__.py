@@ -1,0 +1,1 @@
+"""Works out what each node needs, and sends it. Start with `assignments.py`."""

@@ -1,0 +1,1 @@
+"""Finds out which nodes are lost. The rules are in `liveness.py`."""

@@ -1,0 +1,1 @@
+"""Requests between the leader and the agents, each of which has an answer or a stream."""
