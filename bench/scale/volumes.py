@@ -23,6 +23,7 @@ from common.protocol.local_volumes import (
     VolumesChanged,
 )
 from manager import leader_loops
+from manager.dispatcher.requests.table import Requests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dispatcher.volume_reports import VolumeReports
 from manager.orchestrator.home_reconciler import HomeReconciler
@@ -41,7 +42,8 @@ class _Cluster:
         self.sim = Sim()
         self.feed = ReportFeed()
         self.feed.put({name: ReportedVolume(name=name) for name in map(_name, range(count))})
-        self._asks = VolumeRequests(self.sim.ids, self._mark)
+        self._table = Requests(self._mark)
+        self._asks = VolumeRequests(self.sim.ids, self._table)
         self.reports = VolumeReports(self.sim.store, self._asks)
         self._placed = Counter(self.sim.store, assigned)
         self._marked = asyncio.Event()
@@ -50,7 +52,7 @@ class _Cluster:
         for name, mark in request.marks.items():
             self.feed.put({name: ReportedVolume(name=name, mark=mark)})
         self._marked.set()
-        self._asks.take(node_id, VolumeReply(request_id=request.request_id, is_done=True))
+        self._table.take(node_id, VolumeReply(request_id=request.request_id, is_done=True))
         return True
 
     async def relay(self) -> None:

@@ -86,12 +86,8 @@ class Inbox:
                     message.reason[:200],
                 )
                 self._sender.resync(connection)
-            case LogChunk():
-                self._shared.relay.chunk(node_id, message)
-            case LogEnd():
-                self._shared.relay.end(node_id, message)
-            case ExecOutput() | ExecInputAck() | ExecEnd():
-                self._shared.execs.take(node_id, message)
+            case LogChunk() | LogEnd() | ExecOutput() | ExecInputAck() | ExecEnd() | VolumeReply():
+                self._shared.requests.take(node_id, message)
             case UsageReport():
                 self._shared.usage.take(node_id, message)
                 self._shared.shown_usage.take(node_id, message)
@@ -103,8 +99,6 @@ class Inbox:
                 self._shared.attaching.take(node_id, message)
             case VolumesUnmounted():
                 self._shared.volumes.take(node_id, message.ids)
-            case VolumeReply():
-                self._shared.local_volumes.take(node_id, message)
             case VolumesChanged():
                 self._shared.volume_reports.take(node_id, message.report or message.inventory)
                 self._shared.local_volumes.take_copies(node_id, message.copies)

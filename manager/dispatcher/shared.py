@@ -21,6 +21,7 @@ from manager.dispatcher.requests.attachments import AttachmentIntake
 from manager.dispatcher.requests.exec_relay import ExecRelay
 from manager.dispatcher.requests.log_broker import LogRelay
 from manager.dispatcher.requests.path_checks import PathChecks
+from manager.dispatcher.requests.table import Requests
 from manager.dispatcher.requests.task_usage import TaskUsageCache
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dispatcher.status_updates import StatusIntake
@@ -61,7 +62,8 @@ class Shared:
         self.twins = Twins(
             agents.by_node, self.liveness, lambda id, at: agents.update_session(id, twin=at)
         )
-        self.local_volumes = VolumeRequests(ids, agents.queue)
+        self.requests = Requests(agents.queue)
+        self.local_volumes = VolumeRequests(ids, self.requests)
         self.volume_reports = VolumeReports(store, self.local_volumes)
         self.admission = Admission(
             store=store,
@@ -77,8 +79,8 @@ class Shared:
         )
         self.attaching = AttachmentIntake(store, agents.queue)
         self.volumes = VolumeAssignments(store)
-        self.relay = LogRelay(ids, agents.queue, lambda: int(clock.now().timestamp() * SECOND))
-        self.execs = ExecRelay(ids, agents.queue)
+        self.relay = LogRelay(ids, self.requests, lambda: int(clock.now().timestamp() * SECOND))
+        self.execs = ExecRelay(ids, self.requests)
         # CPU and memory use of tasks: for autoscaling, and to show to users
         self.usage = TaskUsageCache(agents.queue, clock.now, MEASURED)
         self.shown_usage = TaskUsageCache(agents.queue, clock.now)
@@ -97,8 +99,3 @@ class Shared:
         self.heard(node_id)
         self.down_since.pop(node_id, None)
         self.timers.set()
-
-    def disconnected(self, node_id: str) -> None:
-        """End the requests that wait for an answer in the node's last session."""
-        for requests in (self.relay, self.execs, self.local_volumes):
-            requests.disconnected(node_id)

@@ -26,6 +26,7 @@ from manager.backups.plans import Plans
 from manager.backups.runner import Backups
 from manager.dispatcher.requests.exec_relay import ExecRelay
 from manager.dispatcher.requests.exec_runs import Runs
+from manager.dispatcher.requests.table import Requests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.history.timeline import Timeline
 from manager.local_volumes.change_runner import ChangeRunner
@@ -70,8 +71,8 @@ async def _none(*_: object) -> list[object]:
 
 def manager_on(store: Any, ids: Ids) -> Any:
     """Return a leader that has the real API for `store`."""
-    execs = ExecRelay(ids, lambda *_: False)
-    asks = VolumeRequests(ids, lambda *_: False)
+    execs = ExecRelay(ids, Requests(lambda *_: False))
+    asks = VolumeRequests(ids, Requests(lambda *_: False))
     backups = Backups(store=store, asks=asks, clock=LoopClock(), own_id="n1", before=_at_once)
     return SimpleNamespace(
         api=Api(

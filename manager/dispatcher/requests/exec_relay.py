@@ -6,7 +6,6 @@ clients get an error. The processes continue to run, except shells and others on
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -25,35 +24,29 @@ from common.protocol.exec import (
     ExecOutput,
     ExecRequest,
     ExecResize,
-    FromAgentExec,
-    ToAgentExec,
 )
+from manager.dispatcher.requests.table import OPEN_MAX, Reply, Requests
 
-# While clients are connected to this many running processes, no further process is created.
-OPEN_MAX = 256
 KEPT = 200  # number of remembered processes that have ended or were never started
-
-Send = Callable[[str, ToAgentExec], bool]
 
 
 class RemoteExec:
     """One process in the container of a task, with its input, output and exit code."""
 
-    def __init__(self, node_id: str, request: ExecRequest, send: Send) -> None:
+    def __init__(self, node_id: str, request: ExecRequest, requests: Requests) -> None:
         self.node_id = node_id
         self.request = request
         self.exit_code: int | None = None
         self.error = ""
         self.started = False
+        self.has_output = False
         self.ended = asyncio.Event()
-        self._send = send
+        self._requests = requests
         # The agent sends only as much output as it was allowed, so this queue cannot grow without
         # limit.
         self._output: deque[tuple[int, bytes]] = deque()
         self._news = asyncio.Event()
         self._may_send = asyncio.Semaphore(INPUT_CREDIT)
-        self._under_way = 0  # number of output messages that the agent may still send
-        self._closed = False
 
     # Called for the client
 
@@ -64,8 +57,7 @@ class RemoteExec:
         """
         if self.started:
             raise Conflict(f"exec {self.request.request_id} has been started already")
-        self._under_way = CREDIT
-        if not self._tell(self.request):
+        if not self._requests.open(self.node_id, self.request, self._take, CREDIT):
             raise Unavailable(f"node {self.node_id} is not connected; try again in a moment")
         self.started = True
 
@@ -76,11 +68,8 @@ class RemoteExec:
                 return None
             self._news.clear()
             await self._news.wait()
-        piece = self._output.popleft()
-        if not self.ended.is_set():
-            self._under_way += 1
-            self._tell(ExecCredit(request_id=self.request.request_id))
-        return piece
+        self._requests.send(ExecCredit(request_id=self.request.request_id))
+        return self._output.popleft()
 
     async def write(self, data: bytes) -> None:
         """Write to the standard input of the process. Wait while the process does not read it.
@@ -99,47 +88,47 @@ class RemoteExec:
 
     async def close(self) -> None:
         """Disconnect from the process. It continues to run."""
-        if self.started and not self._closed and not self.ended.is_set():
-            self._closed = True
-            self._tell(ExecCancel(request_id=self.request.request_id))
-            self.finish(
-                ExecEnd(request_id=self.request.request_id, error="the client has disconnected")
-            )
+        if self.started:
+            self.fail("the client has disconnected")
 
     def resize(self, rows: int, columns: int) -> None:
-        if self.started and not self.ended.is_set():
-            id = self.request.request_id
-            self._tell(ExecResize(request_id=id, rows=rows, columns=columns))
+        id = self.request.request_id
+        self._requests.send(ExecResize(request_id=id, rows=rows, columns=columns))
 
     async def _input(self, data: bytes) -> None:
-        if self.ended.is_set():
-            return
-        await self._may_send.acquire()
-        if self.started and not self.ended.is_set():
-            self._tell(ExecInput(request_id=self.request.request_id, data=data))
-
-    def _tell(self, message: ToAgentExec) -> bool:
-        return self._send(self.node_id, message)
+        if not self.ended.is_set():
+            await self._may_send.acquire()
+            self._requests.send(ExecInput(request_id=self.request.request_id, data=data))
 
     # Called for messages of the agent
 
-    def output(self, message: ExecOutput) -> None:
-        """Store output of the process.
+    def _take(self, reply: Reply | None) -> None:
+        node = f"node {self.node_id}"
+        match reply:
+            case ExecOutput():
+                self.has_output = True
+                if self._requests.spend(reply.request_id) and len(reply.data) <= 4 * PIECE:
+                    self._output.append((reply.stream, reply.data))
+                    self._news.set()
+                else:
+                    self.fail(f"{node} sent more output than allowed")
+            case ExecInputAck():
+                self._may_send.release()
+            case ExecEnd():
+                self._requests.close(reply.request_id)
+                self._finish(reply.exit_code, reply.error)
+            case None:
+                self.fail(f"the connection to {node} is lost; the process may still be running")
 
-        Raises Conflict if the agent sends more than it was allowed.
-        """
-        if self._under_way <= 0 or len(message.data) > 4 * PIECE:
-            raise Conflict(f"node {self.node_id} sent more output than allowed")
-        self._under_way -= 1
-        self._output.append((message.stream, message.data))
-        self._news.set()
+    def fail(self, error: str) -> None:
+        """End the connection to the process with `error`, unless it has ended."""
+        if not self.ended.is_set():
+            self._requests.cancel(ExecCancel(request_id=self.request.request_id))
+            self._finish(None, error)
 
-    def taken(self) -> None:
-        self._may_send.release()
-
-    def finish(self, end: ExecEnd) -> None:
+    def _finish(self, exit_code: int | None, error: str) -> None:
         """Record the end of the process, or of the connection to it."""
-        self.exit_code, self.error = end.exit_code, end.error
+        self.exit_code, self.error = exit_code, error
         self.ended.set()
         self._news.set()
         self._may_send.release()  # wake up a client that waits to write
@@ -151,13 +140,9 @@ R = TypeVar("R", bound=RemoteExec)
 class ExecRelay:
     """All processes that clients run in tasks through this leader."""
 
-    def __init__(self, ids: Ids, send: Send) -> None:
-        """`send` sends a message to the agent of a node.
-
-        It returns False if the agent is not connected.
-        """
+    def __init__(self, ids: Ids, requests: Requests) -> None:
         self._ids = ids
-        self._send = send
+        self._requests = requests
         self._execs: dict[str, RemoteExec] = {}
 
     def create(self, node_id: str, request: ExecRequest) -> RemoteExec:
@@ -170,11 +155,10 @@ class ExecRelay:
     def add(self, kind: type[R], node_id: str, request: ExecRequest) -> R:
         """Like `create`, for a special kind of process."""
         self._drop_old()
-        open_ones = (e for e in self._execs.values() if e.started and not e.ended.is_set())
-        if sum(1 for _ in open_ones) >= OPEN_MAX:
+        if self._requests.is_full(ExecRequest):
             raise Unavailable(f"{OPEN_MAX} exec processes are running already; end some first")
         id = self._ids.hex(64)
-        entry = kind(node_id, replace(request, request_id=id), self._send)
+        entry = kind(node_id, replace(request, request_id=id), self._requests)
         self._execs[id] = entry
         return entry
 
@@ -185,32 +169,6 @@ class ExecRelay:
                 f"no such exec: {id[:64]}; if the leader has changed, start the command again"
             )
         return self._execs[id]
-
-    def take(self, node_id: str, message: FromAgentExec) -> None:
-        """Handle a message of an agent. Messages about unknown or ended processes are ignored."""
-        entry = self._execs.get(message.request_id)
-        if entry is None or entry.node_id != node_id or entry.ended.is_set():
-            return
-        match message:
-            case ExecInputAck():
-                entry.taken()
-            case ExecEnd():
-                entry.finish(message)
-            case ExecOutput():
-                try:
-                    entry.output(message)
-                except Conflict as error:
-                    self._send(node_id, ExecCancel(request_id=message.request_id))
-                    entry.finish(ExecEnd(request_id=message.request_id, error=str(error)))
-
-    def disconnected(self, node_id: str) -> None:
-        """End the connection to all processes of a node whose session has ended."""
-        for id, entry in self._execs.items():
-            if entry.node_id == node_id and entry.started and not entry.ended.is_set():
-                error = (
-                    f"the connection to node {node_id} is lost; the process may still be running"
-                )
-                entry.finish(ExecEnd(request_id=id, error=error))
 
     def _drop_old(self) -> None:
         """Forget processes that have ended or were never started, except for the newest KEPT."""

@@ -4,8 +4,7 @@ Only this leader knows the clients. So it removes all runs that an earlier leade
 """
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 
 import msgspec
@@ -14,26 +13,24 @@ from msgspec.structs import replace
 from common.model.service import Service
 from common.model.stack_run import END, RunEnd, is_run
 from common.model.task import Task
-from common.protocol.exec import ExecCancel, ExecEnd, ExecOutput, ExecRequest
-from manager.dispatcher.requests.exec_relay import ExecRelay, RemoteExec, Send
+from common.protocol.exec import ExecRequest
+from manager.dispatcher.requests.exec_relay import ExecRelay, RemoteExec
+from manager.dispatcher.requests.table import Requests
 from manager.orchestrator.reconcile_state import has_exited
-from manager.store.store import Store, Tx, View, WatchLagged
+from manager.store.store import Store, Tx, View
 
 # A client behind ssh or TCP is found dead only by writing to it. A silent run does so this often.
 PROBE_S = 2.0
 PLACE_S = 15.0  # how long a run waits for a node that takes it
-_LOOK_S = 0.05  # seconds between two looks at a task that has no node yet
-_LOOK_LATER_S = 0.5  # and at one that has a node
 _NEW_LEADER = "the cluster's leader has changed, so the command is stopped; its result is not known"
 
 
 class RemoteRun(RemoteExec):
     """The process of a run. Its last output says how it has ended, so a client can notice a gap."""
 
-    def __init__(self, node_id: str, request: ExecRequest, send: Send) -> None:
-        super().__init__(node_id, request, send)
+    def __init__(self, node_id: str, request: ExecRequest, requests: Requests) -> None:
+        super().__init__(node_id, request, requests)
         self.placed = asyncio.Event()  # set when it has a task and a node, or has ended
-        self.is_attached = False  # from then on, the agent reports its end, after all output
         self.why_stopped: Callable[[], str] = str
         self._is_told = False
 
@@ -53,22 +50,10 @@ class RemoteRun(RemoteExec):
         self._is_told = True
         return END, msgspec.json.encode(RunEnd(exit_code=self.exit_code, error=self.error))
 
-    def output(self, message: ExecOutput) -> None:
-        self.is_attached = True
-        super().output(message)
-
-    def finish(self, end: ExecEnd) -> None:
+    def _finish(self, exit_code: int | None, error: str) -> None:
         # A command that was told to stop may exit with 0, although it has not done its work.
-        super().finish(replace(end, error=self.why_stopped() or end.error))
+        super()._finish(exit_code, self.why_stopped() or error)
         self.placed.set()
-
-    def fail(self, error: str) -> None:
-        """End it with `error`, unless it has ended."""
-        if self.ended.is_set():
-            return
-        if self.started:
-            self._tell(ExecCancel(request_id=self.request.request_id))
-        self.finish(ExecEnd(request_id=self.request.request_id, error=error))
 
 
 class Runs:
@@ -96,17 +81,8 @@ class Runs:
     async def run(self) -> None:
         """Follow all runs until cancelled. Errors of the store end this method."""
         try:
-            with self._store.watch(kinds=frozenset({Service})) as watcher:
-                async with asyncio.TaskGroup() as group:
-                    found: Iterable[object] = self._store.view().all(Service)
-                    while True:
-                        for job in found:
-                            if isinstance(job, Service) and is_run(job):
-                                self._notice(job, group)
-                        try:
-                            found = [event.object for event in await watcher.next()]
-                        except WatchLagged:
-                            found = self._store.view().all(Service)
+            async with asyncio.TaskGroup() as group:
+                await self._store.observe(Service, partial(self._notice, group=group))
         finally:
             self._is_over = True
             for entry in self._clients.values():
@@ -114,24 +90,29 @@ class Runs:
 
     def _notice(self, job: Service, group: asyncio.TaskGroup) -> None:
         is_done = job.pending_delete and job.id not in self._clients
-        if not is_done and job.id not in self._followed:
+        if is_run(job) and not is_done and job.id not in self._followed:
             self._followed.add(job.id)
-            group.create_task(self._follow(job.id), name="run")
+            group.create_task(self._follow(job.id, group), name="run")
 
-    async def _follow(self, id: str) -> None:
+    async def _follow(self, id: str, group: asyncio.TaskGroup) -> None:
         if (entry := self._clients.get(id)) is not None:
             entry.why_stopped = lambda: _why_stopped(self._store.view(), id, entry.request.task_id)
-            loop = asyncio.get_running_loop()
-            until = loop.time() + PLACE_S
-            while not entry.ended.is_set() and not entry.is_attached:
-                _look(self._store.view(), id, entry, is_late=loop.time() > until)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_LOOK_LATER_S if entry.node_id else _LOOK_S):
-                        await entry.wait()
+            starting = group.create_task(self._follow_start(id, entry), name="start of a run")
             await entry.wait()
+            starting.cancel()
         await self._store.update(partial(_remove, id=id))
         self._clients.pop(id, None)
         self._followed.discard(id)
+
+    async def _follow_start(self, id: str, entry: RemoteRun) -> None:
+        """Follow a run's task until its first output. From then on, the agent reports its end."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + PLACE_S
+        with self._store.watch(kinds=frozenset({Service, Task})) as watcher:
+            while not entry.has_output:
+                is_late = now() >= deadline
+                _look(self._store.view(), id, entry, is_late=is_late)
+                await watcher.wait(None if is_late else deadline - now())
 
 
 def _look(view: View, job_id: str, entry: RemoteRun, *, is_late: bool) -> None:

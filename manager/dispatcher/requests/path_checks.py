@@ -18,6 +18,7 @@ from common.clock import Clock
 from common.errors import ShoalError
 from common.model.node import LostPath, Node, NodeChecks, NodeState
 from common.protocol.path_checks import PathCheck, PathReport
+from common.protocol.timing import ANSWER_S, WORK_S
 from common.releases import is_older
 from manager.dispatcher import validate
 from manager.store.store import Store, Tx
@@ -27,8 +28,6 @@ log = logging.getLogger(__name__)
 CHECK_S = 10.0  # seconds between two checks of a node
 CHECKS_PER_S = 100  # in a large cluster, that time is so long that the leader gets no more reports
 SUSPECT_SHARE = 0.2  # while a loss is not confirmed yet, the next check follows this much sooner
-REPORT_S = 60.0  # longest wait for a report
-AT_ONCE_S = 10.0  # the same while a user waits
 NEW_PEERS = 2  # number of peers that are chosen at random for each check
 LOST_MAX = 3  # maximum number of lost paths that a node tries again, and that are stored for it
 MISSES = 3  # a path counts as lost after this many checks in a row
@@ -130,7 +129,7 @@ class PathChecks:
         async def in_turn(step: Callable[[str, _Session], Awaitable[None]], node_id: str) -> None:
             if session := self._sessions.get(node_id):
                 with contextlib.suppress(TimeoutError, ShoalError):
-                    async with asyncio.timeout(AT_ONCE_S), session.turn:
+                    async with asyncio.timeout(ANSWER_S), session.turn:
                         await step(node_id, session)
 
         for step in (prepare, probe):
@@ -144,7 +143,7 @@ class PathChecks:
         session.answer = asyncio.get_running_loop().create_future()
         mtu = 0 if self._has_older_nodes else self._mtu
         session.send(PathCheck(number=session.number, mtu=mtu, peers=tuple(peers)))
-        async with asyncio.timeout(REPORT_S):
+        async with asyncio.timeout(WORK_S):
             report = await session.answer
         validate.path_report(report)
         return report

@@ -10,6 +10,7 @@ from manager.allocator.allocator import Allocator
 from manager.control import loop as control
 from manager.dispatcher.admission import Admission
 from manager.dispatcher.liveness.liveness import Liveness
+from manager.dispatcher.requests.table import Requests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.dispatcher.twins import Twins
 from manager.dispatcher.volume_reports import VolumeReports
@@ -24,7 +25,7 @@ def _admission(store: Store) -> Admission:
     twins = Twins({}, Liveness(1.0), lambda *_: None)
     return Admission(
         volume_reports=VolumeReports(
-            store, VolumeRequests(Ids(random.Random(1)), lambda *_: False)
+            store, VolumeRequests(Ids(random.Random(1)), Requests(lambda *_: False))
         ),
         store=store,
         ids=Ids(random.Random(1)),

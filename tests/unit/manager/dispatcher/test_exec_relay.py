@@ -21,7 +21,8 @@ from common.protocol.exec import (
     ExecResize,
     ToAgentExec,
 )
-from manager.dispatcher.requests.exec_relay import KEPT, OPEN_MAX, ExecRelay, RemoteExec
+from manager.dispatcher.requests.exec_relay import KEPT, ExecRelay, RemoteExec
+from manager.dispatcher.requests.table import OPEN_MAX, Requests
 
 REQUEST = ExecRequest(request_id="", task_id="t1", command=("sh",), stdin=True)
 
@@ -32,7 +33,8 @@ class World:
     def __init__(self) -> None:
         self.connected = True
         self.sent: list[ToAgentExec] = []
-        self.relay = ExecRelay(Ids(random.Random(1)), self._send)
+        self.table = Requests(self._send)
+        self.relay = ExecRelay(Ids(random.Random(1)), self.table)
 
     def _send(self, node_id: str, message: ToAgentExec) -> bool:
         assert node_id == "n1"
@@ -47,11 +49,11 @@ class World:
 
     def send_output(self, entry: RemoteExec, text: bytes, node: str = "n1") -> None:
         message = ExecOutput(request_id=entry.request.request_id, stream=1, data=text)
-        self.relay.take(node, message)
+        self.table.take(node, message)
 
     def end(self, entry: RemoteExec, code: int | None = 0, error: str = "") -> None:
         id = entry.request.request_id
-        self.relay.take("n1", ExecEnd(request_id=id, exit_code=code, error=error))
+        self.table.take("n1", ExecEnd(request_id=id, exit_code=code, error=error))
 
     def kinds(self) -> list[type]:
         return [type(message) for message in self.sent]
@@ -88,7 +90,7 @@ async def test_exec_input_waits_until_the_process_reads(world: World) -> None:
     writing = asyncio.get_running_loop().create_task(entry.write(b"x" * PIECE * (INPUT_CREDIT + 2)))
     await asyncio.sleep(0)
     assert world.kinds().count(ExecInput) == INPUT_CREDIT
-    world.relay.take("n1", ExecInputAck(request_id=entry.request.request_id))
+    world.table.take("n1", ExecInputAck(request_id=entry.request.request_id))
     await asyncio.sleep(0)
     assert world.kinds().count(ExecInput) == INPUT_CREDIT + 1
     assert not writing.done()
@@ -109,11 +111,11 @@ async def test_an_exec_ends_if_its_node_sends_more_output_than_allowed(world: Wo
 async def test_messages_of_another_node_about_an_exec_are_ignored(world: World) -> None:
     entry = world.started()
     world.send_output(entry, b"lies", node="n2")
-    world.relay.take("n2", ExecEnd(request_id=entry.request.request_id, exit_code=0))
+    world.table.take("n2", ExecEnd(request_id=entry.request.request_id, exit_code=0))
     assert not entry.ended.is_set()
-    world.relay.disconnected("n2")
+    world.table.disconnected("n2")
     assert not entry.ended.is_set()
-    world.relay.disconnected("n1")
+    world.table.disconnected("n1")
     assert await entry.read() is None
     assert "the connection to node n1 is lost" in entry.error
     assert entry.exit_code is None

@@ -19,6 +19,7 @@ from common.protocol.dispatcher import (
     LogRequest,
 )
 from manager.dispatcher.requests.log_broker import CREDIT, LogRelay
+from manager.dispatcher.requests.table import Requests
 from tests.support import build
 
 
@@ -28,7 +29,8 @@ class World:
     def __init__(self, *nodes: str) -> None:
         self.nodes = set(nodes)
         self.sent: list[tuple[str, LogRequest | LogCredit | LogCancel]] = []
-        self.relay = LogRelay(Ids(random.Random(1)), self._send, lambda: 7)
+        self.table = Requests(self._send)
+        self.relay = LogRelay(Ids(random.Random(1)), self.table, lambda: 7)
         self.lines: list[str] = []
         self._reading: asyncio.Task[None] | None = None
 
@@ -74,10 +76,10 @@ class World:
             LogLine(task_id=request.task_ids[0], stream=1, time_ns=time_ns, data=text.encode())
             for text in texts
         )
-        self.relay.chunk(node, LogChunk(request_id=request.request_id, lines=lines))
+        self.table.take(node, LogChunk(request_id=request.request_id, lines=lines))
 
     async def end(self, node: str, error: str = "") -> None:
-        self.relay.end(node, LogEnd(request_id=self.request(node).request_id, error=error))
+        self.table.take(node, LogEnd(request_id=self.request(node).request_id, error=error))
         await asyncio.sleep(0.01)
 
 
@@ -111,7 +113,7 @@ async def test_logs_without_follow_end_with_a_warning_if_a_node_is_lost() -> Non
     world = World("a")
     await world.read(tasks("a"))
     world.send_lines("a", "1\n")
-    world.relay.disconnected("a")
+    world.table.disconnected("a")
     await asyncio.sleep(0.01)
     assert world.done
     assert world.lines[0] == "1\n"
@@ -127,8 +129,8 @@ async def test_followed_logs_continue_when_a_lost_node_returns() -> None:
         LogLine(task_id=task, stream=1, time_ns=time, data=b"line\n")
         for task, time in [("t1", 900), ("t2", 41), ("t2", 42)]
     )
-    world.relay.chunk("a", LogChunk(request_id=request.request_id, lines=lines))
-    world.relay.disconnected("a")
+    world.table.take("a", LogChunk(request_id=request.request_id, lines=lines))
+    world.table.disconnected("a")
     world.relay.connected("a")
     again = world.request("a")
     assert again.request_id != request.request_id
@@ -191,7 +193,7 @@ async def test_a_client_that_stops_reading_does_not_fill_the_managers_memory(aga
             await world.end("a")
             world.relay.observe(replace(task, id=f"new{number}"))
         else:
-            world.relay.disconnected("a")
+            world.table.disconnected("a")
             world.relay.connected("a")
     await first
     asked = len(world.sent)
@@ -215,7 +217,7 @@ async def test_a_node_may_send_more_lines_when_the_client_has_read_some() -> Non
     assert isinstance(world.sent[-1][1], LogCredit)
     request = world.request("a")
     line = LogLine(task_id="foreign", stream=1, time_ns=1, data=b"x")
-    world.relay.chunk("a", LogChunk(request_id=request.request_id, lines=(line,)))
-    world.relay.chunk("b", LogChunk(request_id=request.request_id, lines=(line,)))
+    world.table.take("a", LogChunk(request_id=request.request_id, lines=(line,)))
+    world.table.take("b", LogChunk(request_id=request.request_id, lines=(line,)))
     await world.end("a")
     assert world.lines == ["1\n"]

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from common.ids import Ids
 from common.model.service import VolumeMove
+from manager.dispatcher.requests.table import Requests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.abandoned_copies import AbandonedCopies
 from tests.support import build
@@ -33,13 +34,14 @@ async def test_only_copies_without_a_stored_move_are_deleted(tmp_path: Path) -> 
     volumes = SimpleNamespace(root=tmp_path, records=list, feed=ReportFeed())
     node = VolumeRequestHandler(volumes, None, SimpleNamespace(withdraw=lambda _: None), None)
     asked = asyncio.Queue()
-    requests = VolumeRequests(Ids(random.Random(1)), lambda _, sent: not asked.put_nowait(sent))
+    table = Requests(lambda _, sent: not asked.put_nowait(sent))
+    requests = VolumeRequests(Ids(random.Random(1)), table)
 
     async def report(message) -> None:
         requests.take_copies("n2", message.copies)
 
     async def answer(reply) -> None:
-        requests.take("n2", reply)
+        table.take("n2", reply)
 
     async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
         stack.enter_context(node.reporting())

@@ -11,6 +11,7 @@ from common.model.mounts import Mount
 from common.model.node import EngineDescription, NodeDescription
 from common.model.task import ContainerSpec, TaskSpec
 from common.protocol.local_volumes import CANCEL, LIST, LocalVolume, VolumeReply, VolumeRequest
+from manager.dispatcher.requests.table import Requests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.local_volumes.node_volumes import services_with
 from manager.specs.node_release import check_release
@@ -26,7 +27,8 @@ class Node:
     def __init__(self) -> None:
         self.sent: list[VolumeRequest] = []
         self.connected = True
-        self.requests = VolumeRequests(Ids(random.Random(1)), self._send)
+        self.table = Requests(self._send)
+        self.requests = VolumeRequests(Ids(random.Random(1)), self.table)
 
     def _send(self, node_id: str, request: VolumeRequest) -> bool:
         self.sent.append(request)
@@ -42,10 +44,10 @@ async def test_a_volume_request_returns_the_last_reply_of_its_node() -> None:
     node = Node()
     task, id = await node.send_request()
     volumes = (LocalVolume(name="data", size=7),)
-    node.requests.take("n2", VolumeReply(request_id=id, is_done=True))  # this node got no request
-    node.requests.take("n1", VolumeReply(request_id=id, copied_bytes=1))
+    node.table.take("n2", VolumeReply(request_id=id, is_done=True))  # this node got no request
+    node.table.take("n1", VolumeReply(request_id=id, copied_bytes=1))
     await asyncio.sleep(0)
-    node.requests.take("n1", VolumeReply(request_id=id, is_done=True, volumes=volumes))
+    node.table.take("n1", VolumeReply(request_id=id, is_done=True, volumes=volumes))
     assert (await task).volumes == volumes
     assert [request.action for request in node.sent] == [LIST]
 
@@ -53,7 +55,7 @@ async def test_a_volume_request_returns_the_last_reply_of_its_node() -> None:
 async def test_a_volume_request_fails_with_the_reason_of_the_node() -> None:
     node = Node()
     task, id = await node.send_request()
-    node.requests.take("n1", VolumeReply(request_id=id, error="the disk is full"))
+    node.table.take("n1", VolumeReply(request_id=id, error="the disk is full"))
     with pytest.raises(Conflict, match="the disk is full"):
         await task
 
@@ -61,7 +63,7 @@ async def test_a_volume_request_fails_with_the_reason_of_the_node() -> None:
 async def test_a_volume_request_fails_if_its_node_is_not_connected() -> None:
     node = Node()
     task, _ = await node.send_request()
-    node.requests.disconnected("n1")
+    node.table.disconnected("n1")
     with pytest.raises(Unavailable, match="connection to node n1 is lost"):
         await task
     node.connected = False

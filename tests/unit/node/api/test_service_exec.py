@@ -23,6 +23,7 @@ from common.protocol.exec import (
 )
 from common.wire.rpc import WebSocketStream
 from manager.dispatcher.requests.exec_relay import ExecRelay
+from manager.dispatcher.requests.table import Requests
 from node.api.app import _errors, _versions
 from node.api.cluster.service_exec import ServiceExecRoutes
 from node.api.server.streaming import frame
@@ -36,7 +37,8 @@ class Agent:
     """Plays a node: returns input in capitals on stderr, and then ends with exit code 5."""
 
     def __init__(self) -> None:
-        self.relay = ExecRelay(Ids(random.Random(1)), self._receive)
+        self.table = Requests(self._receive)
+        self.relay = ExecRelay(Ids(random.Random(1)), self.table)
         self.received: list[ToAgentExec] = []
 
     def _receive(self, node_id: str, message: ToAgentExec) -> bool:
@@ -45,12 +47,12 @@ class Agent:
         match message:
             case ExecRequest():
                 hello = ExecOutput(request_id=id, stream=1, data=b"hello ")
-                asyncio.get_running_loop().call_soon(self.relay.take, "n1", hello)
+                asyncio.get_running_loop().call_soon(self.table.take, "n1", hello)
             case ExecInput(data=b""):
-                self.relay.take("n1", ExecEnd(request_id=id, exit_code=5))
+                self.table.take("n1", ExecEnd(request_id=id, exit_code=5))
             case ExecInput(data=data):
-                self.relay.take("n1", ExecInputAck(request_id=id))
-                self.relay.take("n1", ExecOutput(request_id=id, stream=2, data=data.upper()))
+                self.table.take("n1", ExecInputAck(request_id=id))
+                self.table.take("n1", ExecOutput(request_id=id, stream=2, data=data.upper()))
         return True
 
 

@@ -18,6 +18,7 @@ import pytest
 from common.ids import Ids
 from common.protocol.dispatcher import LogChunk, LogCredit, LogEnd, LogRequest
 from manager.dispatcher.requests.log_broker import LogRelay
+from manager.dispatcher.requests.table import Requests
 from tests.support.seeds import for_seeds
 from tests.support.virtual_time import VirtualTimeLoop
 from tests.unit.worker.logdrivers.test_forwarding import RECORD
@@ -40,7 +41,8 @@ class Node:
     def __init__(self, rng: random.Random, directory: Path) -> None:
         self.rng = rng
         self.offset_s = rng.choice((-100, 0, 100))
-        self.relay = LogRelay(Ids(rng), self.receive, now_ns)
+        self.table = Requests(self.receive)
+        self.relay = LogRelay(Ids(rng), self.table, now_ns)
         self.session: asyncio.Task[None] | None = None
         self.inbox: asyncio.Queue[Any] = asyncio.Queue()
         self.logs = logs.Logs(
@@ -91,9 +93,9 @@ class Node:
     async def send(self, message: LogChunk | LogEnd) -> None:
         await asyncio.sleep(self.rng.choice((0, 0.1, 1)))
         if isinstance(message, LogEnd):
-            self.relay.end("n", message)
+            self.table.take("n", message)
         else:
-            self.relay.chunk("n", msgspec.convert(msgspec.to_builtins(message), LogChunk))
+            self.table.take("n", msgspec.convert(msgspec.to_builtins(message), LogChunk))
 
     async def serve(self) -> None:
         engine = SimpleNamespace(
@@ -125,7 +127,7 @@ class Node:
         assert self.session
         self.session.cancel()
         self.session = None
-        self.relay.disconnected("n")
+        self.table.disconnected("n")
 
 
 async def play(seed: int, directory: Path, troubles: str) -> None:
