@@ -291,3 +291,9 @@ async def test_an_unknown_runtime_is_refused(node: EngineNode) -> None:
         await begin(node, "true", HostConfig(runtime="nothing"))
     await abandon(node.engine)
     await node.restart()
+
+
+@pytest.mark.parametrize("runtime", OTHERS)
+async def test_a_container_gets_its_domain_name(node: EngineNode, runtime: str) -> None:
+    script, host = "cat /proc/sys/kernel/domainname", HostConfig(runtime=runtime)
+    assert (await inside(node, script, host, domainname="a.test")).strip() == "a.test"

@@ -81,7 +81,8 @@ def configuration(
     linux["cgroupsPath"] = "/" + linux["cgroupsPath"].strip("/")
     plain = {key: value for key, value in config.items() if key != "hostname" or value}
     # Some runtimes do not know this field, because it is newer than OCI version 1.0.2.
-    plain.pop("domainname", None)
+    if domain := plain.pop("domainname", None):
+        linux["sysctl"] = {"kernel.domainname": domain} | (linux.get("sysctl") or {})
     notes = config.get("annotations") or {}
     plain["annotations"] = {k: v for k, v in notes.items() if not k.startswith(PREFIX)}
     return plain | {"ociVersion": _VERSION, "mounts": mounts, "process": process, "linux": linux}

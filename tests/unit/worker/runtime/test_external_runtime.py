@@ -78,3 +78,11 @@ def test_a_failed_fork_leaves_no_console_socket(
     with pytest.raises(BlockingIOError):
         others.start(Mock(id="c", directory="."), Mock(runtime="crun"), Mock(), 1, -1)
     assert not list(tmp_path.glob("*.sock"))
+
+
+def test_the_domain_name_becomes_a_sysctl() -> None:
+    config = bundle.convert(bundle.template(), "/b", "c", "") | {"domainname": "a.test"}
+    config["linux"]["sysctl"] = {"kernel.msgmax": "9"}
+    theirs = external_runtime.configuration(config, Account(0, 0, (0,), "/"), [], (64, 128))
+    assert theirs["linux"]["sysctl"] == {"kernel.domainname": "a.test", "kernel.msgmax": "9"}
+    assert "domainname" not in theirs
