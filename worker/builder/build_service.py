@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from common.asyncio_tasks import race
+from common.asyncio_tasks import race, run_in_thread_shielded
 from common.clock import Clock
 from common.disk.disk_usage import disk_usage
 from common.disk.remove_tree import remove_tree
@@ -293,7 +293,7 @@ class Builds:
             dir=self._running, ignore_cleanup_errors=True
         ) as directory:
             mount.rename(f"{directory}/gone")  # noqa: ASYNC240  no build may start to use it before
-            await asyncio.to_thread(remove_tree, Path(directory))
+            await run_in_thread_shielded(remove_tree, Path(directory))
 
 
 class _CachedLayers:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from pathlib import Path
 from typing import IO
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.config import Proxies
 from common.docker.dockerignore import DockerIgnore, names
 from common.errors import Invalid
@@ -64,7 +65,7 @@ class Context:
         `address` is the address of a git repository, an archive or a Dockerfile. `keep_git`: keep
         the repository's directory .git. Raises Invalid, NotSupported, Unavailable.
         """
-        directory = await asyncio.to_thread(self._workspace.new)
+        directory = await run_in_thread_shielded(self._workspace.new)
         if (wanted := repository(address)) is not None:
             directory = await check_out(
                 wanted.with_flags("", keep_git), directory, client, self._proxies
@@ -107,7 +108,7 @@ class Context:
             return self._roots[wanted]
 
     async def _unpacked(self, chunks: AsyncIterator[bytes]) -> int:
-        directory = await asyncio.to_thread(self._workspace.new)
+        directory = await run_in_thread_shielded(self._workspace.new)
         await stream_to_thread(chunks, lambda source: _fill(directory, source))
         root = os.open(directory, os.O_PATH | os.O_DIRECTORY)
         self.directories[root] = directory

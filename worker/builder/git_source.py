@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.config import Proxies
 from common.docker import docker_values
 from common.errors import Invalid, NotSupported, Unavailable
@@ -162,7 +163,7 @@ async def check_out(
             raise Invalid(f"expected checksum to match {wanted.checksum}, got {commit}")
     if wanted.submodules and (into / ".gitmodules").exists():
         await git.run("submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
-    return await asyncio.to_thread(_part, into, wanted.directory, wanted.keep_git)
+    return await run_in_thread_shielded(_part, into, wanted.directory, wanted.keep_git)
 
 
 async def environment(wanted: Repository, client: BuildSession) -> dict[str, str]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, unquote, urlsplit
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.config import Proxies
 from common.crypto.tls import public_client_context
 from common.errors import Invalid, Unavailable, describe
@@ -66,7 +67,7 @@ async def download(
         with full_disk(directory), path.open("wb") as out:
             async for chunk in answer.content.iter_chunked(_CHUNK):
                 total.update(chunk)
-                await asyncio.to_thread(out.write, chunk)
+                await run_in_thread_shielded(out.write, chunk)
         modified = answer.headers.get("Last-Modified", "")
     digest = f"sha256:{total.hexdigest()}"
     if checksum and checksum != digest:

@@ -236,7 +236,7 @@ class RunMounts:
                 path = await run_in_thread(partial(self._place, fd, source, not read_only))
             bound.append(Bound(type="bind", source=str(path), target=target, read_only=read_only))
         if script:
-            path = await asyncio.to_thread(self._workspace.file, script)
+            path = await run_in_thread_shielded(self._workspace.file, script)
             bound.append(Bound(type="bind", source=str(path), target=SCRIPT, read_only=True))
         return msgspec.structs.replace(self._host, mounts=tuple(bound), tmpfs=memory)
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from common.asyncio_tasks import run_in_own_thread
+from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.errors import Invalid, NotFound, NotSupported, ShoalError
 from common.ids import Ids
@@ -133,9 +133,9 @@ class Creation:
                 owner=owner,
             )
             lower = self._images.lower_dirs(image.id)
-            await asyncio.to_thread(self._disk.create, record, lower)
+            await run_in_thread_shielded(self._disk.create, record, lower)
             for volume in in_use.own:
-                await asyncio.to_thread(self._volumes.keep, volume)
+                await run_in_thread_shielded(self._volumes.keep, volume)
         return Container(record, State())
 
     @contextlib.asynccontextmanager
@@ -159,7 +159,7 @@ class Creation:
                 with contextlib.suppress(ShoalError, OSError):
                     await self._volumes.remove(volume, force=True)
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(self._disk.remove, container_id)
+                await run_in_thread_shielded(self._disk.remove, container_id)
             raise
         del self.in_use[container_id]
 
@@ -287,7 +287,7 @@ class Creation:
                 raise Invalid("Renaming a container with the same name as its current name")
             record = msgspec.structs.replace(container.record, name=new)
             try:
-                await asyncio.to_thread(self._disk.save_record, record)
+                await run_in_thread_shielded(self._disk.save_record, record)
             except OSError:
                 self._containers.names.free(new, container.id)
                 raise

@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from common import generic_resources
+from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
@@ -369,7 +370,7 @@ class Engine:
             if container.removed:
                 raise NotFound(f"No such container: {container.id}")
             points = self._bundles.files_of(container)
-            await asyncio.to_thread(self._memory.write, container.id, points, contents)
+            await run_in_thread_shielded(self._memory.write, container.id, points, contents)
 
     async def try_start(self, ref: str) -> None:
         """Raise ShoalError if the start of a task's container would fail. Run nothing in it."""

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Conflict, ShoalError
 from worker.background_tasks import BackgroundTasks
 from worker.engine.bundle import Bundles
@@ -145,7 +146,7 @@ class Freezer:
             planned.cancel()
         try:
             async with self.changing(container):
-                await asyncio.to_thread(self._hierarchy.freeze, self.cgroup(container), frozen)
+                await run_in_thread_shielded(self._hierarchy.freeze, self.cgroup(container), frozen)
         except FileNotFoundError:
             raise Conflict(f"container {container.name} is not running") from None
         except (OSError, TimeoutError) as error:

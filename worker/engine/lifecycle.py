@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.errors import Conflict, Invalid, ShoalError, Unavailable
@@ -205,7 +206,7 @@ class Lifecycle:
         """
         container.sandbox = sandbox
         layers = {id: self._images.lower_dirs(id) for id in images_of(container.record)}
-        await asyncio.to_thread(self._bundles.write_files, container, layers, donors)
+        await run_in_thread_shielded(self._bundles.write_files, container, layers, donors)
         asked()
         fds = (waiting,) if waiting >= 0 else ()
         return await self._shim.request("start", fds, _START_S, container=container.id)
@@ -511,7 +512,7 @@ class Lifecycle:
         async with container.saving:  # with this lock, the newest state is written last
             try:
                 copy = msgspec.structs.replace(container.current)
-                await asyncio.to_thread(self._disk.save_state, container.id, copy)
+                await run_in_thread_shielded(self._disk.save_state, container.id, copy)
             except OSError as error:
                 _log.error("cannot write the state of container %s: %s", container.name, error)
 

@@ -1,6 +1,5 @@
 """Connects containers to networks and disconnects them, except containers of tasks."""
 
-import asyncio
 import re
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Address, IPv6Address
@@ -8,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.docker import driver_opts
 from common.errors import Forbidden, Invalid, NotFound, NotSupported
 from common.model.container import EndpointConfig, EndpointIPAM
@@ -187,7 +187,7 @@ class Connections:
             container.record, attachments=_asked(attachments), detached=not attachments
         )
         try:
-            await asyncio.to_thread(self._disk.save_record, record)
+            await run_in_thread_shielded(self._disk.save_record, record)
         except OSError:
             if container.live:
                 container.sandbox = await self._networks.reconnect(container.id, before)
@@ -195,7 +195,9 @@ class Connections:
         container.record = record
         if container.live and container.sandbox is not None:
             directory = self._disk.directory(container.id)
-            await asyncio.to_thread(etc_files.write_hosts, directory, container, container.sandbox)
+            await run_in_thread_shielded(
+                etc_files.write_hosts, directory, container, container.sandbox
+            )
             await resolv_files.renew(self._networks, self._disk, container)
 
     async def renew_resolv_confs(self, containers: list[Container]) -> None:

@@ -6,6 +6,7 @@ import logging
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Conflict, ShoalError
 from worker.engine.container_table import ContainerTable
 from worker.engine.events import EventBus
@@ -121,7 +122,7 @@ class Removal:
                 container.wake_waiters()
                 raise
             self._containers.remove(container)
-            await asyncio.to_thread(self._memory.remove, container.id)
+            await run_in_thread_shielded(self._memory.remove, container.id)
         try:
             for name in _anonymous(container) if volumes else ():
                 if not (self._references.volume_users(name) or self._volumes.is_kept(name)):
@@ -141,9 +142,9 @@ class Removal:
         mark = self._volumes.mark_for_removal if volumes else self._volumes.keep
         for name in _anonymous(container):
             if self._references.volume_users(name) == [container.id]:
-                await asyncio.to_thread(mark, name)
+                await run_in_thread_shielded(mark, name)
         self._recovery.removed(container.id)
-        await asyncio.to_thread(self._disk.remove, container.id)
+        await run_in_thread_shielded(self._disk.remove, container.id)
 
     def _check_removable_now(self, container: Container) -> None:
         """Raise Conflict if the container has been started since its removal was requested."""

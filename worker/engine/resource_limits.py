@@ -7,6 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Invalid, NotFound
 from common.model.container import HostConfig, Limits
 from worker.engine.bundle import Bundles
@@ -66,12 +67,12 @@ class ResourceLimits:
             host = updated(container.host_config, changes, self._available)
             record = msgspec.structs.replace(container.record, host_config=host)
             # Save the record first, so that no limit changes if the disk refuses.
-            await asyncio.to_thread(self._disk.save_record, record)
+            await run_in_thread_shielded(self._disk.save_record, record)
             try:
                 if container.live:
                     await self.limit(container, host)
             except BaseException:
-                await asyncio.to_thread(self._disk.save_record, container.record)
+                await run_in_thread_shielded(self._disk.save_record, container.record)
                 raise
             container.record = record
         self._events.publish_for(container, "update")
@@ -85,12 +86,12 @@ class ResourceLimits:
         if all(getattr(host, name) == getattr(before, name) for name in Limits.__struct_fields__):
             return
         try:
-            await asyncio.to_thread(self._limit, cgroup, before, host)
+            await run_in_thread_shielded(self._limit, cgroup, before, host)
         except FileNotFoundError:
             return  # the container has just ended
         except OSError as error:
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(self._limit, cgroup, host, before)
+                await run_in_thread_shielded(self._limit, cgroup, host, before)
             raise Invalid(f"Cannot update container {container.id}: {error}") from error
 
     def _limit(self, cgroup: str, before: HostConfig, host: HostConfig) -> None:

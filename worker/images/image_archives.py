@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.docker.image_reference import Reference, parse, with_tag
 from common.errors import Invalid
 from worker.images.catalog import Catalog, lost_files
@@ -51,7 +52,7 @@ class ImageArchives:
         with self._incoming.temporary(2) as (path, expanded):
             await self._incoming.receive(stream, path)
             with full_disk(self._store.directory):
-                plain = await asyncio.to_thread(archives.expand, path, expanded)
+                plain = await run_in_thread_shielded(archives.expand, path, expanded)
             archive = await asyncio.to_thread(archives.Archive, plain, manifests.platform())
             with archive:
                 images = await asyncio.to_thread(archive.images)
@@ -88,7 +89,7 @@ class ImageArchives:
             return known
         with self._incoming.temporary(1) as (path,):
             with full_disk(self._store.directory):
-                await asyncio.to_thread(archive.extract, member, path)
+                await run_in_thread_shielded(archive.extract, member, path)
             return await self._incoming.add_layer(path, diff_id)
 
     def _known_layer(self, diff_id: str) -> Layer | None:

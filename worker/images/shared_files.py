@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.docker.image_reference import Reference
 from common.errors import NotFound
 from worker.images.shared_source import SharedSource
@@ -25,7 +26,7 @@ class SharedFiles:
     async def add(self, name: Reference, store: SharedStore) -> None:
         """Link or copy an image from `store`. Raises DiskFull."""
         source = _source(name, store.local)
-        await asyncio.to_thread(self._directory.mkdir, exist_ok=True)
+        await run_in_thread_shielded(lambda: self._directory.mkdir(exist_ok=True))
         for part in await parts_of(name, source):
             await source.download(part, self._path(part.digest), lambda _: None)
 

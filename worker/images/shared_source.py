@@ -10,10 +10,11 @@ from typing import TypeVar
 
 import aiohttp
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.docker.image_reference import SHARED_LOST, Reference
 from common.errors import Invalid, NotFound, ShoalError, Unavailable, describe
 from common.protocol.layer_peers import ImagePeer
-from worker.images.registry.blob_writer import BlobWriter, receive
+from worker.images.registry.blob_writer import open_blob, receive
 from worker.images.registry.layer_fetcher import Ask
 from worker.images.registry.registry_client import bounded
 from worker.images.store import manifest as manifests
@@ -56,11 +57,11 @@ class SharedSource:
 
     async def download(self, descriptor: Descriptor, path: Path, report: Report) -> None:
         if own := await asyncio.to_thread(self._local, descriptor.digest):
-            await asyncio.to_thread(_link, own, path)
+            await run_in_thread_shielded(_link, own, path)
             return
 
         async def from_node(node: ImagePeer) -> None:
-            growing = await asyncio.to_thread(BlobWriter, path, descriptor)
+            growing = await open_blob(path, descriptor)
             try:
                 if not growing.whole:
                     async with self._ask(node, descriptor.digest, growing.size, True) as response:
@@ -68,10 +69,10 @@ class SharedSource:
                 _check(growing.digest, descriptor.digest)
             except BaseException:
                 # The next node must not continue what a node with a corrupt copy has begun.
-                await asyncio.to_thread(path.unlink, missing_ok=True)
+                await run_in_thread_shielded(lambda: path.unlink(missing_ok=True))
                 raise
             finally:
-                await asyncio.to_thread(growing.close)
+                await run_in_thread_shielded(growing.close)
 
         await self._from_any(from_node)
 

@@ -67,7 +67,7 @@ class SharedStore:
         Raises DiskFull, Invalid, NotFound, Unavailable, OSError.
         """
         async with self._no_sweep():
-            await asyncio.to_thread(self._create_directories)
+            await run_in_thread_shielded(self._create_directories)
             parts = await parts_of(name, source)
             for part in parts:
                 await self._flights.run(part.digest, partial(self._fetch, source, part), _silent)
@@ -90,7 +90,7 @@ class SharedStore:
     async def clear(self) -> None:
         """Remove all copies, because the node has left its cluster."""
         await self._flights.close()
-        await asyncio.to_thread(remove_tree, self._directory)
+        await run_in_thread_shielded(remove_tree, self._directory)
 
     @contextlib.asynccontextmanager
     async def _no_sweep(self) -> AsyncIterator[None]:
@@ -134,7 +134,7 @@ class SharedStore:
                 f"and {(part.size + RESERVE) / 1e6:.0f} MB are needed: remove images or other files"
             )
         new = path.with_suffix(".new")
-        await asyncio.to_thread(new.unlink, missing_ok=True)
+        await run_in_thread_shielded(lambda: new.unlink(missing_ok=True))
         await source.download(part, new, report)
         await run_in_thread_shielded(self._adopt, new, path)
 

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.backoff import Backoff
 from common.errors import Unavailable
 from common.model.routes import PROXY
@@ -120,7 +121,7 @@ class NodeProxy:
 
     async def _wanted(self) -> Wanted:
         while self._checked.given is not self._table.certificates:
-            await asyncio.to_thread(self._checked.update, self._table.certificates)
+            await run_in_thread_shielded(self._checked.update, self._table.certificates)
         return self._table.wanted(self._checked.pems)
 
     async def _update(self) -> None:
@@ -200,12 +201,12 @@ class NodeProxy:
         await self._set_worker(None)
         installed = await asyncio.to_thread(container.installed)
         files = haproxy_config.files(state, wanted, token, ipv6=container.has_ipv6())
-        await asyncio.to_thread(self.control.write, files)
         try:
+            await run_in_thread_shielded(self.control.write, files)
             await begin()
             has_loaded = await self._has_loaded(token, runs)
         finally:
-            await asyncio.to_thread(self.control.write, {})
+            await run_in_thread_shielded(self.control.write, {})
         if has_loaded:
             await self._set_worker(_Worker(token=token, installed=installed, state=state))
 
@@ -230,9 +231,9 @@ class NodeProxy:
     async def _set_worker(self, worker: _Worker | None) -> None:
         self._worker = worker
         if worker is None:
-            await asyncio.to_thread(self._saved.unlink, missing_ok=True)
+            await run_in_thread_shielded(lambda: self._saved.unlink(missing_ok=True))
         else:
-            await asyncio.to_thread(self._saved.write_bytes, msgspec.msgpack.encode(worker))
+            await run_in_thread_shielded(self._saved.write_bytes, msgspec.msgpack.encode(worker))
 
     def _read_saved(self) -> _Worker | None:
         try:

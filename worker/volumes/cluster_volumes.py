@@ -20,6 +20,7 @@ from pathlib import Path
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.backoff import Backoff
 from common.csi.client import CSIPlugins
 from common.disk import stored
@@ -279,7 +280,9 @@ class ClusterVolumes:
         volume, directory = place.volume, self._directory / place.volume.id
         if place.is_wanted:
             await remove_lost(directory)  # otherwise, the plugin would fail
-            await asyncio.to_thread(_prepare, directory, _Meta(volume.driver, volume.volume_id))
+            await run_in_thread_shielded(
+                _prepare, directory, _Meta(volume.driver, volume.volume_id)
+            )
             await csi_node.mount(self._plugins, volume, directory)
             published = directory / csi_node.PUBLISHED
             place.has_mount = await asyncio.to_thread(mount.is_mounted, published)
@@ -316,7 +319,7 @@ async def _unmount_and_remove(plugins: CSIPlugins, directory: Path, meta: _Meta)
     Raises ShoalError, OSError.
     """
     await csi_node.unmount(plugins, meta.driver, meta.volume_id, directory)
-    await asyncio.to_thread(_clear, directory)
+    await run_in_thread_shielded(_clear, directory)
 
 
 def _why(place: _Place | None) -> str:

@@ -5,6 +5,7 @@ import contextlib
 import logging
 from pathlib import Path
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.csi.client import CSIPlugins
 from common.csi.messages import STAGES, capability, types
 from common.errors import ShoalError
@@ -38,7 +39,7 @@ async def mount(plugins: CSIPlugins, volume: NodeVolume, directory: Path) -> Non
         stages = STAGES in types(await plugin.call("Node/NodeGetCapabilities"), "rpc")
         if stages:
             with contextlib.suppress(FileExistsError):
-                await asyncio.to_thread(staged.mkdir)
+                await run_in_thread_shielded(staged.mkdir)
             await plugin.call("Node/NodeStageVolume", staging_target_path=str(staged), **every)
         await plugin.call(
             "Node/NodePublishVolume",

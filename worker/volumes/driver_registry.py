@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.config import Proxies
 from common.errors import NotFound
 from common.ids import Ids
@@ -113,7 +114,7 @@ class DriverRegistry:
         from worker.volumes.plugin_driver import forget
 
         if not await self._retry(unmount, f"unmount volume {name}"):
-            await asyncio.to_thread(forget, place)
+            await run_in_thread_shielded(forget, place)
 
     async def _retry(self, work: Action, what: str) -> bool:
         """Repeat `work` until it succeeds. Return False if the driver refuses it several times.
@@ -144,7 +145,7 @@ class DriverRegistry:
         try:
             await unmount()
         except PluginError:
-            await asyncio.to_thread(forget, place)
+            await run_in_thread_shielded(forget, place)
 
     def remove_later(self, name: str, remove: Action) -> None:
         """Repeat `remove` until it succeeds, or until the driver has refused it several times."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol
 from weakref import WeakValueDictionary
 
-from common.asyncio_tasks import run_in_own_thread
+from common.asyncio_tasks import run_in_own_thread, run_in_thread_shielded
 from common.errors import Invalid, ShoalError, Unavailable
 from common.to_process import run_in_process
 from worker.volumes import mount, options
@@ -77,7 +77,7 @@ class MountRefs:
             is_lost = await remove_lost(await asyncio.to_thread(mount.mount_point, place))
             if not await asyncio.to_thread(mount.is_mounted, place):
                 if self._mounts is not None:
-                    await asyncio.to_thread(mount.replace_by_link, place, self._mounts)
+                    await run_in_thread_shielded(mount.replace_by_link, place, self._mounts)
                 others = self._holders.get(name, set()) - {holder}
                 await content.attach(place, held=bool(others) and not is_lost)
             self.note(name, holder)
@@ -110,7 +110,7 @@ class MountRefs:
             if self._mounts is None or not is_there or await asyncio.to_thread(is_our_link, place):
                 return
             await content.detach(place)
-            await asyncio.to_thread(mount.replace_by_link, place, self._mounts)
+            await run_in_thread_shielded(mount.replace_by_link, place, self._mounts)
             await content.attach(place, held=True)
 
     def is_held(self, name: str) -> bool:
@@ -154,13 +154,13 @@ class Mounted:
             ) from None
 
     async def detach(self, place: Path) -> None:
-        await asyncio.to_thread(mount.detach, place)
+        await run_in_thread_shielded(mount.detach, place)
 
 
 async def _attach(wanted: Source, place: str) -> Failure | None:
     """Mount a volume. If this may hang, use a child process, which can be killed."""
     if wanted.quick:
-        return await asyncio.to_thread(mount.attach, wanted, place)
+        return await run_in_thread_shielded(mount.attach, wanted, place)
     return await run_in_process(mount.attach, wanted, place)
 
 

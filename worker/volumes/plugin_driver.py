@@ -19,7 +19,7 @@ from typing import TypeVar
 
 import msgspec
 
-from common.asyncio_tasks import gather_or_cancel
+from common.asyncio_tasks import gather_or_cancel, run_in_thread_shielded
 from common.backoff import Backoff
 from common.disk import stored
 from common.docker.docker_plugins import VOLUME_DRIVER, DockerPlugins, PluginError
@@ -196,13 +196,13 @@ class Drivers:
         try:
             await self.detach(driver, name, place)  # an earlier try may have mounted the volume
         except PluginError:
-            await asyncio.to_thread(forget, place)
+            await run_in_thread_shielded(forget, place)
         asked = {"Name": name, "ID": self._ids.hex()}
-        await asyncio.to_thread(_write, place.with_name(_MARK), asked["ID"])
+        await run_in_thread_shielded(_write, place.with_name(_MARK), asked["ID"])
         try:
             said = await self._ask(driver, "Mount", asked, _Mounted, _MOUNT_S)
         except PluginError:
-            await asyncio.to_thread(forget, place)
+            await run_in_thread_shielded(forget, place)
             raise
         try:
             await _bind(driver, said.mountpoint or "", place, self._ours)
@@ -215,10 +215,10 @@ class Drivers:
 
         Safe to repeat. Raises PluginError, OSError.
         """
-        await asyncio.to_thread(mount.detach, place)
+        await run_in_thread_shielded(mount.detach, place)
         if id := await asyncio.to_thread(mounted_as, place):
             await self._ask(driver, "Unmount", {"Name": name, "ID": id}, _Answer, _MOUNT_S)
-            await asyncio.to_thread(forget, place)
+            await run_in_thread_shielded(forget, place)
 
 
 def mounted_as(place: Path) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Conflict, ShoalError
 from worker.volumes import mount, options
 from worker.volumes.api_view import (
@@ -92,7 +93,7 @@ class VolumeMounts:
         """
         place = self._place(volume)
         if not self._holds.is_held(volume.name):
-            await asyncio.to_thread(mount.detach, place)
+            await run_in_thread_shielded(mount.detach, place)
         elif volume.plain and await asyncio.to_thread(mount.is_mounted, place):
             raise Conflict(
                 f"containers that run have volume {volume.name}, which may have options or a "

@@ -92,7 +92,7 @@ async def receive(
     """
     descriptor = growing.descriptor
     if growing.size and not _continues(response, growing.size):
-        await asyncio.to_thread(growing.restart)
+        await run_in_thread_shielded(growing.restart)
     pending, told = bytearray(), growing.size
     try:
         async for chunk in response.content.iter_any():

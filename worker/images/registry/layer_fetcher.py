@@ -68,7 +68,7 @@ class Peers:
             raise
         except (ShoalError, aiohttp.ClientError, TimeoutError, OSError) as error:
             if isinstance(error, Invalid):
-                await asyncio.to_thread(path.unlink, missing_ok=True)
+                await run_in_thread_shielded(lambda: path.unlink(missing_ok=True))
             log.info(
                 "another node did not send a layer, so it is downloaded from the registry",
                 extra={"layer": descriptor.digest, "asked": node.node_id, "why": str(error)},

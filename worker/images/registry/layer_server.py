@@ -1,10 +1,12 @@
 """Sends this node's layers to other nodes, even while they are still being downloaded."""
 
 import asyncio
+import contextlib
 import os
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import NotFound, Unavailable
 from worker.images.store.content_store import Store
 from worker.images.store.singleflight import SingleFlight
@@ -46,33 +48,31 @@ class Offers:
             except TimeoutError as error:
                 raise NotFound(f"layer {digest} is not on this node") from error
         news = asyncio.Event()
-        with self._downloads.watched(digest, news.set) as coming:
+        with self._downloads.watched(digest, news.set) as coming, contextlib.ExitStack() as opened:
             file = -1
-            try:
-                while True:
-                    news.clear()
-                    over = coming is None or coming.done()
-                    if file < 0:
-                        file = await asyncio.to_thread(self._open, digest)
-                    if file >= 0 and (
-                        chunk := await asyncio.to_thread(os.pread, file, _CHUNK, offset)
-                    ):
-                        offset += len(chunk)
-                        yield chunk
-                    elif over:
-                        break
-                    else:
-                        await news.wait()
-            finally:
-                if file >= 0:
-                    os.close(file)
+            while True:
+                news.clear()
+                over = coming is None or coming.done()
+                if file < 0:
+                    file = await run_in_thread_shielded(self._open, digest, opened)
+                if file >= 0 and (
+                    chunk := await run_in_thread_shielded(os.pread, file, _CHUNK, offset)
+                ):
+                    offset += len(chunk)
+                    yield chunk
+                elif over:
+                    break
+                else:
+                    await news.wait()
         if file < 0 or (coming is not None and (coming.cancelled() or coming.exception())):
             raise Unavailable(f"layer {digest} could not be downloaded on this node either")
 
-    def _open(self, digest: str) -> int:
+    def _open(self, digest: str, opened: contextlib.ExitStack) -> int:
         for path in (self._shared(digest), self._store.partial(digest), self._store.blob(digest)):
             try:
-                return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             except FileNotFoundError:
                 continue
+            opened.callback(os.close, file)
+            return file
         return -1

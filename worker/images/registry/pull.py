@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from common.asyncio_tasks import gather_or_cancel
+from common.asyncio_tasks import gather_or_cancel, run_in_thread_shielded
 from common.docker.image_reference import Reference
 from common.errors import Invalid, Unavailable
 from worker.images.registry.layer_fetcher import Peers
@@ -219,7 +219,7 @@ class Puller:
         if peers is None or not await peers.fetch(descriptor, partial, tell):
             async with self._slots:
                 await repository.download(descriptor, partial, tell)
-        await asyncio.to_thread(self._store.adopt, partial, descriptor.digest)
+        await run_in_thread_shielded(self._store.adopt, partial, descriptor.digest)
         tell({"status": "Download complete"})
 
     def _record(

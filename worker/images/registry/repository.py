@@ -203,7 +203,7 @@ class Repository:
                     await receive(response, growing, f"registry {source.host}", report)
             report({"status": "Verifying Checksum"})
             if growing.digest != descriptor.digest:
-                await asyncio.to_thread(path.unlink)
+                await run_in_thread_shielded(path.unlink)
                 if begun:  # the part from an earlier attempt may be corrupt
                     raise ConnectionError("the earlier part of the download was damaged")
                 raise _wrong(source, descriptor, growing.digest)

@@ -206,7 +206,7 @@ class BuildCache:
         for steps in (self._steps, self._unsaved, self._noted):
             steps.pop(step.key, None)
         async with self._writing:  # `save` may be writing the step at the moment
-            await asyncio.to_thread((self._directory / step.key).unlink, True)
+            await run_in_thread_shielded((self._directory / step.key).unlink, True)
 
     @contextlib.contextmanager
     def protect(self, step: Step) -> Iterator[None]:

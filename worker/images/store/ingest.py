@@ -6,6 +6,7 @@ import shutil
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
+from common.asyncio_tasks import run_in_thread_shielded
 from worker.images.store import archives, manifest
 from worker.images.store.content_store import Store, digest_of, full_disk
 from worker.images.store.index import Layer, Record
@@ -56,12 +57,13 @@ class ImageIngest:
     async def receive(self, stream: AsyncIterator[bytes], path: Path) -> None:
         """Write a stream to a file. Raises Unavailable if the disk is full."""
         with full_disk(self._store.directory):
-            out = await asyncio.to_thread(path.open, "wb")
+            opened = contextlib.ExitStack()
             try:
+                out = await run_in_thread_shielded(lambda: opened.enter_context(path.open("wb")))
                 async for chunk in stream:
-                    await asyncio.to_thread(out.write, chunk)
+                    await run_in_thread_shielded(out.write, chunk)
             finally:
-                await asyncio.to_thread(out.close)
+                await run_in_thread_shielded(opened.close)
 
     @contextlib.asynccontextmanager
     async def directory(self) -> AsyncIterator[Path]:
@@ -70,11 +72,11 @@ class ImageIngest:
         If the directory was not moved, it is deleted at the end.
         """
         path = self._store.temporary("layers")
-        await asyncio.to_thread(path.mkdir)
         try:
+            await run_in_thread_shielded(path.mkdir)
             yield path
         finally:
-            await asyncio.to_thread(shutil.rmtree, path, True)
+            await run_in_thread_shielded(shutil.rmtree, path, True)
 
     async def add_unpacked_layer(self, packed: Path, directory: Path, size: int) -> Layer:
         """Add the layer of the uncompressed tar `packed`, whose files are unpacked already.
@@ -89,7 +91,7 @@ class ImageIngest:
             self._store.adopt_layer(directory, digest, size)
 
         with full_disk(self._store.directory):
-            await asyncio.to_thread(move_to_store)
+            await run_in_thread_shielded(move_to_store)
         return Layer(blob=digest, diff_id=digest, blob_size=length, media_type=manifest.OCI_LAYER)
 
     async def add_layer(self, path: Path, diff_id: str = "") -> Layer:
@@ -102,11 +104,11 @@ class ImageIngest:
         if not kind:  # the file has a compression that layers must not have
             with self.temporary(1) as (plain,):
                 with full_disk(self._store.directory):
-                    await asyncio.to_thread(archives.expand, path, plain)
+                    await run_in_thread_shielded(archives.expand, path, plain)
                 return await self.add_layer(plain, diff_id)
         digest = await asyncio.to_thread(digest_of, path)
         size = (await asyncio.to_thread(path.stat)).st_size
-        await asyncio.to_thread(self._store.adopt, path, digest)
+        await run_in_thread_shielded(self._store.adopt, path, digest)
         blob = self._store.blob(digest)
         if not diff_id and kind == manifest.OCI_LAYER:
             diff_id = digest  # the file is not compressed, so both digests are equal

@@ -56,20 +56,22 @@ class Layers:
         try:
             with full_disk(self._store.directory):
                 async with self._slots:
-                    await asyncio.to_thread(_fresh, files)
+                    await run_in_thread_shielded(_fresh, files)
                     done = await self._run(blob, files)
                 if expected and done.diff_id != expected:
                     raise Invalid(
                         f"a layer unpacks to {done.diff_id}, but the image's configuration says "
                         f"{expected}: the image is damaged or forged"
                     )
-                await asyncio.to_thread(self._store.adopt_layer, temporary, done.diff_id, done.size)
+                await run_in_thread_shielded(
+                    self._store.adopt_layer, temporary, done.diff_id, done.size
+                )
         except OSError as error:
             raise Unavailable(
                 f"a layer could not be unpacked: {error.strerror or error}"
             ) from error
         finally:
-            await asyncio.shield(asyncio.to_thread(shutil.rmtree, temporary, True))
+            await run_in_thread_shielded(shutil.rmtree, temporary, True)
         return done
 
     async def close(self) -> None:
@@ -82,7 +84,7 @@ class Layers:
             try:
                 return await run_in_thread_shielded(unpack, blob, files, _THREAD_MOST)
             except TooLarge:
-                await asyncio.to_thread(_fresh, files)
+                await run_in_thread_shielded(_fresh, files)
         return await self._run_program(blob, files, limit)
 
     async def _run_program(self, blob: Path, files: Path, limit: int) -> Unpacked:

@@ -17,7 +17,14 @@ from common.ids import Ids
 from tests.support.fake_plugin import FakePlugin, running
 from tests.support.inline import run_inline
 from worker.background_tasks import BackgroundTasks
-from worker.volumes import driver_registry, plugin_driver, volume_service
+from worker.volumes import (
+    driver_registry,
+    marks,
+    mount_refs,
+    plugin_driver,
+    volume_mounts,
+    volume_service,
+)
 from worker.volumes import mount as mounting
 from worker.volumes.driver_registry import DriverRegistry
 from worker.volumes.mount import Failure, Source
@@ -251,9 +258,10 @@ class DaemonKiller:
 
     def __init__(self, patch: pytest.MonkeyPatch, late: bool) -> None:
         self.left, self.dead, self._late = 1 << 30, False, late
+        modules = (driver_registry, marks, mount_refs, plugin_driver, volume_mounts, volume_service)
         for place, name in (
             (asyncio, "to_thread"),
-            (volume_service, "run_in_thread_shielded"),
+            *((module, "run_in_thread_shielded") for module in modules),
             (DockerPlugins, "call"),
         ):
             patch.setattr(place, name, self._wrapped(getattr(place, name)))
