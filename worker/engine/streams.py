@@ -1,12 +1,11 @@
 """Gives clients a container's output and input: its log, attached stdio and terminal size."""
 
-import asyncio
-import contextlib
 import socket
 from collections.abc import AsyncIterator
 from functools import partial
 
 from common.errors import Conflict, NotSupported
+from common.waiting import at_most
 from worker.engine.container_table import ContainerTable
 from worker.engine.events import EventBus
 from worker.engine.logs import options
@@ -87,11 +86,10 @@ class Streams:
         This is for clients that ask for the exit code right after the output has ended. The output
         also ends if the shim is lost. So wait for `_END_S` seconds at most.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_END_S):
-                await container.until(lambda c: c.exits > seen or c.removed)
-                async with container.lock:
-                    pass
+        async with at_most(_END_S):
+            await container.until(lambda c: c.exits > seen or c.removed)
+            async with container.lock:
+                pass
 
     async def resize(self, ref: str, rows: int, columns: int) -> None:
         container = self._containers.find(ref)

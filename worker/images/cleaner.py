@@ -9,6 +9,7 @@ from common.clock import Clock
 from common.config import ImageCleanup
 from common.disk.disk_room import read_room
 from common.errors import Conflict, NotFound, ShoalError
+from common.waiting import wait_set
 from worker.images import old_images
 from worker.images.image_service import Images
 from worker.images.store.last_use import LastUse
@@ -53,9 +54,7 @@ class ImageCleaner:
                 await self.clean()
             except (ShoalError, OSError) as error:
                 log.warning("cannot remove old images: %s", error)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_S):
-                    await self._wanted.wait()
+            await wait_set(self._wanted, CHECK_S)
             self._wanted.clear()
 
     def _make_room(self, missing: int) -> None:

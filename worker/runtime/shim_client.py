@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from common.errors import ShoalError, Unavailable
+from common.waiting import at_most
 from worker.runtime import ipc, shim_version
 from worker.runtime import syscalls as sc
 from worker.runtime.shim_states import SENDING, WAITING, Event, State, step
@@ -227,11 +228,10 @@ class ShimClient:
         connection = self._connection
         with contextlib.suppress(Unavailable, ShimError):  # it may exit without an answer
             await self._ask("bye")
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_END_S):
-                while self._connection is connection:
-                    self._writable.clear()
-                    await self._writable.wait()
+        async with at_most(_END_S):
+            while self._connection is connection:
+                self._writable.clear()
+                await self._writable.wait()
         if self._connection is not None:
             self._disconnect()
 

@@ -29,6 +29,7 @@ from common.model.node import NodeCSIInfo
 from common.model.task import Task
 from common.model.volume import AccessMode
 from common.protocol.volumes import NodeVolume, NodeVolumes, VolumesUnmounted
+from common.waiting import wait_set
 from worker.volumes import csi_node, mount
 from worker.volumes.mount import holds_mounts
 from worker.volumes.unmount_lost import remove_lost
@@ -132,9 +133,7 @@ class ClusterVolumes:
 
         If a plugin is missing in `info`, managers assume that it does not run any more.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PLUGINS_WAIT_S):
-                await self._plugins_asked.wait()
+        await wait_set(self._plugins_asked, PLUGINS_WAIT_S)
 
     # Methods for messages of managers
 
@@ -267,9 +266,7 @@ class ClusterVolumes:
             except (ShoalError, OSError) as error:
                 place.error = str(error)
                 log.warning("volume %s: %s", place.volume.name, error)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(backoff.next_s()):
-                        await place.news.wait()
+                await wait_set(place.news, backoff.next_s())
         place.is_worked_on = False
         if not place.is_wanted:
             del self._places[place.volume.id]

@@ -37,6 +37,7 @@ from common.protocol.local_volumes import (
     VolumesChanged,
     is_reportable,
 )
+from common.waiting import at_most
 from worker.volumes import incoming, options
 from worker.volumes.api_view import ANONYMOUS, LOCAL, Volume
 from worker.volumes.damaged_record import warning
@@ -257,14 +258,13 @@ class VolumeRequestHandler:
         are sizes that are not known after SIZES_S seconds in all.
         """
         sizes = {}
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SIZES_S):
-                for volume in volumes:
-                    if volume.plain:
-                        path = self._volumes.path(volume.name)
-                        count = partial(measure, path, holes=False)
-                        with contextlib.suppress(OSError):
-                            sizes[volume.name] = await run_in_own_thread(count)
+        async with at_most(SIZES_S):
+            for volume in volumes:
+                if volume.plain:
+                    path = self._volumes.path(volume.name)
+                    count = partial(measure, path, holes=False)
+                    with contextlib.suppress(OSError):
+                        sizes[volume.name] = await run_in_own_thread(count)
         return sizes
 
 

@@ -11,6 +11,7 @@ from typing import IO, NamedTuple
 
 from common.disk.disk_usage import disk_usage
 from common.errors import Conflict, Invalid, NotFound, ShoalError
+from common.waiting import at_most
 from worker.engine.config.userns_remap import NO_MAPPING
 from worker.engine.filesystem import changes, rootfs, tar_extractor, tar_writer
 from worker.engine.filesystem.changes import Change
@@ -168,9 +169,8 @@ class Files:
             try:
                 fd = rootfs.running(container.pid, container.id)
             except ProcessLookupError:  # the container has just ended
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_END_S):
-                        await container.until(lambda c: not c.live or c.removed)
+                async with at_most(_END_S):
+                    await container.until(lambda c: not c.live or c.removed)
             else:
                 try:
                     yield Root(lambda: os.dup(fd), self._id_mapping(container))

@@ -17,6 +17,7 @@ import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.disk import files, stored
+from common.waiting import wait_set
 from worker.engine.logs.logs import Logs
 from worker.engine.logs.reader import Place, Reader
 from worker.engine.model.container import Container
@@ -168,14 +169,10 @@ class Forwarder:
             await run_in_thread_shielded(self._save)
 
     async def _wait(self, grown: asyncio.Event) -> None:
-        try:
-            async with asyncio.timeout(_SAVE_S if self._mark != self._saved else None):
-                await grown.wait()
-        except TimeoutError:
+        if not await wait_set(grown, _SAVE_S if self._mark != self._saved else None):
             await self._save_now_and_then()
-        else:
-            if self._container.live:
-                await asyncio.sleep(_PAUSE_S)
+        elif self._container.live:
+            await asyncio.sleep(_PAUSE_S)
 
     async def _send(self, frames: list[logfile.Frame]) -> None:
         if self._reader.lost > self._lost:

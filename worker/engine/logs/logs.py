@@ -11,6 +11,7 @@ import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
+from common.waiting import wait_set
 from worker.engine.logs.reader import Reader
 from worker.engine.model.container import Container
 from worker.runtime import logfile
@@ -238,12 +239,7 @@ class Logs:
 
     async def _wait(self, grown: asyncio.Event, until_ns: int) -> bool:
         seconds = until_ns / 1e9 - self._clock.now().timestamp() if until_ns else None
-        try:
-            async with asyncio.timeout(seconds):
-                await grown.wait()
-        except TimeoutError:
-            return False
-        return True
+        return await wait_set(grown, seconds)
 
     async def follow_again(self, container: Container) -> None:
         """Ask the shim again to report when the container's log grows.

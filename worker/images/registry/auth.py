@@ -36,7 +36,6 @@ class TokenAnswer(msgspec.Struct, frozen=True):
     token: str = ""
     access_token: str = ""
     refresh_token: str = ""
-    expires_in: float = 60
 
     @property
     def value(self) -> str:
