@@ -109,6 +109,7 @@ def plan(config: dict[str, Any]) -> Plan:
         log=_log(notes),
         stdin=notes.get(f"{PREFIX}stdin", ""),
         runtime=notes.get(f"{PREFIX}runtime", ""),
+        confined=notes.get(f"{PREFIX}confined") == "true",
     )
 
 
