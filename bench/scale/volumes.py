@@ -48,7 +48,8 @@ class _Cluster:
         self._placed = Counter(self.sim.store, assigned)
         self._marked = asyncio.Event()
 
-    def _mark(self, node_id: str, request: VolumeRequest) -> bool:
+    def _mark(self, node_id: str, request: object) -> bool:
+        assert isinstance(request, VolumeRequest)
         for name, mark in request.marks.items():
             self.feed.put({name: ReportedVolume(name=name, mark=mark)})
         self._marked.set()

@@ -10,6 +10,7 @@ from common.ids import Ids
 from common.model.mounts import Mount
 from common.model.node import EngineDescription, NodeDescription
 from common.model.task import ContainerSpec, TaskSpec
+from common.protocol.dispatcher import LogEnd
 from common.protocol.local_volumes import CANCEL, LIST, LocalVolume, VolumeReply, VolumeRequest
 from manager.dispatcher.requests.table import Requests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
@@ -50,6 +51,22 @@ async def test_a_volume_request_returns_the_last_reply_of_its_node() -> None:
     node.table.take("n1", VolumeReply(request_id=id, is_done=True, volumes=volumes))
     assert (await task).volumes == volumes
     assert [request.action for request in node.sent] == [LIST]
+
+
+async def test_the_last_reply_counts_even_if_the_session_ends_right_after_it() -> None:
+    node = Node()
+    task, id = await node.send_request()
+    node.table.take("n1", VolumeReply(request_id=id, is_done=True))
+    node.table.disconnected("n1")
+    assert (await task).is_done
+
+
+async def test_a_reply_of_another_kind_is_ignored() -> None:
+    node = Node()
+    task, id = await node.send_request()
+    node.table.take("n1", LogEnd(request_id=id, error="no log"))
+    with pytest.raises(Unavailable, match="not answered"):
+        await task
 
 
 async def test_a_volume_request_fails_with_the_reason_of_the_node() -> None:
