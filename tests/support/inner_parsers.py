@@ -31,7 +31,7 @@ from node.membership.credentials import pem_files
 from tests.support.fuzz import Parser
 from tests.unit.worker.runtime.test_handover import EVERY_BYTE, STATE
 from worker.images.store import layer_size
-from worker.network.netlink import codec, conntrack, nft, notifications, rtnl, wireguard
+from worker.network.netlink import codec, conntrack, expr, nft, notifications, rtnl, wireguard
 from worker.network.netlink.codec import Message, be16, be32, text, u32
 from worker.runtime import ipc, logfile, state_file
 from worker.runtime.shim import external_runtime, handover, oom_events, restore, unwritten_output
@@ -78,7 +78,7 @@ def _datagram(data: bytes) -> None:
 
 
 def _rule(rule: Message) -> None:
-    nft.sets_ct_zone(rule)
+    expr.sets_ct_zone(rule)
     nft.refuses_the_rest(_kernel(rule), nft.BaseChain(2, "t", "c", 1, 1))
 
 

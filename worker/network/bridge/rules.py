@@ -15,7 +15,7 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import NamedTuple
 
 from worker.network.ingress.guards import forged
-from worker.network.netlink import nft
+from worker.network.netlink import expr, nft
 from worker.network.netlink.codec import Message
 
 _FOLLOWS = 2 | 4  # connection states established and related
@@ -45,10 +45,10 @@ def ruleset(table: str, bridges: Sequence[BridgeRule], own: Sequence[str]) -> li
         *_no_forgery(table, bridges),
         *_chains(table, bridges, own),
         nft.add_base_chain(table, "fwd", "filter", nft.FORWARD, nft.FILTER),
-        nft.add_rule(table, "fwd", *nft.ct_bit(nft.CT_STATE, _FOLLOWS), nft.verdict(nft.ACCEPT)),
-        nft.add_rule(table, "fwd", nft.meta(6, 0), nft.lookup_verdict("sealed", 0)),
-        nft.add_rule(table, "fwd", nft.meta(7, 0), nft.lookup_verdict("to", 0)),
-        nft.add_rule(table, "fwd", nft.meta(6, 0), nft.lookup_verdict("from", 0)),
+        nft.add_rule(table, "fwd", *expr.ct_bit(expr.CT_STATE, _FOLLOWS), expr.verdict(nft.ACCEPT)),
+        nft.add_rule(table, "fwd", expr.meta(6, 0), expr.lookup_verdict("sealed", 0)),
+        nft.add_rule(table, "fwd", expr.meta(7, 0), expr.lookup_verdict("to", 0)),
+        nft.add_rule(table, "fwd", expr.meta(6, 0), expr.lookup_verdict("from", 0)),
         *_elements(table, bridges),
         nft.add_base_chain(table, "post", "nat", nft.POSTROUTING, nft.SRCNAT),
         *(rule for bridge in bridges for rule in _leave(table, bridge, own)),
@@ -64,12 +64,12 @@ def _guard(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
     Because of `route_localnet`, the kernel routes such packets, but only the machine itself may use
     these addresses.
     """
-    loopback = [nft.ip_destination(0), nft.mask(0, b"\xff\0\0\0"), nft.compare(0, b"\x7f\0\0\0")]
+    loopback = [expr.ip_destination(0), expr.mask(0, b"\xff\0\0\0"), expr.compare(0, b"\x7f\0\0\0")]
     return [
         nft.add_base_chain(table, "guard", "filter", nft.PREROUTING, nft.RAW),
         *(
             nft.add_rule(
-                table, "guard", *nft.incoming(bridge.link), *loopback, nft.verdict(nft.DROP)
+                table, "guard", *expr.incoming(bridge.link), *loopback, expr.verdict(nft.DROP)
             )
             for bridge in bridges
         ),
@@ -78,7 +78,7 @@ def _guard(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
 
 def _no_forgery(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
     """Return rules that drop packets with a forged source, unless they stay on their bridge."""
-    follows = *nft.ct_bit(nft.CT_STATE, _FOLLOWS), nft.verdict(nft.ACCEPT)
+    follows = *expr.ct_bit(expr.CT_STATE, _FOLLOWS), expr.verdict(nft.ACCEPT)
     return [
         nft.add_base_chain(table, "sources", "filter", nft.PREROUTING, nft.MANGLE),
         nft.add_rule(table, "sources", *follows),
@@ -88,37 +88,37 @@ def _no_forgery(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
                 "sources",
                 *forged(bridge.link, [bridge.subnet], ipv6=bridge.subnet.version == 6),
                 *where,
-                nft.verdict(nft.DROP),
+                expr.verdict(nft.DROP),
             )
             for bridge in bridges
-            for where in (nft.local(), [*nft.to_other_machine(), *nft.leads_past(bridge.link)])
+            for where in (expr.local(), [*expr.to_other_machine(), *expr.leads_past(bridge.link)])
         ),
     ]
 
 
 def _chains(table: str, bridges: Sequence[BridgeRule], own: Sequence[str]) -> list[Message]:
-    translated = nft.ct_bit(nft.CT_STATUS, nft.STATUS_DNAT)
-    accept, drop = nft.verdict(nft.ACCEPT), nft.verdict(nft.DROP)
+    translated = expr.ct_bit(expr.CT_STATUS, expr.STATUS_DNAT)
+    accept, drop = expr.verdict(nft.ACCEPT), expr.verdict(nft.DROP)
     found = [
         nft.add_chain(table, "away"),
         nft.add_rule(table, "away", *translated, accept),
-        *(nft.add_rule(table, "away", *nft.outgoing(name), drop) for name in own),
+        *(nft.add_rule(table, "away", *expr.outgoing(name), drop) for name in own),
     ]
     for bridge in bridges:
         to, sealed = f"to-{bridge.link}", f"sealed-{bridge.link}"
         found.append(nft.add_chain(table, to))
         if bridge.talk:
-            found.append(nft.add_rule(table, to, *nft.incoming(bridge.link), accept))
+            found.append(nft.add_rule(table, to, *expr.incoming(bridge.link), accept))
         if bridge.internal:
             found.append(nft.add_chain(table, sealed))
             if bridge.talk:
-                found.append(nft.add_rule(table, sealed, *nft.outgoing(bridge.link), accept))
+                found.append(nft.add_rule(table, sealed, *expr.outgoing(bridge.link), accept))
             found.append(nft.add_rule(table, sealed, drop))
         else:
             found.append(nft.add_rule(table, to, *translated, accept))
         if bridge.is_open:  # open to other machines, but not to containers on other bridges
             near = {*own, *(other.link for other in bridges)} - {bridge.link}
-            found += (nft.add_rule(table, to, *nft.incoming(link), drop) for link in sorted(near))
+            found += (nft.add_rule(table, to, *expr.incoming(link), drop) for link in sorted(near))
             found.append(nft.add_rule(table, to, accept))
         found.append(nft.add_rule(table, to, drop))
     return found
@@ -145,18 +145,18 @@ def _leave(table: str, bridge: BridgeRule, own: Sequence[str]) -> list[Message]:
     from this node. Packets from the bridge to other networks get the node's address, unless the
     user switched this off. Packets to the VXLAN for published ports keep their source address.
     """
-    translated = nft.ct_bit(nft.CT_STATUS, nft.STATUS_DNAT)
-    to_bridge, masquerade = nft.outgoing(bridge.link), nft.masquerade()
+    translated = expr.ct_bit(expr.CT_STATUS, expr.STATUS_DNAT)
+    to_bridge, masquerade = expr.outgoing(bridge.link), expr.masquerade()
     found = [
         nft.add_rule(
-            table, "post", *translated, *nft.incoming(bridge.link), *to_bridge, masquerade
+            table, "post", *translated, *expr.incoming(bridge.link), *to_bridge, masquerade
         ),
-        nft.add_rule(table, "post", *translated, *nft.local(source=True), *to_bridge, masquerade),
+        nft.add_rule(table, "post", *translated, *expr.local(source=True), *to_bridge, masquerade),
     ]
     if bridge.masquerade:
-        inside = nft.from_subnet(bridge.subnet)
+        inside = expr.from_subnet(bridge.subnet)
         elsewhere = [
-            part for name in (bridge.link, *own[1:]) for part in nft.outgoing(name, unequal=True)
+            part for name in (bridge.link, *own[1:]) for part in expr.outgoing(name, unequal=True)
         ]
         found.append(nft.add_rule(table, "post", *inside, *elsewhere, masquerade))
     return found

@@ -16,7 +16,7 @@ from socket import AF_INET, AF_INET6
 
 from worker.network.ipam import Range
 from worker.network.loadbalancer.nft_maps import registers
-from worker.network.netlink import conntrack, nft
+from worker.network.netlink import conntrack, expr, nft
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import Channel, NetlinkError
 
@@ -29,9 +29,9 @@ def zone_rules(table: str, mesh: str, subnets: Iterable[Range]) -> list[Message]
 
     Each packet gets the zone of the entry node, which has forwarded it to this node.
     """
-    zone = [nft.ether_source_end(0), nft.set_ct_zone(0)]
+    zone = [expr.ether_source_end(0), expr.set_ct_zone(0)]
     return [
-        nft.add_rule(table, "guard", *nft.incoming(mesh), *nft.to_subnet(subnet), *zone)
+        nft.add_rule(table, "guard", *expr.incoming(mesh), *expr.to_subnet(subnet), *zone)
         for subnet in subnets
     ]
 
@@ -75,7 +75,7 @@ def _lacks_zones(channel: Channel, table: str) -> bool:
         if error.errno != errno.ENOENT:
             raise
         return False
-    return bool(nodes) and not any(map(nft.sets_ct_zone, rules))
+    return bool(nodes) and not any(map(expr.sets_ct_zone, rules))
 
 
 def _unzoned_table(table: str, mesh: str) -> list[Message]:
@@ -88,9 +88,9 @@ def _unzoned_table(table: str, mesh: str) -> list[Message]:
     """
     ipv6 = isinstance(table, nft.Ip6)
     address = (nft.IPV6_ADDR, 16) if ipv6 else (nft.IPV4_ADDR, 4)
-    source = nft.ip6_source(0) if ipv6 else nft.ip_source(0)
-    client = [source, nft.source_port(registers([address]))]
-    no_zone, incoming = nft.load(0, bytes(2)), nft.incoming(mesh)
+    source = expr.ip6_source(0) if ipv6 else expr.ip_source(0)
+    client = [source, expr.source_port(registers([address]))]
+    no_zone, incoming = expr.load(0, bytes(2)), expr.incoming(mesh)
     return [
         *nft.fresh_table(table),
         nft.add_recent_set(table, "flows", [address, (nft.SERVICE, 2)], _KEPT_S),
@@ -100,20 +100,20 @@ def _unzoned_table(table: str, mesh: str) -> list[Message]:
             "spare",
             *incoming,
             *client,
-            nft.lookup_set("flows", 0),
+            expr.lookup_set("flows", 0),
             no_zone,
-            nft.set_ct_zone(0),
+            expr.set_ct_zone(0),
         ),
         nft.add_base_chain(table, "note", "filter", nft.PREROUTING, nft.MANGLE),
         nft.add_rule(
             table,
             "note",
             *incoming,
-            nft.ct(nft.CT_DIRECTION, 0),
-            nft.compare(0, b"\0"),
-            nft.ct_zone(0),
-            nft.compare(0, bytes(2)),
+            expr.ct(expr.CT_DIRECTION, 0),
+            expr.compare(0, b"\0"),
+            expr.ct_zone(0),
+            expr.compare(0, bytes(2)),
             *client,
-            nft.note_recent("flows", 0),
+            expr.note_recent("flows", 0),
         ),
     ]

@@ -11,12 +11,12 @@ from typing import NamedTuple
 from common.model.cluster import ingress_address
 from worker.network.ipam import Range, gateway
 from worker.network.loadbalancer.nft_maps import BY_PORT, BY_PORT6, TableLayout
-from worker.network.netlink import nft
+from worker.network.netlink import expr, nft
 from worker.network.netlink.codec import Message
 
 MESH_VNI = 1  # VNI for published ports; smaller than those that managers assign to overlays
 
-_ACCEPT, _DROP = nft.verdict(nft.ACCEPT), nft.verdict(nft.DROP)
+_ACCEPT, _DROP = expr.verdict(nft.ACCEPT), expr.verdict(nft.DROP)
 # The set `refused` has this many senders at most, each for this many seconds after its last packet.
 _REFUSED_MAX, _REFUSED_S = 16, 30
 _LOOPBACK = IPv4Network("127.0.0.0/8")
@@ -50,14 +50,14 @@ def keep_out(names: Names, subnets: Sequence[Range], pool: Range | None) -> list
     """
     own = [subnet for subnet in subnets if pool is None or subnet.network_address not in pool]
     table, links = names.table, str(names.table)
-    from_machine = *nft.not_incoming_from(links), *nft.leads_to(links), _DROP
-    onwards = *nft.leads_to(links), *nft.to_other_machine(), _DROP
+    from_machine = *expr.not_incoming_from(links), *expr.leads_to(links), _DROP
+    onwards = *expr.leads_to(links), *expr.to_other_machine(), _DROP
     found = []
     for one in (*own, *filter(None, [pool])):
         found += [
-            nft.add_rule(table, "guard", *nft.to_subnet(one), *from_machine),
+            nft.add_rule(table, "guard", *expr.to_subnet(one), *from_machine),
             nft.add_rule(
-                table, "first", *nft.to_subnet(one), *nft.incoming(names.bridge), *onwards
+                table, "first", *expr.to_subnet(one), *expr.incoming(names.bridge), *onwards
             ),
         ]
     return found
@@ -72,9 +72,9 @@ def hide_gateways(names: Names, subnets: Sequence[Range], pool: Range | None) ->
     own = [ip_network(subnet[1]) for subnet in subnets]
     if isinstance(pool, IPv4Network):
         own.append(ip_network(ingress_address(str(pool)).ip))
-    outside = *nft.not_incoming_from(names.table), *nft.incoming_not_in("inside")
-    hidden = *outside, *(() if names.shape.ipv6 else nft.not_for_incoming()), _DROP
-    return [nft.add_rule(names.table, "first", *nft.to_subnet(one), *hidden) for one in own]
+    outside = *expr.not_incoming_from(names.table), *expr.incoming_not_in("inside")
+    hidden = *outside, *(() if names.shape.ipv6 else expr.not_for_incoming()), _DROP
+    return [nft.add_rule(names.table, "first", *expr.to_subnet(one), *hidden) for one in own]
 
 
 def wrong_addresses(names: Names, subnets: Sequence[Range]) -> list[Message]:
@@ -85,18 +85,18 @@ def wrong_addresses(names: Names, subnets: Sequence[Range]) -> list[Message]:
     off, and these rules replace them. Only the machine itself may use loopback addresses, but
     because of `route_localnet`, the kernel also routes such packets from elsewhere.
     """
-    table, inside = names.table, nft.incoming(names.bridge)
+    table, inside = names.table, expr.incoming(names.bridge)
     if isinstance(table, nft.Ip6):
         foreign = forged(names.bridge, subnets, ipv6=True)
         return [nft.add_rule(table, "first", *foreign, _DROP)] if subnets else []
     gateways = [IPv4Network(gateway(one)) for one in subnets if isinstance(one, IPv4Network)]
     routed = (names.bridge, names.mesh)
     rules = [
-        *([*nft.to_subnet(_LOOPBACK), *nft.incoming(link), _DROP] for link in routed),
+        *([*expr.to_subnet(_LOOPBACK), *expr.incoming(link), _DROP] for link in routed),
         # If bridge-nf-call-iptables is 1, packets pass these chains twice: on the bridge, and when
         # they reach the node's interface. Their addresses must not be translated the first time.
-        *([*nft.incoming(link), nft.notrack()] for link in names.closed),
-        *([nft.ip_source(0), nft.compare(0, one[0].packed), *inside, _DROP] for one in gateways),
+        *([*expr.incoming(link), expr.notrack()] for link in names.closed),
+        *([expr.ip_source(0), expr.compare(0, one[0].packed), *inside, _DROP] for one in gateways),
         [*forged(names.bridge, subnets, ipv6=False), _DROP],
     ]
     return [nft.add_rule(table, "guard", *rule) for rule in rules]
@@ -105,8 +105,8 @@ def wrong_addresses(names: Names, subnets: Sequence[Range]) -> list[Message]:
 def forged(link: str, subnets: Sequence[Range], *, ipv6: bool) -> list[bytes]:
     """Return the condition that a packet from `link` has a source that is not routed there."""
     own = (*subnets, _LINK_LOCAL6) if ipv6 else subnets
-    elsewhere = [part for subnet in own for part in nft.from_subnet(subnet, unequal=True)]
-    return [*nft.incoming(link), *elsewhere, *nft.answer_misses(link)]
+    elsewhere = [part for subnet in own for part in expr.from_subnet(subnet, unequal=True)]
+    return [*expr.incoming(link), *elsewhere, *expr.answer_misses(link)]
 
 
 def overlay_port(names: Names, port: int, sources: Sequence[IPv4Network] = ()) -> list[Message]:
@@ -119,28 +119,28 @@ def overlay_port(names: Names, port: int, sources: Sequence[IPv4Network] = ()) -
     gets the node's address as its source, either. But the answer to a container's packet *from*
     this port would: it would go to the port of the container's node, with any content.
     """
-    table, packet = names.table, nft.to_port("udp", port)
-    from_node = nft.ip_source(0), nft.lookup("vteps", 0, 0)
-    admitted = [nft.from_subnet(source) for source in sources]
-    ours = nft.vni(0), nft.lookup_set("vnis", 0)
+    table, packet = names.table, expr.to_port("udp", port)
+    from_node = expr.ip_source(0), expr.lookup("vteps", 0, 0)
+    admitted = [expr.from_subnet(source) for source in sources]
+    ours = expr.vni(0), expr.lookup_set("vnis", 0)
     return [
         nft.add_chain(table, "vxlan"),
         nft.add_recent_set(table, "refused", [(nft.IPV4_ADDR, 4)], _REFUSED_S, _REFUSED_MAX),
         nft.add_rule(table, "vxlan", *from_node, _ACCEPT),
-        nft.add_rule(table, "vxlan", *nft.incoming(names.bridge), _DROP),
+        nft.add_rule(table, "vxlan", *expr.incoming(names.bridge), _DROP),
         # The machine may be a router for others, and may share the port with Docker.
-        nft.add_rule(table, "vxlan", *nft.to_other_machine(), _ACCEPT),
+        nft.add_rule(table, "vxlan", *expr.to_other_machine(), _ACCEPT),
         *(nft.add_rule(table, "vxlan", *source, _ACCEPT) for source in admitted),
         # This is a rule of its own, because it ends early if the set is full.
-        nft.add_rule(table, "vxlan", *ours, nft.ip_source(0), nft.note_recent("refused", 0)),
-        nft.add_rule(table, "vxlan", *ours, nft.counter(), _DROP),
-        nft.add_rule(table, "guard", *packet, nft.notrack(), nft.goto("vxlan")),
+        nft.add_rule(table, "vxlan", *ours, expr.ip_source(0), expr.note_recent("refused", 0)),
+        nft.add_rule(table, "vxlan", *ours, expr.counter(), _DROP),
+        nft.add_rule(table, "guard", *packet, expr.notrack(), expr.goto("vxlan")),
         *(
-            nft.add_rule(table, "first", *nft.from_udp_port(port), *source, _DROP)
+            nft.add_rule(table, "first", *expr.from_udp_port(port), *source, _DROP)
             for source in (from_node, *admitted)
         ),
         nft.add_base_chain(table, "going", "filter", nft.OUTPUT, nft.RAW),
-        nft.add_rule(table, "going", *packet, nft.notrack()),
+        nft.add_rule(table, "going", *packet, expr.notrack()),
     ]
 
 

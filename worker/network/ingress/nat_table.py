@@ -32,7 +32,7 @@ from worker.network.loadbalancer.nft_maps import (
     address_key,
     registers,
 )
-from worker.network.netlink import nft, nft_reload
+from worker.network.netlink import expr, nft, nft_reload
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import Channel, NetlinkError
 from worker.network.stale_flows import Stale, StaleFlows
@@ -131,10 +131,10 @@ def ruleset(
         *nft_maps.redirecting_chains(table, "out", nft.OUTPUT, _REDIRECTING, entering),
         nft.add_base_chain(table, "inp", "filter", nft.INPUT, nft.FILTER),
         *(
-            nft.add_rule(table, "inp", *nft.incoming(link), nft.verdict(nft.DROP))
+            nft.add_rule(table, "inp", *expr.incoming(link), expr.verdict(nft.DROP))
             for link in names.closed
         ),
-        nft.add_rule(table, "inp", *nft_maps.reject(shape, nft.local())),
+        nft.add_rule(table, "inp", *nft_maps.reject(shape, expr.local())),
         *_leave(names, subnets),
     ]
 
@@ -149,26 +149,26 @@ def _steer(names: Names) -> list[Message]:
     return [
         nft.add_base_chain(table, "steer", "filter", nft.PREROUTING, nft.MANGLE),
         nft.add_rule(
-            table, "steer", *nft.ct_bit(nft.CT_STATE, nft.NO_CONNECTION), nft.goto("first")
+            table, "steer", *expr.ct_bit(expr.CT_STATE, expr.NO_CONNECTION), expr.goto("first")
         ),
         nft.add_rule(
             table,
             "first",
-            *nft.incoming(names.mesh),
-            nft.ether_source(0),
-            nft.lookup("nodes", 0, 0),
-            nft.set_ct_mark(0),
+            *expr.incoming(names.mesh),
+            expr.ether_source(0),
+            expr.lookup("nodes", 0, 0),
+            expr.set_ct_mark(0),
         ),
         nft.add_rule(
             table,
             "steer",
-            nft.ct(nft.CT_MARK, 0),
-            nft.compare(0, bytes(4), unequal=True),
-            nft.ct(nft.CT_DIRECTION, 0),
-            nft.compare(0, _REPLY),
-            *nft.incoming(names.bridge),
-            nft.ct(nft.CT_MARK, 0),
-            nft.set_mark(0),
+            expr.ct(expr.CT_MARK, 0),
+            expr.compare(0, bytes(4), unequal=True),
+            expr.ct(expr.CT_DIRECTION, 0),
+            expr.compare(0, _REPLY),
+            *expr.incoming(names.bridge),
+            expr.ct(expr.CT_MARK, 0),
+            expr.set_mark(0),
         ),
     ]
 
@@ -182,8 +182,8 @@ def _pass_by(names: Names, narrow: Narrow) -> list[list[bytes]]:
     found = []
     for port, texts in sorted(narrow.items()):
         ranges = [one for one in map(ip_network, texts) if one.version == version]
-        elsewhere = [part for one in ranges for part in nft.to_subnet(one, unequal=True)]
-        found.append([*nft.to_port(*port), *elsewhere, nft.verdict(nft.ACCEPT)])
+        elsewhere = [part for one in ranges for part in expr.to_subnet(one, unequal=True)]
+        found.append([*expr.to_port(*port), *elsewhere, expr.verdict(nft.ACCEPT)])
     return found
 
 
@@ -193,15 +193,15 @@ def _enter(names: Names) -> list[list[bytes]]:
     Ports that are published for a single container come first, then ports of services.
     """
     shape = names.shape
-    destination = nft.ip6_destination(0) if shape.ipv6 else nft.ip_destination(0)
+    destination = expr.ip6_destination(0) if shape.ipv6 else expr.ip_destination(0)
     after = registers(shape.backend[:1])
-    by_address = [destination, nft.protocol(after), nft.port(after + 1)]
-    refuse = [destination, nft.compare(0, IPv6Address(1).packed), nft.verdict(nft.ACCEPT)]
+    by_address = [destination, expr.protocol(after), expr.port(after + 1)]
+    refuse = [destination, expr.compare(0, IPv6Address(1).packed), expr.verdict(nft.ACCEPT)]
     return [
         *([] if names.loopback else [refuse]),
-        [*by_address, nft.lookup("hpa", 0, 0), shape.target],
-        [*nft.local(), shape.load, nft.lookup("hp", 0, 0), shape.target],
-        [*nft.local(), *nft_maps.choose(shape)],
+        [*by_address, expr.lookup("hpa", 0, 0), shape.target],
+        [*expr.local(), shape.load, expr.lookup("hp", 0, 0), shape.target],
+        [*expr.local(), *nft_maps.choose(shape)],
     ]
 
 
@@ -217,33 +217,33 @@ def _leave(names: Names, subnets: Sequence[Range]) -> list[Message]:
     The last rules are for packets from containers to other networks.
     """
     table, bridge = names.table, names.bridge
-    translated = nft.ct_bit(nft.CT_STATUS, nft.STATUS_DNAT)
-    loopback = nft.from_subnet(_LOOPBACK[names.shape.ipv6])
-    masquerade = nft.masquerade()
-    to_bridge = nft.outgoing(bridge)
+    translated = expr.ct_bit(expr.CT_STATUS, expr.STATUS_DNAT)
+    loopback = expr.from_subnet(_LOOPBACK[names.shape.ipv6])
+    masquerade = expr.masquerade()
+    to_bridge = expr.outgoing(bridge)
     found = [
         nft.add_base_chain(table, "post", "nat", nft.POSTROUTING, nft.SRCNAT),
         nft.add_rule(table, "post", *translated, *loopback, masquerade),
-        nft.add_rule(table, "post", *translated, *nft.incoming(bridge), *to_bridge, masquerade),
-        nft.add_rule(table, "post", *translated, *nft.local(source=True), *to_bridge, masquerade),
+        nft.add_rule(table, "post", *translated, *expr.incoming(bridge), *to_bridge, masquerade),
+        nft.add_rule(table, "post", *translated, *expr.local(source=True), *to_bridge, masquerade),
     ]
     found.append(
         nft.add_rule(
             table,
             "post",
             *translated,
-            *nft.outgoing(names.mesh),
-            nft.ip6_source(0) if names.shape.ipv6 else nft.ip_source(0),
-            nft.lookup("vteps", 0, 0),
+            *expr.outgoing(names.mesh),
+            expr.ip6_source(0) if names.shape.ipv6 else expr.ip_source(0),
+            expr.lookup("vteps", 0, 0),
             masquerade,
         )
     )
     for subnet in subnets:
         elsewhere = [
-            *nft.outgoing(bridge, unequal=True),
-            *nft.outgoing(names.mesh, unequal=True),
+            *expr.outgoing(bridge, unequal=True),
+            *expr.outgoing(names.mesh, unequal=True),
         ]
-        inside = nft.from_subnet(subnet)
+        inside = expr.from_subnet(subnet)
         found.append(nft.add_rule(table, "post", *inside, *elsewhere, masquerade))
     return found
 

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from worker.network import drift
 from worker.network.drift import KernelFact
-from worker.network.netlink import nft
+from worker.network.netlink import expr, nft
 from worker.network.netlink.codec import Message, address
 from worker.network.netlink.connection import Channel, NetlinkError
 
@@ -147,18 +147,18 @@ class TableLayout(NamedTuple):
     def target(self) -> bytes:
         """Return the nftables code that sends a packet to the backend in the first registers."""
         port = registers(self.backend[:1]) if len(self.backend) > 1 else None
-        return nft.dnat(0, port, ipv6=self.ipv6)
+        return expr.dnat(0, port, ipv6=self.ipv6)
 
 
 def registers(fields: Iterable[tuple[int, int]]) -> int:
     return sum((length + 3) // 4 for _, length in fields)
 
 
-BY_ADDRESS = TableLayout(((nft.IPV4_ADDR, 4),), nft.ip_destination(0), ((nft.IPV4_ADDR, 4),))
-BY_ADDRESS6 = TableLayout(((nft.IPV6_ADDR, 16),), nft.ip6_destination(0), ((nft.IPV6_ADDR, 16),))
+BY_ADDRESS = TableLayout(((nft.IPV4_ADDR, 4),), expr.ip_destination(0), ((nft.IPV4_ADDR, 4),))
+BY_ADDRESS6 = TableLayout(((nft.IPV6_ADDR, 16),), expr.ip6_destination(0), ((nft.IPV6_ADDR, 16),))
 BY_PORT = TableLayout(
     ((nft.PROTOCOL, 1), (nft.SERVICE, 2)),
-    nft.protocol(0) + nft.port(1),
+    expr.protocol(0) + expr.port(1),
     ((nft.IPV4_ADDR, 4), (nft.SERVICE, 2)),
 )
 BY_PORT6 = BY_PORT._replace(backend=((nft.IPV6_ADDR, 16), (nft.SERVICE, 2)))
@@ -172,8 +172,8 @@ def maps(table: str, shape: TableLayout) -> list[Message]:
     """Return netlink messages to create load balancing maps, and the chain that refuses packets."""
     return [
         nft.add_chain(table, "rej"),
-        nft.add_rule(table, "rej", nft.protocol(0), nft.compare(0, _TCP), nft.reset()),
-        nft.add_rule(table, "rej", nft.unreachable(ipv6=shape.ipv6)),
+        nft.add_rule(table, "rej", expr.protocol(0), expr.compare(0, _TCP), expr.reset()),
+        nft.add_rule(table, "rej", expr.unreachable(ipv6=shape.ipv6)),
         nft.add_map(table, "vips", shape.key, [(nft.MARK, 4)]),
         nft.add_set(table, "dead", shape.key),
         nft.add_map(table, "be", (*shape.key, (nft.MARK, 4)), shape.backend),
@@ -193,10 +193,10 @@ def choose(shape: TableLayout) -> list[bytes]:
     number = shape.after
     return [
         shape.load,
-        nft.lookup("vips", 0, number),
-        nft.set_priority(number),
-        nft.meta(nft.PRIORITY, number),
-        nft.lookup_verdict("by", number),
+        expr.lookup("vips", 0, number),
+        expr.set_priority(number),
+        expr.meta(expr.PRIORITY, number),
+        expr.lookup_verdict("by", number),
     ]
 
 
@@ -223,7 +223,7 @@ def reject(shape: TableLayout, condition: Sequence[bytes] = ()) -> list[bytes]:
 
     The set is checked first. It is usually empty, so other packets cost little.
     """
-    return [shape.load, nft.lookup_set("dead", 0), *condition, nft.goto("rej")]
+    return [shape.load, expr.lookup_set("dead", 0), *condition, expr.goto("rej")]
 
 
 @lru_cache(maxsize=16, typed=True)  # all sandboxes of a network need the same chain
@@ -232,9 +232,9 @@ def _draw(table: str, shape: TableLayout, count: int) -> tuple[Message, ...]:
 
     chain nCOUNT { dnat to KEY . numgen random mod COUNT map @be }
     """
-    number = nft.random_number(shape.after, count)
-    plain = nft.load(0, bytes(4)) + nft.set_priority(0)
-    draw = [shape.load, number, nft.lookup("be", 0, 0), shape.target]
+    number = expr.random_number(shape.after, count)
+    plain = expr.load(0, bytes(4)) + expr.set_priority(0)
+    draw = [shape.load, number, expr.lookup("be", 0, 0), shape.target]
     rule = nft.add_rule(table, chain(count), plain, *draw)
     way = nft.Element(_count(count), chain(count))
     return nft.add_chain(table, chain(count)), rule, *nft.add_elements(table, "by", [way])

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from worker.network.drift import KernelFact
 from worker.network.ingress.nat_table import mac_key, mark, mesh_mac
 from worker.network.ipam import Address, Range
-from worker.network.netlink import nft, nft_reload, rtnl
+from worker.network.netlink import expr, nft, nft_reload, rtnl
 from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import GONE, Channel, NetlinkError
 
@@ -191,11 +191,11 @@ def _writing(table: nft.Netdev, link: str) -> list[Message]:
         nft.add_rule(
             table,
             "out",
-            nft.ether_destination(0),
-            nft.compare(0, mac_key(ANY)),
-            nft.mark(0),
-            nft.mask(0, _NODE.to_bytes(4, sys.byteorder)),
-            nft.to_network_order(0),
-            nft.set_ether_destination_end(0),
+            expr.ether_destination(0),
+            expr.compare(0, mac_key(ANY)),
+            expr.mark(0),
+            expr.mask(0, _NODE.to_bytes(4, sys.byteorder)),
+            expr.to_network_order(0),
+            expr.set_ether_destination_end(0),
         ),
     ]

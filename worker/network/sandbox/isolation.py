@@ -13,14 +13,14 @@ from ipaddress import IPv4Interface, IPv4Network, ip_interface
 
 from common.model import routes
 from worker.network.model import ISOLATED
-from worker.network.netlink import nft, rtnl
+from worker.network.netlink import expr, nft, rtnl
 from worker.network.netlink.codec import Message
 from worker.network.sandbox.sandbox import Endpoint, SandboxRecord
 
 LINK_TABLE = nft.Netdev("shoal-link")
 FORWARD_TABLE = "shoal-forward"
 
-_DROP = nft.verdict(nft.DROP)
+_DROP = expr.verdict(nft.DROP)
 _FORWARDING = ("net.ipv4.ip_forward", "net.ipv4.conf.all.forwarding")
 
 
@@ -53,15 +53,15 @@ def _route_rules(record: SandboxRecord, *, egress: bool) -> list[Message]:
     def chain(name: str, hook: int, *allowed: list[bytes]) -> list[Message]:
         return [
             nft.add_base_chain(LINK_TABLE, name, "filter", hook, nft.FILTER, endpoint.name),
-            *(nft.add_rule(LINK_TABLE, name, *one, nft.verdict(nft.ACCEPT)) for one in allowed),
+            *(nft.add_rule(LINK_TABLE, name, *one, expr.verdict(nft.ACCEPT)) for one in allowed),
             nft.add_rule(LINK_TABLE, name, _DROP),
         ]
 
-    found = chain("from-proxy", nft.INGRESS, nft.frame_has(6, proxy))
+    found = chain("from-proxy", nft.INGRESS, expr.frame_has(6, proxy))
     if egress:
         # After the source MAC comes the type of the frame: IPv4 or ARP.
-        ip = [*nft.frame_has(6, mac + b"\x08\x00"), *nft.packet_has(12, address)]
-        arp = [*nft.frame_has(6, mac + b"\x08\x06"), *nft.packet_has(8, mac + address)]
+        ip = [*expr.frame_has(6, mac + b"\x08\x00"), *expr.packet_has(12, address)]
+        arp = [*expr.frame_has(6, mac + b"\x08\x06"), *expr.packet_has(8, mac + address)]
         found += chain("to-proxy", nft.EGRESS, ip, arp)
     return found
 
@@ -71,7 +71,7 @@ def _proxy_rules(endpoint: Endpoint) -> list[Message]:
     name = "from-tasks"
     return [
         nft.add_base_chain(LINK_TABLE, name, "filter", nft.INGRESS, nft.FILTER, endpoint.name),
-        *(nft.add_rule(LINK_TABLE, name, *nft.to_port("tcp", at), _DROP) for at in routes.PORTS),
+        *(nft.add_rule(LINK_TABLE, name, *expr.to_port("tcp", at), _DROP) for at in routes.PORTS),
     ]
 
 
@@ -88,11 +88,11 @@ def _bridge_rules(record: SandboxRecord, node_mac: str, *, egress: bool) -> list
         ]
 
     if not is_isolated(record, endpoint):
-        poses_as_node = nft.ether_source(0), nft.compare(0, node)
+        poses_as_node = expr.ether_source(0), expr.compare(0, node)
         return chain("out", nft.EGRESS, *poses_as_node) if egress else []
-    other = nft.compare(0, node, unequal=True)
-    sent = chain("out", nft.EGRESS, nft.ether_destination(0), other) if egress else []
-    return [*chain("in", nft.INGRESS, nft.ether_source(0), other), *sent]
+    other = expr.compare(0, node, unequal=True)
+    sent = chain("out", nft.EGRESS, expr.ether_destination(0), other) if egress else []
+    return [*chain("in", nft.INGRESS, expr.ether_source(0), other), *sent]
 
 
 def forward_rules(record: SandboxRecord) -> list[Message]:
@@ -105,7 +105,7 @@ def forward_rules(record: SandboxRecord) -> list[Message]:
         return []
     if not record.layouts:
         return []
-    passing = *nft.between("eth"), *nft.ct_bit(nft.CT_STATUS, nft.STATUS_DNAT, unset=True)
+    passing = *expr.between("eth"), *expr.ct_bit(expr.CT_STATUS, expr.STATUS_DNAT, unset=True)
     return [
         nft.add_base_chain(FORWARD_TABLE, "fwd", "filter", nft.FORWARD, nft.FILTER),
         nft.add_rule(FORWARD_TABLE, "fwd", *passing, _DROP),

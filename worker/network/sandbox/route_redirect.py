@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv4Network
 
 from worker.network import netns_syscalls
-from worker.network.netlink import nft
+from worker.network.netlink import expr, nft
 from worker.network.netlink.connection import NETFILTER, Channel
 
 _TABLE = "shoal-route"
@@ -27,8 +27,8 @@ def redirect(netns: str, own: IPv4Address, targets: Mapping[int, IPv4Address]) -
         nft.add_base_chain(_TABLE, "in", "nat", nft.PREROUTING, nft.DSTNAT),
     ]
     for port, target in targets.items():
-        condition = *nft.to_subnet(IPv4Network(own)), *nft.to_port("tcp", port)
-        rule = nft.add_rule(_TABLE, "in", *condition, nft.load(0, target.packed), nft.dnat(0))
+        condition = *expr.to_subnet(IPv4Network(own)), *expr.to_port("tcp", port)
+        rule = nft.add_rule(_TABLE, "in", *condition, expr.load(0, target.packed), expr.dnat(0))
         messages.append(rule)
 
     def send() -> None:

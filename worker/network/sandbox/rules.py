@@ -12,7 +12,7 @@ from typing import NamedTuple
 from worker.network.ipam import Range
 from worker.network.loadbalancer import nft_maps
 from worker.network.loadbalancer.nft_maps import BY_ADDRESS, BY_ADDRESS6, Edit, TableLayout
-from worker.network.netlink import nft
+from worker.network.netlink import expr, nft
 from worker.network.netlink.codec import Message
 
 RESOLVER = "127.0.0.11"  # address of the DNS resolver inside each container, as in Docker
@@ -22,7 +22,7 @@ CALLED = "called"  # set of the addresses on overlays to which the sandbox has o
 BALANCED = "balanced"  # set of the tasks to which nftables has sent its UDP packets for a VIP
 
 _DNS_PORT = 53
-_ACCEPT = nft.verdict(nft.ACCEPT)
+_ACCEPT = expr.verdict(nft.ACCEPT)
 
 
 def redirects(udp_port: int, tcp_port: int) -> list[Message]:
@@ -54,9 +54,9 @@ def balancing(shape: TableLayout, subnets: tuple[Range, ...]) -> Sequence[Messag
     of its overlays. They tell without a search whether conntrack can have something to forget.
     """
     table = table_of(shape)
-    tcp = nft.protocol(0), nft.compare(0, b"\x06")
-    udp = nft.protocol(0), nft.compare(0, b"\x11")
-    translated = nft.ct_bit(nft.CT_STATUS, nft.STATUS_DNAT)
+    tcp = expr.protocol(0), expr.compare(0, b"\x06")
+    udp = expr.protocol(0), expr.compare(0, b"\x11")
+    translated = expr.ct_bit(expr.CT_STATUS, expr.STATUS_DNAT)
     return [
         *nft_maps.maps(table, shape),
         *nft_maps.redirecting_chains(
@@ -64,17 +64,19 @@ def balancing(shape: TableLayout, subnets: tuple[Range, ...]) -> Sequence[Messag
         ),
         nft.add_set(table, "gone", shape.key),
         nft.add_base_chain(table, "flt", "filter", nft.OUTPUT, nft.FILTER),
-        nft.add_rule(table, "flt", *nft.ct_bit(nft.CT_STATE, nft.STATE_NEW, unset=True), _ACCEPT),
+        nft.add_rule(
+            table, "flt", *expr.ct_bit(expr.CT_STATE, expr.STATE_NEW, unset=True), _ACCEPT
+        ),
         nft.add_rule(table, "flt", *nft_maps.reject(shape)),
-        nft.add_rule(table, "flt", shape.load, nft.lookup_set("gone", 0), *tcp, nft.reset()),
+        nft.add_rule(table, "flt", shape.load, expr.lookup_set("gone", 0), *tcp, expr.reset()),
         nft.add_dynamic_set(table, CALLED, shape.key),
         *(
-            nft.add_rule(table, "flt", *nft.to_subnet(subnet), shape.load, nft.note(CALLED, 0))
+            nft.add_rule(table, "flt", *expr.to_subnet(subnet), shape.load, expr.note(CALLED, 0))
             for subnet in subnets
             if (subnet.version == 6) is shape.ipv6
         ),
         nft.add_dynamic_set(table, BALANCED, shape.key),
-        nft.add_rule(table, "flt", *udp, *translated, shape.load, nft.note(BALANCED, 0)),
+        nft.add_rule(table, "flt", *udp, *translated, shape.load, expr.note(BALANCED, 0)),
     ]
 
 
@@ -131,11 +133,11 @@ def _redirect(protocol: int, port: int, *, answer: bool) -> Message:
     return nft.add_rule(
         TABLE,
         "answer" if answer else "ask",
-        nft.ip_source(0) if answer else nft.ip_destination(0),
-        nft.compare(0, nft_maps.address_key(RESOLVER)),
-        nft.protocol(0) + nft.compare(0, bytes([protocol])),
-        nft.source_port(0) if answer else nft.port(0),
-        nft.compare(0, struct.pack("!H", old)),
-        nft.load(0, struct.pack("!H", new)),
-        nft.set_port(0, tcp=protocol == socket.IPPROTO_TCP, source=answer),
+        expr.ip_source(0) if answer else expr.ip_destination(0),
+        expr.compare(0, nft_maps.address_key(RESOLVER)),
+        expr.protocol(0) + expr.compare(0, bytes([protocol])),
+        expr.source_port(0) if answer else expr.port(0),
+        expr.compare(0, struct.pack("!H", old)),
+        expr.load(0, struct.pack("!H", new)),
+        expr.set_port(0, tcp=protocol == socket.IPPROTO_TCP, source=answer),
     )

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 from worker.network.ipam import Range
 from worker.network.loadbalancer.nft_maps import BY_ADDRESS, BY_ADDRESS6, TableLayout
-from worker.network.netlink import nft, rtnl
+from worker.network.netlink import expr, nft, rtnl
 from worker.network.netlink.codec import Message
 from worker.network.sandbox.rules import table_of
 
@@ -63,12 +63,12 @@ class WayBack(NamedTuple):
         would be the address on the overlay, which the routing rule does not match.
         """
         table = table_of(self.shape)
-        udp = *nft.incoming(self.name), nft.protocol(0), nft.compare(0, b"\x11")
-        hide = nft.load(0, self.gateway.packed), nft.snat(0, ipv6=self.shape.ipv6)
+        udp = *expr.incoming(self.name), expr.protocol(0), expr.compare(0, b"\x11")
+        hide = expr.load(0, self.gateway.packed), expr.snat(0, ipv6=self.shape.ipv6)
         return [
             nft.add_base_chain(table, "back", "nat", nft.INPUT, nft.SRCNAT),
             *(
-                nft.add_rule(table, "back", *udp, *nft.from_subnet(one), *hide)
+                nft.add_rule(table, "back", *udp, *expr.from_subnet(one), *hide)
                 for one in self.subnets
             ),
         ]
