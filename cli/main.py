@@ -19,7 +19,7 @@ from cli.flags.meant import (
     missing_containers,
     service_command_meant,
 )
-from cli.output import safe_terminal
+from cli.output import safe_terminal, streams
 from cli.output.help_formatter import HelpFormatter
 from common.version import VERSION
 
@@ -208,29 +208,9 @@ class _Unwritable(Exception):
     """The output cannot be written, for example because its reader has closed it."""
 
 
-def _to_nowhere(*streams: int) -> None:
-    """Connect the file descriptors `streams` to /dev/null."""
-    nowhere = os.open(os.devnull, os.O_RDWR)
-    for stream in streams:
-        os.dup2(nowhere, stream)
-    if nowhere > max(streams):
-        os.close(nowhere)
-
-
-def _with_streams() -> None:
-    """Replace standard streams that are closed, as in `shoal ps >&-`, by /dev/null.
-
-    Otherwise, the next file or socket would get the number of a standard stream.
-    """
-    for number, name, mode in ((0, "stdin", "r"), (1, "stdout", "w"), (2, "stderr", "w")):
-        if getattr(sys, name) is None:
-            _to_nowhere(number)
-            setattr(sys, name, open(number, mode, encoding="utf-8", closefd=False))  # noqa: SIM115
-
-
 def main() -> None:
     """Run the command line. A failure prints an error to stderr, and sets the exit code."""
-    _with_streams()
+    streams.prepare()
     safe_terminal.protect()
     try:
         code = shoal.main(standalone_mode=False)
@@ -245,7 +225,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     except _Unwritable as error:
-        _to_nowhere(1)  # at exit, Python would try to write the rest of the output
+        streams.to_nowhere(1)  # at exit, Python would try to write the rest of the output
         if isinstance(error.__cause__, BrokenPipeError):  # normal for readers such as `head`
             sys.exit(0)
         click.echo(f"Error: cannot write the output: {error}", err=True)

@@ -23,6 +23,7 @@ from cli.daemon.errors import ApiError, CliError, HttpError
 from cli.output.format import counted, printable
 from cli.output.logs import frames, moment
 from cli.output.safe_terminal import draw
+from cli.output.streams import end_with_reader
 
 if TYPE_CHECKING:
     from cli.daemon.answers import Service, Task
@@ -188,6 +189,7 @@ def show_logs(client: Client, refs: tuple[str, ...], query: LogQuery, name: Name
             errors.append(f"the log of {ref} is not complete: {why}")
 
     logs = [read(ref, log) for ref, log in zip(refs, found, strict=True)]
+    end_with_reader()
     prefixes = _Prefixes()
     for line in _as_they_arrive(logs) if query.follow else _by_time(heapq.merge(*logs)):
         time = line.time if query.timestamps else ""

@@ -14,6 +14,7 @@ from cli.daemon.errors import ApiError
 from cli.output import format as fmt
 from cli.output.command import CONTAINER, output_option, pass_client
 from cli.output.safe_terminal import draw
+from cli.output.streams import end_with_reader
 
 _KINDS = {
     "Images": "ImageUsage",
@@ -61,6 +62,7 @@ def stats(
     Without CONTAINERS, show all running ones.
     """
     live = sys.stdout.isatty() and not no_stream and output == "table"
+    end_with_reader()
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         while True:
             refs = list(containers) or [

@@ -8,6 +8,7 @@ from cli.flags import types
 from cli.output import format as fmt
 from cli.output.command import filter_option, pass_client, text_option
 from cli.output.logs import moment
+from cli.output.streams import end_with_reader
 from cli.output.times import moment_of
 
 
@@ -35,6 +36,7 @@ def events(client: Client, since: str, until: str, output: str, wanted: tuple[st
         "until": moment(until, "--until"),
         "filters": types.filters(wanted),
     }
+    end_with_reader()
     for event in client.objects("GET", "/events", query=query):
         if output != "text":
             fmt.show_one(event, output)

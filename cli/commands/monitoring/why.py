@@ -1,6 +1,5 @@
 """Implements `shoal why`, which explains problems of the cluster and their solutions."""
 
-import os
 import re
 import shutil
 import sys
@@ -45,18 +44,12 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
     """
     subject = find_subject(client, name) if name else None
     problems = subject.problems(client) if subject else client.get("/shoal/problems")
-    has_error = any(problem["Severity"] == "error" for problem in problems)
-    try:
-        if output != "table":
-            for problem in problems:
-                fmt.show_one(problem, output)
-        else:
-            _show(client, problems, name, subject)
-    except BrokenPipeError:  # it would end with exit code 0
-        if not check or not (has_error or client.was_stale):
-            raise
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # at exit, Python writes the rest
-    if check and has_error:
+    if output != "table":
+        for problem in problems:
+            fmt.show_one(problem, output)
+    else:
+        _show(client, problems, name, subject)
+    if check and any(problem["Severity"] == "error" for problem in problems):
         sys.exit(1)
     if check and client.was_stale:
         raise CliError("no leader has answered, so this result may be out of date")

@@ -114,6 +114,10 @@ def _relay(client: Client, id: str, *, tty: bool) -> dict[str, Any]:
             relay_terminal(raw, started, stdin=True, is_tty=False)
         except CliError as last_frame:  # the stream that otherwise has an error of the daemon
             return dict(json.loads(str(last_frame)))
+        except BrokenPipeError as error:
+            raise CliError(
+                "the output was closed, so the command is stopped, and its result is not known"
+            ) from error
     raise CliError(_LOST)
 
 
