@@ -1,5 +1,10 @@
 """Errors that `shoal` prints before it exits."""
 
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
 
 class CliError(Exception):
     """An error for the user. Its text says what is wrong, and what to do unless that is obvious."""
@@ -23,3 +28,13 @@ class HttpError(Exception):
 
 class ConnectionLost(ConnectionAbortedError, HttpError):
     """The connection has died, so its end does not mean that the daemon has finished."""
+
+
+def if_found(ask: Callable[[], T]) -> T | None:
+    """Return `ask()`, or None if the daemon answers that there is no such object."""
+    try:
+        return ask()
+    except ApiError as error:
+        if error.status != 404:
+            raise
+        return None

@@ -2,8 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -14,18 +13,15 @@ from common.errors import Invalid
 if TYPE_CHECKING:
     from common.crypto.encryption import DataKey
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 VARIABLE = "SHOAL_BACKUP_KEY"
 
 
-def key_option(command: F) -> F:
-    """Add the option --key-file."""
-    return click.option(
-        "--key-file",
-        metavar="FILE",
-        help=f"Read the backup key from FILE (default: from {VARIABLE}, or ask for it).",
-    )(command)
+key_option = click.option(
+    "--key-file",
+    metavar="FILE",
+    help=f"Read the backup key from FILE (default: from {VARIABLE}, or ask for it).",
+)
 
 
 def read_key(file: str | None) -> tuple[str, "DataKey"]:

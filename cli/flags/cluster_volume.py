@@ -1,17 +1,16 @@
 """Options of `shoal volume` for cluster volumes, and the table that lists these volumes."""
 
-from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from cli.flags import types
-
-Command = TypeVar("Command", bound=Callable[..., Any])
+from cli.flags.option_groups import combined
 
 AVAILABILITIES = ("active", "pause", "drain")
 HEADINGS = ("NAME", "GROUP", "DRIVER", "AVAILABILITY", "STATUS")
-_OPTIONS = (
+# The options that only cluster volumes have. `spec` reads their values.
+cluster_options = combined(
     click.option(
         "--type",
         "type_",
@@ -77,13 +76,6 @@ _OPTIONS = (
         help="Create the volume at this place if possible, such as zone=a.",
     ),
 )
-
-
-def cluster_options(command: Command) -> Command:
-    """Add to `command` the options that only cluster volumes have. `spec` reads their values."""
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command
 
 
 def spec(given: dict[str, Any]) -> dict[str, Any] | None:

@@ -1,15 +1,14 @@
 """The options of `run` and `create`, in the groups in which their help shows them."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from cli.flags.limits import limit_options
-from cli.flags.option_groups import option_group
+from cli.flags.option_groups import combined, option_group
 from cli.flags.types import DURATION, SIZE
 
-F = TypeVar("F", bound=Callable[..., Any])
 STREAMS = ("stdin", "stdout", "stderr")
 _PAIR, _DISK = "NAME=VALUE", "PATH:RATE"
 
@@ -435,24 +434,20 @@ _IMAGE = option_group(
 )
 
 
-def create_options(command: F) -> F:
-    """Add the options and arguments that `run` and `create` have in common."""
-    for option in reversed(
-        (
-            *_GENERAL,
-            _ENVIRONMENT_AND_LABELS,
-            _VOLUMES,
-            _NETWORK,
-            _NAMESPACES_AND_CGROUPS,
-            _COMMAND,
-            _RIGHTS_AND_DEVICES,
-            _MEMORY_FILE_SYSTEMS_AND_KERNEL_SETTINGS,
-            _HEALTH_CHECKS,
-            _LOGS_AND_RUNTIME,
-            _RESOURCES,
-            _IMAGE,
-        )
-    ):
-        command = option(command)
-    command = click.argument("command", nargs=-1, type=click.UNPROCESSED)(command)
-    return click.argument("image")(command)
+# The options and arguments that `run` and `create` have in common.
+create_options = combined(
+    *_GENERAL,
+    _ENVIRONMENT_AND_LABELS,
+    _VOLUMES,
+    _NETWORK,
+    _NAMESPACES_AND_CGROUPS,
+    _COMMAND,
+    _RIGHTS_AND_DEVICES,
+    _MEMORY_FILE_SYSTEMS_AND_KERNEL_SETTINGS,
+    _HEALTH_CHECKS,
+    _LOGS_AND_RUNTIME,
+    _RESOURCES,
+    _IMAGE,
+    click.argument("image"),
+    click.argument("command", nargs=-1, type=click.UNPROCESSED),
+)

@@ -1,13 +1,10 @@
 """The options that `exec` and `service exec` have in common."""
 
-from collections.abc import Callable
-from typing import Any, TypeVar
-
 import click
 
-F = TypeVar("F", bound=Callable[..., Any])
+from cli.flags.option_groups import combined
 
-_OPTIONS: tuple[Callable[..., Any], ...] = (
+exec_options = combined(
     click.option(
         "-i", "--interactive", is_flag=True, help="Send your standard input to the command."
     ),
@@ -37,10 +34,3 @@ _OPTIONS: tuple[Callable[..., Any], ...] = (
         help="Directory in which the command starts (default: that of the container).",
     ),
 )
-
-
-def exec_options(command: F) -> F:
-    """Add the common options of `exec` and `service exec` to a command."""
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command

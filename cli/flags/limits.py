@@ -1,14 +1,12 @@
 """Options of `run`, `create` and `update`: limits of a container's resources, and --restart."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
+from cli.flags.option_groups import combined
 from cli.flags.types import CPUS, SIZE, SWAP, restart_policy
-
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 _MEMORY: tuple[Callable[..., Any], ...] = (
     click.option(
@@ -86,11 +84,8 @@ _RESTART = click.option(
 )
 
 
-def limit_options(command: F) -> F:
-    """Add the options for limits and restarts to `run`, `create` or `update`."""
-    for option in reversed((*_MEMORY, *_CPUS, *_PROCESSES_AND_DISKS, _RESTART)):
-        command = option(command)
-    return command
+# The options for limits and restarts of `run`, `create` and `update`.
+limit_options = combined(*_MEMORY, *_CPUS, *_PROCESSES_AND_DISKS, _RESTART)
 
 
 def limits(flags: dict[str, Any]) -> dict[str, Any]:

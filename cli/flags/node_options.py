@@ -1,13 +1,10 @@
 """The options by which `swarm init` and `swarm join` describe this node."""
 
-from collections.abc import Callable
-from typing import Any, TypeVar
-
 import click
 
-F = TypeVar("F", bound=Callable[..., Any])
+from cli.flags.option_groups import combined
 
-_OPTIONS: tuple[Callable[..., Any], ...] = (
+node_options = combined(
     click.option(
         "--advertise-addr",
         default="",
@@ -45,10 +42,3 @@ _OPTIONS: tuple[Callable[..., Any], ...] = (
         ),
     ),
 )
-
-
-def node_options(command: F) -> F:
-    """Add the options that describe this node to a command."""
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command

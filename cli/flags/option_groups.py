@@ -1,4 +1,4 @@
-"""Shows the options of a command in groups with headings, for commands with many options."""
+"""Combines options that commands share, and shows many options in groups with headings."""
 
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -10,13 +10,23 @@ F = TypeVar("F", bound=Callable[..., Any])
 _HEADINGS: dict[click.Parameter, str] = {}
 
 
+def combined(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return a decorator that adds `options` to a command, in this order."""
+
+    def decorate(command: F) -> F:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
 def option_group(heading: str, *options: Callable[[F], F]) -> Callable[[F], F]:
     """Return a decorator that adds `options` to a command. The help lists them below `heading`."""
 
     def decorate(command: F) -> F:
         before = len(_parameters(command))
-        for option in reversed(options):
-            command = option(command)
+        command = combined(*options)(command)
         for parameter in _parameters(command)[before:]:
             _HEADINGS[parameter] = heading
         return command

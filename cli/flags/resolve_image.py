@@ -6,7 +6,7 @@ watches can require the digest instead.
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -15,33 +15,28 @@ from cli.daemon.errors import ApiError, CliError
 from common.errors import Invalid
 from common.model import extension_labels
 
-F = TypeVar("F", bound=Callable[..., Any])
 Spec = dict[str, Any]
 Pinned = tuple[str, list[Spec] | None]
 
 RESOLVE = ("always", "changed", "never", "require")
 
 
-def no_resolve_option(command: F) -> F:
-    """Add --no-resolve-image, for commands that change one service."""
-    return click.option(
-        "--no-resolve-image",
-        is_flag=True,
-        help="Let each node look up the image's tag itself (default: the tag is looked up once, so "
-        "that all nodes run the same image).",
-    )(command)
+no_resolve_option = click.option(
+    "--no-resolve-image",
+    is_flag=True,
+    help="Let each node look up the image's tag itself (default: the tag is looked up once, so "
+    "that all nodes run the same image).",
+)
 
 
-def resolve_option(command: F) -> F:
-    """Add --resolve-image, for commands that change the services of a stack."""
-    return click.option(
-        "--resolve-image",
-        type=click.Choice(RESOLVE),
-        default="always",
-        show_default=True,
-        help="When to look up which image a tag means now: always, only for changed names, or "
-        "never. require is like always, but stops with an error if a lookup fails.",
-    )(command)
+resolve_option = click.option(
+    "--resolve-image",
+    type=click.Choice(RESOLVE),
+    default="always",
+    show_default=True,
+    help="When to look up which image a tag means now: always, only for changed names, or "
+    "never. require is like always, but stops with an error if a lookup fails.",
+)
 
 
 def pin(client: Client, template: Spec, *, required: bool = False) -> None:

@@ -1,10 +1,11 @@
 """Flags of `swarm init` and `swarm update` for settings of the whole cluster."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import click
 
+from cli.flags.option_groups import combined
 from cli.flags.types import Duration, DurationText, read_pem
 from common.model import extension_labels
 
@@ -22,7 +23,8 @@ _PLACES = {
     "upgrade": ("Labels", extension_labels.UPGRADE),
 }
 
-_FLAGS = (
+# A command receives their values as additional keyword arguments.
+settings = combined(
     click.option(
         "--cert-expiry",
         type=Duration(),
@@ -98,16 +100,6 @@ _FLAGS = (
         ),
     ),
 )
-
-
-def settings(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options for the cluster's settings to `command`.
-
-    `command` receives the values as additional keyword arguments.
-    """
-    for flag in reversed(_FLAGS):
-        command = flag(command)
-    return command
 
 
 def put(spec: dict[str, Any], given: Mapping[str, Any]) -> bool:

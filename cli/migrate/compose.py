@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
+from cli.daemon.errors import ApiError, if_found
 from cli.migrate import specs
 from cli.migrate.state import Cluster, Json, Old, Part, Place, Record, Task, World, labels
 from common.compose import project, stack
@@ -128,12 +128,8 @@ class Projects:
 
     def _variables(self, image: str) -> list[str]:
         if image not in self._images:
-            try:
-                config = self._docker.get(f"/images/{image}/json").get("Config") or {}
-            except ApiError as error:
-                if error.status != 404:
-                    raise
-                config = {}
+            found = if_found(lambda: self._docker.get(f"/images/{image}/json")) or {}
+            config = found.get("Config") or {}
             self._images[image] = config.get("Env") or []
         return self._images[image]
 

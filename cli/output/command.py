@@ -7,6 +7,7 @@ import click
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
+from cli.flags.option_groups import combined
 from cli.output import format as fmt
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -106,18 +107,16 @@ class Output(click.ParamType[str]):
         return str(value)
 
 
-def output_option(command: F) -> F:
-    """Add --format table|json|TEMPLATE to a command that prints a list."""
-    return click.option(
-        "--format",
-        "output",
-        type=Output("table"),
-        default="table",
-        metavar="table|json|TEMPLATE",
-        help="Print a table, one JSON object on each line, or each row with a Go template: "
-        "{{.Status}} is the column STATUS, and `table` before the template adds headings "
-        "(default: table).",
-    )(command)
+output_option = click.option(
+    "--format",
+    "output",
+    type=Output("table"),
+    default="table",
+    metavar="table|json|TEMPLATE",
+    help="Print a table, one JSON object on each line, or each row with a Go template: "
+    "{{.Status}} is the column STATUS, and `table` before the template adds headings "
+    "(default: table).",
+)
 
 
 def text_option(*names: str) -> Callable[[F], F]:
@@ -136,58 +135,34 @@ def text_option(*names: str) -> Callable[[F], F]:
     )
 
 
-def template_option(command: F) -> F:
-    """Add -f, --format TEMPLATE to a command that shows all details of objects."""
-    return click.option(
-        "-f",
-        "--format",
-        "output",
-        default="",
-        metavar="TEMPLATE",
-        help="Print each object with this Go template, such as '{{json .}}' (default: as JSON with "
-        "line breaks).",
-    )(command)
-
-
-def pretty_option(command: F) -> F:
-    """Add --pretty to a command that has --format."""
-    return click.option(
-        "--pretty", is_flag=True, help="Print the most important details as readable text."
-    )(command)
-
-
-def quiet_option(command: F) -> F:
-    return click.option("-q", "--quiet", is_flag=True, help="Print ids only.")(command)
-
-
-def filter_option(command: F) -> F:
-    return click.option(
-        "-f",
-        "--filter",
-        "wanted",
-        multiple=True,
-        metavar="NAME=VALUE",
-        help="Show only what matches, such as label=test; repeatable.",
-    )(command)
-
-
-def list_options(command: F) -> F:
-    """Add the options that most lists have: --filter, --quiet and --format."""
-    return filter_option(quiet_option(output_option(command)))
-
-
-def no_wait_option(command: F) -> F:
-    """Add -d, --detach to a command that changes services."""
-    return click.option(
-        "-d",
-        "--detach",
-        is_flag=True,
-        help="Return at once, without waiting until the tasks are running.",
-    )(command)
-
-
-def quiet_wait_option(command: F) -> F:
-    """Add -q, --quiet to a command that shows its progress."""
-    return click.option("-q", "--quiet", is_flag=True, help="Wait without showing progress.")(
-        command
-    )
+template_option = click.option(
+    "-f",
+    "--format",
+    "output",
+    default="",
+    metavar="TEMPLATE",
+    help="Print each object with this Go template, such as '{{json .}}' (default: as JSON with "
+    "line breaks).",
+)
+pretty_option = click.option(
+    "--pretty", is_flag=True, help="Print the most important details as readable text."
+)
+quiet_option = click.option("-q", "--quiet", is_flag=True, help="Print ids only.")
+filter_option = click.option(
+    "-f",
+    "--filter",
+    "wanted",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Show only what matches, such as label=test; repeatable.",
+)
+list_options = combined(filter_option, quiet_option, output_option)
+no_wait_option = click.option(
+    "-d",
+    "--detach",
+    is_flag=True,
+    help="Return at once, without waiting until the tasks are running.",
+)
+quiet_wait_option = click.option(
+    "-q", "--quiet", is_flag=True, help="Wait without showing progress."
+)

@@ -2,8 +2,7 @@
 
 import datetime as dt
 import re
-from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from collections.abc import Iterator
 
 import click
 
@@ -11,50 +10,44 @@ from cli.daemon.client import Client
 from cli.daemon.connection import Response
 from cli.daemon.errors import CliError
 from cli.daemon.terminal import CHUNK, Output
+from cli.flags.option_groups import combined
 from cli.flags.types import DURATION
 
-F = TypeVar("F", bound=Callable[..., Any])
-
-
-def log_options(command: F) -> F:
-    """Add the options of every command that prints logs."""
-    choices = (
-        click.option(
-            "-f", "--follow", is_flag=True, help="Keep printing new lines, until you press Ctrl-C."
+# The options of every command that prints logs.
+log_options = combined(
+    click.option(
+        "-f", "--follow", is_flag=True, help="Keep printing new lines, until you press Ctrl-C."
+    ),
+    click.option(
+        "-n",
+        "--tail",
+        default="all",
+        metavar="LINES",
+        help=(
+            "Print only this number of lines from the end, for each task or container "
+            "(default: all)."
         ),
-        click.option(
-            "-n",
-            "--tail",
-            default="all",
-            metavar="LINES",
-            help=(
-                "Print only this number of lines from the end, for each task or container "
-                "(default: all)."
-            ),
+    ),
+    click.option("-t", "--timestamps", is_flag=True, help="Print the time before each line."),
+    click.option(
+        "--since",
+        default="",
+        metavar="TIME|DURATION",
+        help=(
+            "Print only lines since this time, or within this last duration: "
+            "2024-05-01T10:00:00 or 10m."
         ),
-        click.option("-t", "--timestamps", is_flag=True, help="Print the time before each line."),
-        click.option(
-            "--since",
-            default="",
-            metavar="TIME|DURATION",
-            help=(
-                "Print only lines since this time, or within this last duration: "
-                "2024-05-01T10:00:00 or 10m."
-            ),
+    ),
+    click.option(
+        "--until",
+        default="",
+        metavar="TIME|DURATION",
+        help=(
+            "Print only lines before this time, or older than this duration: "
+            "2024-05-01T10:00:00 or 10m."
         ),
-        click.option(
-            "--until",
-            default="",
-            metavar="TIME|DURATION",
-            help=(
-                "Print only lines before this time, or older than this duration: "
-                "2024-05-01T10:00:00 or 10m."
-            ),
-        ),
-    )
-    for choice in reversed(choices):
-        command = choice(command)
-    return command
+    ),
+)
 
 
 def frames(response: Response) -> Iterator[tuple[int, bytes]]:

@@ -19,7 +19,7 @@ import click
 
 from cli.daemon.client import Client
 from cli.daemon.connection import Response
-from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.daemon.errors import ApiError, CliError, HttpError, if_found
 from cli.output.format import counted, printable
 from cli.output.logs import frames, moment
 from cli.output.safe_terminal import draw
@@ -253,16 +253,13 @@ def _find_all(client: Client, refs: tuple[str, ...]) -> list[_Log]:
 
 
 def _find(client: Client, ref: str) -> _Log:
+    if service := if_found(lambda: client.get(f"/services/{ref}")):
+        return _of_service(service)
     try:
-        return _of_service(client.get(f"/services/{ref}"))
+        task = client.get(f"/tasks/{ref}")
     except ApiError as error:
-        if error.status != 404:
-            raise
-        try:
-            task = client.get(f"/tasks/{ref}")
-        except ApiError:
-            raise ApiError(404, f"no such service or task: {ref}") from error
-        return _Log("tasks", task["ID"], _has_terminal(task["Spec"]))
+        raise ApiError(404, f"no such service or task: {ref}") from error
+    return _Log("tasks", task["ID"], _has_terminal(task["Spec"]))
 
 
 def _of_service(service: Service) -> _Log:

@@ -9,7 +9,7 @@ import click
 
 from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import ApiError
 from cli.daemon.terminal import detach_option, exit_code, follow_size, raw_terminal, relay_terminal
 from cli.flags import types
 from cli.flags.exec_options import exec_options
@@ -119,12 +119,7 @@ def logs(
     ref: str,
 ) -> None:
     """Show the output of a container."""
-    try:
-        found = client.get(f"/containers/{ref}/json")
-    except ApiError as error:
-        if error.status == 404 and _is_service(client, ref):
-            raise CliError(f"{ref} is a service; run: shoal service logs {ref}") from error
-        raise
+    found = client.get(f"/containers/{ref}/json")
     query: dict[str, object] = {
         "stdout": True,
         "stderr": True,
@@ -137,15 +132,6 @@ def logs(
         "details": details,
     }
     show_container_logs(client, found["Id"], tty=found["Config"]["Tty"], query=query)
-
-
-def _is_service(client: Client, ref: str) -> bool:
-    """Whether the cluster has a service `ref`. False if there is no cluster, or no answer."""
-    try:
-        client.get(f"/services/{ref}")
-    except CliError:
-        return False
-    return True
 
 
 @container.command("exec", context_settings={"allow_interspersed_args": False})

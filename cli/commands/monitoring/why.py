@@ -19,7 +19,6 @@ from cli.output.wrap import wrapped, wrapped_parts
 WIDTH_MAX = 100  # maximum number of columns to use, because longer lines are hard to read
 EVENTS = 10  # maximum number of events to show with a service
 GROUP_MIN = 3  # from this number on, equal problems are shown once
-NAMES_SHOWN = 10
 _COLOURS = {"error": "red", "warning": "yellow"}
 
 
@@ -83,9 +82,7 @@ def grouped(problems: list[dict[str, Any]]) -> list[dict[str, Any]]:
         if len(others) < GROUP_MIN - 1:
             found += [first, *others]
             continue
-        names = ", ".join(other["Name"] for other in others[:NAMES_SHOWN])
-        more = f" and {len(others) - NAMES_SHOWN} more" if len(others) > NAMES_SHOWN else ""
-        found.append(first | {"Also": names + more})
+        found.append(first | {"Also": fmt.listed([other["Name"] for other in others])})
     return found
 
 

@@ -5,7 +5,7 @@ import re
 from typing import Any
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import CliError, if_found
 from common.model import extension_labels
 from common.problem_order import causes_first
 
@@ -48,7 +48,8 @@ class Subject:
 
 def find_subject(client: Client, name: str) -> Subject:
     """Return everything that has this name, or else the service or node whose id begins so."""
-    service, node = _get(client, f"/services/{name}"), _get(client, f"/nodes/{name}")
+    service = if_found(lambda: client.get(f"/services/{name}"))
+    node = if_found(lambda: client.get(f"/nodes/{name}"))
     members = client.get("/services", filters={"label": [f"{extension_labels.STACK}={name}"]})
     found = [each for each in (service, node) if each]
     named = [each for each in found if not each["ID"].startswith(name) or each["ID"] == name]
@@ -65,13 +66,3 @@ def find_subject(client: Client, name: str) -> Subject:
     if node is None or node not in chosen:
         return Subject(ids, stack)
     return Subject(ids, stack, node["ID"], node["Description"].get("Hostname") or node["ID"])
-
-
-def _get(client: Client, path: str) -> dict[str, Any] | None:
-    try:
-        found: dict[str, Any] = client.get(path)
-    except ApiError as error:
-        if error.status != 404:
-            raise
-        return None
-    return found

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,7 +12,7 @@ from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.flags import types
 from cli.flags.meant import options_first
-from cli.flags.option_groups import GroupedCommand
+from cli.flags.option_groups import GroupedCommand, combined
 from cli.flags.resolve_image import no_resolve_option, pin
 from cli.flags.service.options import create_options, update_options
 from cli.flags.service.spec import created, rescale, updated
@@ -31,25 +30,19 @@ from cli.output.views.plan import dry_run_option, show_plan
 if TYPE_CHECKING:
     from cli.daemon.answers import Service
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def sending_options(command: F) -> F:
-    """Add the options that say how `create` and `update` do their work, such as --detach."""
-    choices: tuple[Callable[[F], F], ...] = (
-        click.option(
-            "--with-registry-auth",
-            is_flag=True,
-            help="Let the nodes use your registry credentials to pull the image.",
-        ),
-        no_resolve_option,
-        no_wait_option,
-        quiet_wait_option,
-        dry_run_option,
-    )
-    for choice in reversed(choices):
-        command = choice(command)
-    return command
+# The options that say how `create` and `update` do their work, such as --detach.
+sending_options = combined(
+    click.option(
+        "--with-registry-auth",
+        is_flag=True,
+        help="Let the nodes use your registry credentials to pull the image.",
+    ),
+    no_resolve_option,
+    no_wait_option,
+    quiet_wait_option,
+    dry_run_option,
+)
 
 
 @click.command(cls=GroupedCommand, context_settings={"allow_interspersed_args": False})

@@ -26,6 +26,7 @@ from cli.commands.stacks.stack_deployments import (
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from cli.flags import types
+from cli.flags.option_groups import combined
 from cli.flags.resolve_image import pin_all, resolve_option
 from cli.output import format as fmt
 from cli.output.command import for_each, list_options, pass_client
@@ -47,7 +48,6 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 _NOTES_MAX = 200  # as many as a deployment stores
 
 
@@ -56,47 +56,43 @@ def stack() -> None:
     """Deploy, show and remove stacks from compose files."""
 
 
-def _file_options(command: F) -> F:
-    """Add the options for compose files and their variables."""
-    choices: list[Callable[[F], F]] = [
-        click.option(
-            "-f",
-            "-c",
-            "--file",
-            "--compose-file",
-            "files",
-            multiple=True,
-            metavar="FILE",
-            help=(
-                "Compose file (-: standard input; default: compose.yaml). If you give several, "
-                "later ones override earlier ones."
-            ),
+# The options for compose files and their variables.
+_file_options = combined(
+    click.option(
+        "-f",
+        "-c",
+        "--file",
+        "--compose-file",
+        "files",
+        multiple=True,
+        metavar="FILE",
+        help=(
+            "Compose file (-: standard input; default: compose.yaml). If you give several, "
+            "later ones override earlier ones."
         ),
-        click.option(
-            "--env-file",
-            "env_files",
-            multiple=True,
-            metavar="FILE",
-            type=click.Path(exists=True, dir_okay=False, path_type=Path),
-            help=(
-                "Read the variables of the compose files from FILE (default: .env beside the "
-                "first one)."
-            ),
+    ),
+    click.option(
+        "--env-file",
+        "env_files",
+        multiple=True,
+        metavar="FILE",
+        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        help=(
+            "Read the variables of the compose files from FILE (default: .env beside the "
+            "first one)."
         ),
-        click.option(
-            "--profile",
-            "profiles",
-            multiple=True,
-            metavar="NAME",
-            help=(
-                "Include the services of this profile ('*': of all profiles; default: "
-                "COMPOSE_PROFILES)."
-            ),
+    ),
+    click.option(
+        "--profile",
+        "profiles",
+        multiple=True,
+        metavar="NAME",
+        help=(
+            "Include the services of this profile ('*': of all profiles; default: "
+            "COMPOSE_PROFILES)."
         ),
-    ]
-    for choice in reversed(choices):
-        command = choice(command)
-    return command
+    ),
+)
 
 
 _build_option = click.option(

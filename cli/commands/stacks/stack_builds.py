@@ -19,7 +19,7 @@ import click
 from cli.commands.images import build_context
 from cli.daemon.client import Client
 from cli.daemon.credentials import every_login
-from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.daemon.errors import CliError, HttpError, if_found
 from cli.flags.resolve_image import Spec, keep_image, put_shared
 from cli.output.progress.build_log import BuildLog
 from common.compose.builds import Build, repository, unbuilt
@@ -188,12 +188,7 @@ def _image(spec: Spec) -> str:
 
 def _still_shared(client: Client, image: str) -> Spec | None:
     """Make sure that a majority of managers has `image`. Return None if it is lost."""
-    try:
-        return share(client, [image], None)
-    except ApiError as error:
-        if error.status != 404:
-            raise
-        return None
+    return if_found(lambda: share(client, [image], None))
 
 
 def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str]:

@@ -3,14 +3,14 @@
 import contextlib
 import json
 import os
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError, HttpError
+from cli.flags.option_groups import combined
 from cli.flags.types import DURATION
 from cli.output import format as fmt
 from cli.output.command import Output, pass_client
@@ -21,7 +21,6 @@ from cli.output.progress.routes import WAIT_S, answers, check_routes, show_route
 from cli.output.views.homes import show_homes
 from cli.output.views.plan import show_plan
 
-F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_NS = 600 * fmt.SECOND_NS
 NOT_STORED = (
     "deployments are stored from release 0.4.0 on; install it on all managers, and run: "
@@ -45,35 +44,29 @@ class Waiting(NamedTuple):
         return self.quiet or self.as_json
 
 
-def waiting_options(command: F) -> F:
-    """Add the options that say how to wait for a deployment, and what to print."""
-    options: list[Callable[[F], F]] = [
-        click.option(
-            "-d",
-            "--detach",
-            is_flag=True,
-            help="Return at once, without waiting until the services run.",
-        ),
-        click.option(
-            "--timeout",
-            type=DURATION,
-            default=TIMEOUT_NS,
-            metavar="DURATION",
-            help="Stop waiting after this time, with exit code 1 (default: 10m; 0: no limit).",
-        ),
-        click.option("-q", "--quiet", is_flag=True, help="Print nothing but errors."),
-        click.option(
-            "--verbose",
-            is_flag=True,
-            help="Also print digests, all output of builds, all progress, and repeated notes.",
-        ),
-        click.option(
-            "--json", "as_json", is_flag=True, help="Print the result as one JSON object."
-        ),
-    ]
-    for option in reversed(options):
-        command = option(command)
-    return command
+# The options that say how to wait for a deployment, and what to print.
+waiting_options = combined(
+    click.option(
+        "-d",
+        "--detach",
+        is_flag=True,
+        help="Return at once, without waiting until the services run.",
+    ),
+    click.option(
+        "--timeout",
+        type=DURATION,
+        default=TIMEOUT_NS,
+        metavar="DURATION",
+        help="Stop waiting after this time, with exit code 1 (default: 10m; 0: no limit).",
+    ),
+    click.option("-q", "--quiet", is_flag=True, help="Print nothing but errors."),
+    click.option(
+        "--verbose",
+        is_flag=True,
+        help="Also print digests, all output of builds, all progress, and repeated notes.",
+    ),
+    click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object."),
+)
 
 
 def git_message(directory: Path) -> str:

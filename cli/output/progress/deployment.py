@@ -11,12 +11,11 @@ from typing import Any, TypeVar
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError, HttpError
+from cli.daemon.errors import ApiError, CliError, HttpError, if_found
 from cli.output import format as fmt
 from cli.output.progress.manager_wait import SILENCE_S
-from cli.output.progress.service_progress import LOG_LINES, Progress, interruptible
+from cli.output.progress.service_progress import Progress, interruptible, log_excerpt
 from cli.output.progress.stack_progress import DeployTimeout, Display, named
-from cli.output.service_logs import last_lines
 from common.model.extension_labels import SOURCES
 
 Shown = dict[str, Any]
@@ -31,13 +30,7 @@ _DIGEST = re.compile(r"@sha256:[0-9a-f]+")
 
 def history_of(client: Client, stack: str) -> Shown | None:
     """Return the deployments of a stack, or None if the daemon's release knows none."""
-    try:
-        found: Shown = _patiently(lambda: client.get(f"/shoal/stacks/{stack}/deployments"))
-    except ApiError as error:
-        if error.status != 404:
-            raise
-        return None
-    return found
+    return if_found(lambda: _patiently(lambda: client.get(f"/shoal/stacks/{stack}/deployments")))
 
 
 def last_number(history: Shown) -> int:
@@ -135,12 +128,8 @@ def failure(client: Client, stack: str, deployment: Shown) -> CliError:
     verb = "failed" if deployment["State"] == "failed" else "was overtaken"
     lines = [f"deployment {deployment['Number']} of {stack} {verb}: {deployment['Error']}"]
     with contextlib.suppress(CliError, OSError, HttpError):  # the task may be deleted by now
-        id = deployment["FailedTask"]
-        task: Any = client.get(f"/tasks/{id}") if id else None
-        has_run = task and task["Status"].get("ContainerStatus")
-        if has_run and (log := last_lines(client, task, LOG_LINES)):
-            lines.append(f"Last log lines of task {task.get('Name') or task['ID']}:")
-            lines += [f"  {line}" for line in log]
+        if id := deployment["FailedTask"]:
+            lines += log_excerpt(client, client.get(f"/tasks/{id}"))
     if deployment["State"] == "failed" and not deployment["RolledBackBy"]:
         lines += who_runs_what(deployment)
         if any(one["Before"] for one in deployment["Services"]):

@@ -92,5 +92,4 @@ def _waiting(client: Client, node_id: str) -> set[str]:
 def _what(left: list[Task]) -> str:
     names = sorted(task.get("Name", "").rpartition(".")[0] or task["ID"] for task in left)
     stopping = sum(task["DesiredState"] in ("shutdown", "remove") for task in left)
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return f"{stopping} stopping; {', '.join(names[:3])}{more}"
+    return f"{stopping} stopping; {fmt.listed(names, 3)}"

@@ -269,13 +269,18 @@ def explained(client: Client, service_id: str, failure: CliError) -> CliError:
             task = _of_last_update(client, service_id)
         if task is not None and (why := _trouble([task])) not in lines[0]:
             lines[0] += f": {why}"
-    has_run = task is not None and task["Status"].get("ContainerStatus")
-    if task is not None and has_run and (log := last_lines(client, task, LOG_LINES)):
-        lines += [f"Last log lines of task {fmt.printable(task.get('Name') or task['ID'])}:"]
-        lines += [f"  {line}" for line in log]
+    lines += log_excerpt(client, task) if task else []
     if isinstance(failure, TasksFailed):
         lines.append("The service stays in place. For what to do, run: shoal why")
     return type(failure)("\n".join(lines))
+
+
+def log_excerpt(client: Client, task: Task) -> list[str]:
+    """Return the end of a failed task's log under a heading, or [] if it has none."""
+    if not (log := task["Status"].get("ContainerStatus") and last_lines(client, task, LOG_LINES)):
+        return []
+    name = fmt.printable(task.get("Name") or task["ID"])
+    return [f"Last log lines of task {name}:", *(f"  {line}" for line in log)]
 
 
 def _of_last_update(client: Client, service_id: str) -> Task | None:

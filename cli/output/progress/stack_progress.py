@@ -12,6 +12,7 @@ import click
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
+from cli.output.format import listed
 from cli.output.progress.manager_wait import ManagerWait
 from cli.output.progress.service_progress import (
     HINT,
@@ -130,8 +131,7 @@ def check(found: Mapping[str, Progress]) -> None:
 
 def named(names: list[str]) -> str:
     """Return a text with the first of `names`, and the number of the remaining names."""
-    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-    return ", ".join(names[:_NAMES_MAX]) + more
+    return listed(names, _NAMES_MAX)
 
 
 def _states(client: Client, ids: list[str]) -> dict[str, tuple[Service, list[Task], list[Node]]]:

@@ -29,6 +29,4 @@ def show_history(client: Client, ref: str, *, quiet: bool, output: str) -> None:
 
 
 def _summary(old: dict[str, Any], new: dict[str, Any]) -> str:
-    names = list(dict.fromkeys(changed(old, new)))
-    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
-    return ", ".join(names[:NAMES_SHOWN]) + more
+    return fmt.listed(list(dict.fromkeys(changed(old, new))), NAMES_SHOWN)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError
+from cli.flags.option_groups import combined
 from cli.flags.resolve_image import short_image
 from cli.output import format as fmt
 from cli.output.command import list_options
@@ -16,22 +16,19 @@ from cli.output.command import list_options
 if TYPE_CHECKING:
     from cli.daemon.answers import Task
 
-F = TypeVar("F", bound=Callable[..., Any])
 _HEADINGS = ("ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS")
 _ON_ITS_NODE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 _ERROR_WIDTH = 400  # number of characters of an error to show without --no-trunc
 
 
-def task_list_options(command: F) -> F:
-    """Add --filter and the options of `show_tasks`."""
-    for option in (
-        click.option("--no-trunc", is_flag=True, help="Show ids and errors in full."),
-        click.option(
-            "--no-resolve", is_flag=True, help="Show ids of services and nodes instead of names."
-        ),
-    ):
-        command = option(command)
-    return list_options(command)
+# --filter, and the options of `show_tasks`.
+task_list_options = combined(
+    list_options,
+    click.option(
+        "--no-resolve", is_flag=True, help="Show ids of services and nodes instead of names."
+    ),
+    click.option("--no-trunc", is_flag=True, help="Show ids and errors in full."),
+)
 
 
 def show_tasks(
