@@ -1,4 +1,4 @@
-"""Types of the API's answers about services, tasks and nodes: the fields that commands read.
+"""Types of the API's answers that commands use most: the fields that they read.
 
 Import this module only under TYPE_CHECKING, so that it adds nothing to the command's start time.
 Specs stay plain dictionaries, because commands edit them by paths and send all fields back.
@@ -109,3 +109,93 @@ class ListedNode(Node):
 
     Self: bool
     TLSStatus: str
+
+
+class RemedyPart(TypedDict):
+    Text: str
+    Command: NotRequired[object]
+    Separates: NotRequired[bool]
+
+
+class _Report(TypedDict):
+    Kind: str
+    ID: str
+    Name: str
+    Text: str
+
+
+class Problem(_Report):
+    Severity: str
+    Reasons: list[str]
+    Tried: str
+    Remedy: str
+    RemedyParts: NotRequired[list[RemedyPart]]
+    Since: NotRequired[str | None]
+    WaitsFor: NotRequired[list[str]]
+    Also: NotRequired[str]  # added by `why`: other objects with the same problem
+
+
+class Event(_Report):
+    At: str
+    Count: NotRequired[int]
+
+
+class Part(TypedDict):
+    """An object of a stack, and what a deployment does with it."""
+
+    Action: str
+    Kind: str
+    Name: str
+    Changed: NotRequired[list[str]]
+
+
+class DeployedService(TypedDict):
+    Name: str
+    Status: str
+    Before: int
+    IsChanged: bool
+    IsHeld: bool
+    IsOneTime: bool
+    IsReady: bool
+
+
+class Deployment(TypedDict):
+    Number: int
+    CreatedAt: str
+    By: str
+    Message: str
+    State: str
+    Error: str
+    FailedTask: str
+    RollbackTo: int
+    RolledBackBy: int
+    Notes: list[str]
+    Parts: list[Part]
+    Services: list[DeployedService]
+    Warnings: NotRequired[list[str]]
+
+
+class Started(TypedDict):
+    Deployment: Deployment
+    Parts: list[Part]
+    Warnings: NotRequired[list[str]]
+
+
+class History(TypedDict):
+    Enabled: bool
+    Deployments: list[Deployment]
+    Changes: list[Part]
+
+
+class Step(TypedDict):
+    Action: str
+    Service: str
+    Slot: int
+    FromNode: str
+    ToNode: str
+    Reason: NotRequired[str]
+
+
+class Plan(TypedDict):
+    Steps: list[Step]
+    Counts: dict[str, int]

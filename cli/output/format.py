@@ -5,7 +5,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
@@ -192,7 +192,7 @@ def column_names(heading: str) -> tuple[str, ...]:
     return ("".join(word.capitalize() for word in words),)
 
 
-def show_warnings(answer: dict[str, Any]) -> None:
+def show_warnings(answer: Mapping[str, Any]) -> None:
     """Print the warnings in a response of the daemon."""
     for warning in answer.get("Warnings") or ():
         click.echo(f"Warning: {warning}", err=True)

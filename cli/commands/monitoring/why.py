@@ -1,9 +1,11 @@
 """Implements `shoal why`, which explains problems of the cluster and their solutions."""
 
+from __future__ import annotations
+
 import re
 import shutil
 import sys
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -15,6 +17,9 @@ from cli.output.command import Output, pass_client
 from cli.output.safe_terminal import draw
 from cli.output.views.backup_lists import try_overview
 from cli.output.wrap import wrapped, wrapped_parts
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Event, Problem, RemedyPart
 
 WIDTH_MAX = 100  # maximum number of columns to use, because longer lines are hard to read
 EVENTS = 10  # maximum number of events to show with a service
@@ -55,7 +60,7 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
 
 
 def _show(
-    client: Client, problems: list[dict[str, Any]], name: str | None, subject: Subject | None
+    client: Client, problems: list[Problem], name: str | None, subject: Subject | None
 ) -> None:
     for problem in grouped(problems):
         draw("\n".join(lines_of(problem)) + "\n")
@@ -69,9 +74,9 @@ def _show(
             click.echo(f"  {event_line(event, named=event['Name'] != name)}")
 
 
-def grouped(problems: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def grouped(problems: list[Problem]) -> list[Problem]:
     """Return `problems` with one entry for each problem that many services have alike."""
-    groups: dict[object, list[dict[str, Any]]] = {}
+    groups: dict[object, list[Problem]] = {}
     for problem in problems:
         own = re.compile(rf"(?<![\w.-]){re.escape(problem['Name'])}(?![\w-])")
         texts = (problem["Text"], problem["Remedy"], *problem["Reasons"])
@@ -86,13 +91,14 @@ def grouped(problems: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return found
 
 
-def lines_of(problem: dict[str, Any]) -> list[str]:
+def lines_of(problem: Problem) -> list[str]:
     """Return a problem as readable lines."""
     since = problem.get("Since")
     head = f"{problem['Name']}: {problem['Text']}" + (f", for {fmt.ago(since)}" if since else "")
     severity = problem["Severity"]
     lines = wrapped_parts([(fmt.printable(head), False)], _width(), f"{severity} ", "  ")
     lines[0] = click.style(severity, fg=_COLOURS.get(severity)) + lines[0].removeprefix(severity)
+    rows: list[tuple[str, list[RemedyPart]]]
     rows = [("why", [{"Text": reason}]) for reason in problem["Reasons"]]
     rows += [("tried", [{"Text": problem["Tried"]}]), ("do", [])]
     for part in problem.get("RemedyParts", ()):
@@ -108,12 +114,12 @@ def lines_of(problem: dict[str, Any]) -> list[str]:
     return lines + _row("also", [{"Text": problem.get("Also", "")}])
 
 
-def _row(title: str, parts: list[dict[str, Any]]) -> list[str]:
+def _row(title: str, parts: list[RemedyPart]) -> list[str]:
     texts = ((fmt.printable(part["Text"]), "Command" in part) for part in parts)
     return wrapped_parts(texts, _width(), f"  {title + ':':<7}", " " * 9)
 
 
-def event_line(event: dict[str, Any], *, named: bool = False) -> str:
+def event_line(event: Event, *, named: bool = False) -> str:
     """Return an event of the last hour as one line. With `named`, it says what it concerns."""
     text = f"{event['Name']}: {event['Text']}" if named else event["Text"]
     times = f" ({event['Count']} times)" if event.get("Count", 1) > 1 else ""

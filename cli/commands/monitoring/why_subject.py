@@ -1,13 +1,18 @@
 """Finds the service, stack or node that `shoal why` is asked about, and what concerns it."""
 
+from __future__ import annotations
+
 import dataclasses
 import re
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError, if_found
 from common.model import extension_labels
 from common.problem_order import causes_first
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Event, Problem
 
 
 @dataclasses.dataclass(frozen=True)
@@ -19,7 +24,7 @@ class Subject:
     node: str = ""
     hostname: str = ""
 
-    def problems(self, client: Client) -> list[dict[str, Any]]:
+    def problems(self, client: Client) -> list[Problem]:
         """Return the problems of the services and of the node, and those that name the node."""
         found = [one for id in self.services for one in client.get("/shoal/problems", service=id)]
         if self.node:
@@ -30,12 +35,12 @@ class Subject:
             [*unique.values()], lambda one: (one["Severity"], one["Name"], one.get("WaitsFor", ()))
         )
 
-    def _is_of_node(self, problem: dict[str, Any]) -> bool:
+    def _is_of_node(self, problem: Problem) -> bool:
         named = re.compile(rf"(?<![\w.-]){re.escape(self.hostname)}(?![\w-])")
         texts = (problem["Text"], *problem["Reasons"])
         return problem["ID"] == self.node or any(map(named.search, texts))
 
-    def events(self, client: Client) -> list[dict[str, Any]]:
+    def events(self, client: Client) -> list[Event]:
         """Return the events of the last hour, oldest first. Failures on the node count, too."""
         ids = {*self.services, self.node} - {""}
         return [

@@ -43,7 +43,7 @@ from common.errors import Invalid
 from common.model import extension_labels
 
 if TYPE_CHECKING:
-    from cli.daemon.answers import Service
+    from cli.daemon.answers import History, Part, Service
     from common.compose.builds import Build
 
 P = ParamSpec("P")
@@ -188,13 +188,13 @@ def deploy(
     follow(client, spec["Name"], started, waiting)
 
 
-def _stored_deployments(client: Client, stack: str) -> dict[str, Any] | None:
+def _stored_deployments(client: Client, stack: str) -> "History | None":
     """Return the history of a stack, or None if not all managers can store deployments."""
     found = history_of(client, stack)
     return found if found is not None and found.get("Enabled") else None
 
 
-def _show_new_notes(notes: list[str], earlier: dict[str, Any] | None) -> list[str]:
+def _show_new_notes(notes: list[str], earlier: "History | None") -> list[str]:
     """Print the notes that the last deployment did not have. Return the digests of all."""
     digests = {note: f"{zlib.crc32(note.encode(errors='replace')):08x}" for note in notes}
     last = next(iter(earlier["Deployments"]), None) if earlier is not None else None
@@ -495,8 +495,8 @@ def _has_mounts(service: dict[str, Any]) -> bool:
     return bool(service["TaskTemplate"]["ContainerSpec"].get("Mounts"))
 
 
-def _stays(part: dict[str, Any]) -> bool:
-    return bool(part["Kind"] == "service" and part["Action"] != "remove")
+def _stays(part: "Part") -> bool:
+    return part["Kind"] == "service" and part["Action"] != "remove"
 
 
 def _services(client: Client, name: str, wanted: tuple[str, ...] = ()) -> list["Service"]:

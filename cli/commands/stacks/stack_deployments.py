@@ -1,10 +1,12 @@
 """Implements `shoal stack history` and `rollback`, and the wait that `stack deploy` shares."""
 
+from __future__ import annotations
+
 import contextlib
 import json
 import os
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -16,10 +18,13 @@ from cli.output import format as fmt
 from cli.output.command import Output, pass_client
 from cli.output.progress import deployment as output
 from cli.output.progress.certificates import after_deployment, warn_of_troubles
-from cli.output.progress.deployment import Shown, show_parts
+from cli.output.progress.deployment import show_parts
 from cli.output.progress.routes import WAIT_S, answers, check_routes, show_routes
 from cli.output.views.homes import show_homes
 from cli.output.views.plan import show_plan
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Deployment, History, Part, Started
 
 TIMEOUT_NS = 600 * fmt.SECOND_NS
 NOT_STORED = (
@@ -89,7 +94,7 @@ def git_message(directory: Path) -> str:
     return ""
 
 
-def follow(client: Client, stack: str, started: Shown, how: Waiting) -> None:
+def follow(client: Client, stack: str, started: Started, how: Waiting) -> None:
     """Print what a deployment changes, and wait for its end. Raises CliError unless it succeeds."""
     deployment, parts = started["Deployment"], started["Parts"]
     fmt.show_warnings(started)
@@ -123,14 +128,14 @@ def follow(client: Client, stack: str, started: Shown, how: Waiting) -> None:
         raise error
 
 
-def _wait(client: Client, stack: str, deployment: Shown, how: Waiting) -> Shown:
+def _wait(client: Client, stack: str, deployment: Deployment, how: Waiting) -> Deployment:
     timeout_s = how.timeout / fmt.SECOND_NS
     return output.wait_ended(
         client, stack, deployment, timeout_s=timeout_s, quiet=how.is_quiet, verbose=how.verbose
     )
 
 
-def _failure(client: Client, stack: str, deployment: Shown, how: Waiting) -> CliError:
+def _failure(client: Client, stack: str, deployment: Deployment, how: Waiting) -> CliError:
     """Return the error of a deployment, after the end of the rollback that it has started."""
     error = output.failure(client, stack, deployment)
     if not deployment["RolledBackBy"]:
@@ -148,7 +153,7 @@ def _failure(client: Client, stack: str, deployment: Shown, how: Waiting) -> Cli
 
 
 def _show_end(
-    client: Client, stack: str, deployment: Shown, parts: list[Shown], *, verbose: bool
+    client: Client, stack: str, deployment: Deployment, parts: list[Part], *, verbose: bool
 ) -> None:
     """Say where the stack's volumes and routes are. That cannot change the outcome."""
     if deployment["State"] == "running":
@@ -209,7 +214,7 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
         show_parts(found["Changes"], verbose=False)
 
 
-def _history(client: Client, stack: str) -> Shown:
+def _history(client: Client, stack: str) -> History:
     client.check_shoal()
     found = output.history_of(client, stack)
     if found is None or not found["Enabled"]:
@@ -218,18 +223,18 @@ def _history(client: Client, stack: str) -> Shown:
     return found
 
 
-def _changed(stack: str, deployment: Shown) -> str:
+def _changed(stack: str, deployment: Deployment) -> str:
     names = (part["Name"].removeprefix(f"{stack}_") for part in deployment["Parts"])
     kinds = (part["Kind"] for part in deployment["Parts"])
     return ", ".join(name for name, kind in zip(names, kinds, strict=True) if kind != "network")
 
 
-def _message(deployment: Shown) -> str:
+def _message(deployment: Deployment) -> str:
     back = f"rollback to {deployment['RollbackTo']}" if deployment["RollbackTo"] else ""
     return ": ".join(filter(None, (back, deployment["Message"])))
 
 
-def _show_one(deployment: Shown) -> None:
+def _show_one(deployment: Deployment) -> None:
     by = f" by {deployment['By']}" if deployment["By"] else ""
     lines = [
         f"Deployment {deployment['Number']}, {fmt.ago(deployment['CreatedAt'])} ago{by}",

@@ -1,12 +1,14 @@
 """Starts a deployment of a stack, watches it, and reports the outcome that the leader stores."""
 
+from __future__ import annotations
+
 import contextlib
 import re
 import secrets
 import sys
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -18,7 +20,9 @@ from cli.output.progress.service_progress import Progress, interruptible, log_ex
 from cli.output.progress.stack_progress import DeployTimeout, Display, named
 from common.model.extension_labels import SOURCES
 
-Shown = dict[str, Any]
+if TYPE_CHECKING:
+    from cli.daemon.answers import DeployedService, Deployment, History, Part, Started
+
 T = TypeVar("T")
 
 POLL_S = 0.1
@@ -28,20 +32,20 @@ _SIGNS = {"create": "+", "update": "~", "remove": "-"}
 _DIGEST = re.compile(r"@sha256:[0-9a-f]+")
 
 
-def history_of(client: Client, stack: str) -> Shown | None:
+def history_of(client: Client, stack: str) -> History | None:
     """Return the deployments of a stack, or None if the daemon's release knows none."""
     return if_found(lambda: _patiently(lambda: client.get(f"/shoal/stacks/{stack}/deployments")))
 
 
-def last_number(history: Shown) -> int:
-    return int(history["Deployments"][0]["Number"]) if history["Deployments"] else 0
+def last_number(history: History) -> int:
+    return history["Deployments"][0]["Number"] if history["Deployments"] else 0
 
 
-def start(client: Client, path: str, request: Shown) -> Shown:
+def start(client: Client, path: str, request: dict[str, Any]) -> Started:
     """Send a request for a deployment, again if its answer is lost. Raises CliError."""
     body = request | {"RequestID": secrets.token_hex(16)}
     try:
-        answer: Shown = _patiently(lambda: client.post(path, body), has_answered=True)
+        answer: Started = _patiently(lambda: client.post(path, body), has_answered=True)
     except CliError as error:
         if isinstance(error, ApiError) and error.status != 503:
             raise
@@ -69,8 +73,14 @@ def _patiently(ask: Callable[[], T], *, has_answered: bool = False) -> T:
 
 
 def wait_ended(
-    client: Client, stack: str, deployment: Shown, *, timeout_s: float, quiet: bool, verbose: bool
-) -> Shown:
+    client: Client,
+    stack: str,
+    deployment: Deployment,
+    *,
+    timeout_s: float,
+    quiet: bool,
+    verbose: bool,
+) -> Deployment:
     """Return `deployment` when it has ended. Raises DeployTimeout, or another CliError."""
     number, start_s = deployment["Number"], time.monotonic()
     display = Display(quiet=quiet)
@@ -88,11 +98,11 @@ def wait_ended(
             deployment = read(client, stack, number)
 
 
-def read(client: Client, stack: str, number: int) -> Shown:
+def read(client: Client, stack: str, number: int) -> Deployment:
     """Return a deployment that is known to have begun. Raises CliError."""
     path = f"/shoal/stacks/{stack}/deployments/{number}"
     try:
-        found: Shown = _patiently(lambda: client.get(path), has_answered=True)
+        found: Deployment = _patiently(lambda: client.get(path), has_answered=True)
     except CliError as error:
         if isinstance(error, ApiError) and error.status == 404:
             raise CliError(f"stack {stack} was removed during deployment {number}") from error
@@ -102,15 +112,15 @@ def read(client: Client, stack: str, number: int) -> Shown:
     return found
 
 
-def _left(deployment: Shown) -> list[str]:
+def _left(deployment: Deployment) -> list[str]:
     left = (one for one in deployment["Services"] if not one["IsReady"])
     return [f"{one['Name']} ({one['Status']})" for one in left] or ["its routes do not answer yet"]
 
 
-def _lines(deployment: Shown, *, verbose: bool) -> dict[str, Progress]:
+def _lines(deployment: Deployment, *, verbose: bool) -> dict[str, Progress]:
     """Return the services to show. In a pipe, each change is a line, so most are left out."""
 
-    def is_shown(service: Shown) -> bool:
+    def is_shown(service: DeployedService) -> bool:
         has_trouble = not service["IsReady"] and ": " in service["Status"]
         if verbose or has_trouble:
             return True
@@ -123,7 +133,7 @@ def _lines(deployment: Shown, *, verbose: bool) -> dict[str, Progress]:
     }
 
 
-def failure(client: Client, stack: str, deployment: Shown) -> CliError:
+def failure(client: Client, stack: str, deployment: Deployment) -> CliError:
     """Return the error for a deployment that has not succeeded, with the failed task's log."""
     verb = "failed" if deployment["State"] == "failed" else "was overtaken"
     lines = [f"deployment {deployment['Number']} of {stack} {verb}: {deployment['Error']}"]
@@ -138,7 +148,7 @@ def failure(client: Client, stack: str, deployment: Shown) -> CliError:
     return CliError("\n".join(map(fmt.printable, lines)))
 
 
-def who_runs_what(deployment: Shown) -> list[str]:
+def who_runs_what(deployment: Deployment) -> list[str]:
     """Return a line for each state in which a failed deployment has left its services."""
     groups: dict[str, list[str]] = {}
     for one in deployment["Services"]:
@@ -157,7 +167,7 @@ def who_runs_what(deployment: Shown) -> list[str]:
     return [f"{', '.join(names)}: {text}" for text, names in groups.items()]
 
 
-def show_parts(parts: Iterable[Shown], otherwise: str = "", *, verbose: bool = True) -> None:
+def show_parts(parts: Iterable[Part], otherwise: str = "", *, verbose: bool = True) -> None:
     """Print a line for each object that is created, changed or removed, or else `otherwise`.
 
     Without `verbose`, digests are left out.

@@ -1,12 +1,17 @@
 """Shows a manager's plan for a change, for --dry-run."""
 
+from __future__ import annotations
+
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from cli.output import format as fmt
+
+if TYPE_CHECKING:
+    from cli.daemon.answers import Plan, Step
 
 F = TypeVar("F", bound=Callable[..., Any])
 STEPS_SHOWN = 50
@@ -33,7 +38,7 @@ def dry_run_option(command: F) -> F:
     return command
 
 
-def show_plan(plan: dict[str, Any], output: str) -> None:
+def show_plan(plan: Plan, output: str) -> None:
     """Print the first steps of a plan, and the number of steps of each kind.
 
     If `output` is "json", print the whole plan as JSON.
@@ -53,7 +58,7 @@ def show_plan(plan: dict[str, Any], output: str) -> None:
     click.echo(f"Plan, nothing is changed: {'; '.join(parts) or 'no task would change'}")
 
 
-def warn_of(plan: dict[str, Any]) -> set[str]:
+def warn_of(plan: Plan) -> set[str]:
     """Warn of the tasks that will wait, or start without their files.
 
     Return the services that will wait.
@@ -67,13 +72,13 @@ def warn_of(plan: dict[str, Any]) -> set[str]:
     return {step["Service"] for step in steps if step["Action"] == "wait"}
 
 
-def _outlook(step: dict[str, Any]) -> str:
+def _outlook(step: Step) -> str:
     if step["Action"] == "wait":
         return f"a task will not run: {step['Reason']}"
     return f"its task on {step['ToNode']} {step['Reason']}"
 
 
-def _row(step: dict[str, Any]) -> tuple[str, ...]:
+def _row(step: Step) -> tuple[str, ...]:
     slot = step["Slot"]
     name = f"{step['Service']}.{slot}" if slot else step["Service"]
     reason = step.get("Reason", "")
