@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import click
 
+from cli.daemon.client import Client
 from cli.daemon.errors import CliError
 from common.docker import detach_keys
 from common.errors import Invalid
@@ -61,12 +62,13 @@ def _size() -> os.terminal_size:
     return shutil.get_terminal_size()
 
 
-def follow_size(resize: Callable[[int, int], None]) -> None:
-    """Call `resize` with the terminal's height and width, now and whenever they change."""
+def follow_size(client: Client, path: str) -> None:
+    """Post the terminal's height and width to `path`, now and whenever they change."""
 
     def tell(*_: object) -> None:
         width, height = _size()
-        resize(height, width)
+        with contextlib.suppress(CliError):  # the process may have ended
+            client.post(path, h=height, w=width)
 
     tell()
     signal.signal(signal.SIGWINCH, tell)

@@ -1,10 +1,10 @@
-"""The options by which `swarm init` and `swarm join` describe this node."""
+"""The options by which `swarm init`, `join` and `restore` describe this node."""
 
 import click
 
 from cli.flags.option_groups import combined
 
-node_options = combined(
+address_options = combined(
     click.option(
         "--advertise-addr",
         default="",
@@ -32,6 +32,9 @@ node_options = combined(
             "that of --advertise-addr)."
         ),
     ),
+)
+node_options = combined(
+    address_options,
     click.option(
         "--availability",
         type=click.Choice(["active", "pause", "drain"]),

@@ -10,6 +10,7 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError
 from cli.flags.backup_key import key_option, read_key
+from cli.flags.node_options import address_options
 from cli.output import format as fmt
 from cli.output.command import pass_client, text_option
 from cli.output.new_file import new_file
@@ -142,38 +143,16 @@ def open_backup(name: str) -> Iterator[tuple[BinaryIO, str]]:
     help="Change nothing; show what would be restored, and what prevents it.",
 )
 @key_option
-@click.option(
-    "--advertise-addr",
-    metavar="ADDR[:PORT]",
-    help=(
-        "Address or interface of this machine at which other nodes reach it (default: detected)."
-    ),
-)
-@click.option(
-    "--listen-addr",
-    metavar="ADDR[:PORT]",
-    help=(
-        "Address and port at which a manager accepts other nodes (default: all "
-        "addresses, port 2377)."
-    ),
-)
-@click.option(
-    "--data-path-addr",
-    metavar="ADDR",
-    help=(
-        "Address or interface of this machine for overlay network traffic (default: "
-        "that of --advertise-addr)."
-    ),
-)
+@address_options
 @click.argument("file")
 @pass_client
 def restore(
     client: Client,
     dry_run: bool,
     key_file: str | None,
-    advertise_addr: str | None,
-    listen_addr: str | None,
-    data_path_addr: str | None,
+    advertise_addr: str,
+    listen_addr: str,
+    data_path_addr: str,
     file: str,
 ) -> None:
     """Continue a cluster whose managers are all lost, from a backup.
@@ -191,9 +170,9 @@ def restore(
             "/shoal/swarm/restore",
             query={
                 "dryRun": dry_run,
-                "advertiseAddr": advertise_addr,
-                "listenAddr": listen_addr,
-                "dataPathAddr": data_path_addr,
+                "advertiseAddr": advertise_addr or None,
+                "listenAddr": listen_addr or None,
+                "dataPathAddr": data_path_addr or None,
             },
             body=iter(lambda: source.read(_PIECE_BYTES), b""),
             content_type="application/octet-stream",

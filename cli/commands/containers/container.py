@@ -9,7 +9,6 @@ import click
 
 from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError
 from cli.daemon.terminal import detach_option, exit_code, follow_size, raw_terminal, relay_terminal
 from cli.flags import types
 from cli.flags.exec_options import exec_options
@@ -190,7 +189,7 @@ def run_in(
         return 0
     raw, started = client.hijack(f"/exec/{exec_id}/start", {"Detach": False, "Tty": tty})
     if tty and sys.stdout.isatty():
-        follow_size(lambda height, width: _resize(client, exec_id, height, width))
+        follow_size(client, f"/exec/{exec_id}/resize")
     with contextlib.closing(raw), raw_terminal(tty and interactive):
         has_left = relay_terminal(raw, started, stdin=interactive, is_tty=tty, keys=keys)
     return exit_code(client.get(f"/exec/{exec_id}/json"), has_left=has_left)
@@ -210,11 +209,6 @@ def remove(client: Client, force: bool, volumes: bool, containers: tuple[str, ..
         lambda ref: client.delete(f"/containers/{ref}", force=force, v=volumes),
         may_lack=force,
     )
-
-
-def _resize(client: Client, exec_id: str, height: int, width: int) -> None:
-    with contextlib.suppress(ApiError):  # the command may have ended
-        client.post(f"/exec/{exec_id}/resize", h=height, w=width)
 
 
 def _row(item: dict[str, Any], *, whole: bool) -> tuple[str, ...]:

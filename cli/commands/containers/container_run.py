@@ -208,16 +208,11 @@ def _stay(
     if how.proxy:
         pass_signals(lambda name: _kill(client, ref, name))
     if terminal:
-        follow_size(lambda height, width: _resize(client, ref, height, width))
+        follow_size(client, f"/containers/{ref}/resize")
     with contextlib.closing(raw), raw_terminal(terminal and how.stdin):
         if relay_terminal(raw, begun, stdin=how.stdin, is_tty=how.tty, keys=how.keys):
             return 0
     return client.result(waiting)["StatusCode"]  # type: ignore[no-any-return]
-
-
-def _resize(client: Client, ref: str, height: int, width: int) -> None:
-    with contextlib.suppress(ApiError):  # the container may have ended
-        client.post(f"/containers/{ref}/resize", h=height, w=width)
 
 
 def _kill(client: Client, ref: str, name: str) -> None:

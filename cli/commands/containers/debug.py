@@ -107,16 +107,11 @@ def _run(client: Client, helper: str, tty: bool) -> int:
             client.delete(f"/containers/{helper}", force=True)
         raise
     if tty:
-        follow_size(lambda height, width: _resize(client, helper, height, width))
+        follow_size(client, f"/containers/{helper}/resize")
     with contextlib.closing(raw), raw_terminal(tty):
         if relay_terminal(raw, begun, stdin=True, is_tty=tty):
             return 0
     return client.result(waiting)["StatusCode"]  # type: ignore[no-any-return]
-
-
-def _resize(client: Client, helper: str, height: int, width: int) -> None:
-    with contextlib.suppress(ApiError):  # the container may have ended
-        client.post(f"/containers/{helper}/resize", h=height, w=width)
 
 
 def _tools(client: Client) -> str:

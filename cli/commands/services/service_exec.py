@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from cli.daemon.client import Client
-from cli.daemon.errors import ApiError, CliError
+from cli.daemon.errors import CliError
 from cli.daemon.terminal import exit_code, follow_size, raw_terminal, relay_terminal
 from cli.flags import types
 from cli.flags.exec_options import exec_options
@@ -79,7 +79,7 @@ def _attach(client: Client, id: str, *, interactive: bool, tty: bool) -> bool:
     """Connect the terminal to the command. Return True if the user has detached."""
     raw, started = client.hijack(f"/shoal/exec/{id}/start", {"Detach": False, "Tty": tty})
     if tty and sys.stdout.isatty():
-        follow_size(lambda height, width: _resize(client, id, height, width))
+        follow_size(client, f"/shoal/exec/{id}/resize")
     with contextlib.closing(raw), raw_terminal(tty and interactive):
         return relay_terminal(raw, started, stdin=interactive, is_tty=tty)
 
@@ -89,8 +89,3 @@ def _exit_code(client: Client, id: str, *, has_left: bool) -> int:
     if found["Error"]:
         raise CliError(found["Error"])
     return exit_code(found, has_left=has_left)
-
-
-def _resize(client: Client, id: str, height: int, width: int) -> None:
-    with contextlib.suppress(ApiError):  # the command may have ended
-        client.post(f"/shoal/exec/{id}/resize", h=height, w=width)

@@ -108,7 +108,7 @@ def _relay(client: Client, id: str, *, tty: bool) -> dict[str, Any]:
     """Connect the terminal to the command, and return how it has ended. Raises CliError."""
     raw, started = client.hijack(f"/shoal/exec/{id}/start", {})
     if tty:
-        follow_size(lambda height, width: _resize(client, id, height, width))
+        follow_size(client, f"/shoal/exec/{id}/resize")
     with contextlib.closing(raw), raw_terminal(tty):
         try:
             relay_terminal(raw, started, stdin=True, is_tty=False)
@@ -119,8 +119,3 @@ def _relay(client: Client, id: str, *, tty: bool) -> dict[str, Any]:
                 "the output was closed, so the command is stopped, and its result is not known"
             ) from error
     raise CliError(_LOST)
-
-
-def _resize(client: Client, id: str, height: int, width: int) -> None:
-    with contextlib.suppress(CliError):  # the command may have ended
-        client.post(f"/shoal/exec/{id}/resize", h=height, w=width)

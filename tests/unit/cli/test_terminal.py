@@ -70,7 +70,7 @@ def test_the_size_is_that_of_the_terminal(monkeypatch: pytest.MonkeyPatch, pty: 
     monkeypatch.setenv("COLUMNS", "20")
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     with open(pty, "w", closefd=False) as file, contextlib.redirect_stdout(file):
-        terminal.follow_size(lambda *size: sizes.append(size))
+        terminal.follow_size(SimpleNamespace(post=lambda _, h, w: sizes.append((h, w))), "/resize")
     assert sizes == [(33, 111)]
 
 
