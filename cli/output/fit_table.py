@@ -21,6 +21,11 @@ def width_of(columns: Columns, gap: int) -> int:
     return sum(max(map(len, column)) + gap for column in columns) - gap
 
 
+def without_shared_host(text: str) -> str:
+    """Leave out the made-up registry of the images that a cluster builds: it reads as an error."""
+    return text.replace("shoal.invalid/", "")
+
+
 def fitted(columns: Columns, width: int) -> tuple[Columns, int]:
     """Return the columns to show in `width` characters, and the gap between them.
 

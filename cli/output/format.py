@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from cli.output.fit_table import CELL_MIN, GAP, fitted, width_of
+from cli.output.fit_table import CELL_MIN, GAP, fitted, width_of, without_shared_host
 from cli.output.safe_terminal import draw
 from cli.output.safe_terminal import printable as printable
 from cli.output.times import moment_of
@@ -101,6 +101,9 @@ def for_terminal(
     """
     cells = [[printable(str(cell)) for cell in row] for row in rows]
     columns, gap = [list(column) for column in zip(headings, *cells, strict=True)], GAP
+    for column in columns:
+        if width and column[0] == "IMAGE":
+            column[:] = map(without_shared_host, column)
     moved: list[list[str]] = []
     for heading in below:
         if width and width_of(columns, gap) > width:

@@ -18,7 +18,8 @@ from cli.output.wrap import wrapped
 # All C0 and C1 controls but tab and line end, and the marks that reverse the direction of text
 _OBEYED = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
 _BREAKS = re.compile(r"[\t\n\r\u2028\u2029\ud800-\udfff]")  # lone surrogates cannot be encoded
-_MESSAGE = re.compile(r"^(?:Error|Warning|WARNING|warning|Note): .*", re.MULTILINE)
+_MESSAGE = re.compile(r"^(?:Error|Warning|WARNING|warning|Note): .*", re.MULTILINE | re.DOTALL)
+_PROSE = re.compile(r"^\S.*", re.MULTILINE)  # indented lines are logs or commands
 
 
 class _Filtered:
@@ -28,13 +29,8 @@ class _Filtered:
         self.unfiltered = stream
 
     def write(self, text: str) -> int:
-        return self.unfiltered.write(_MESSAGE.sub(self._wrapped, _OBEYED.sub(" ", text)))
-
-    def _wrapped(self, line: re.Match[str]) -> str:
-        with contextlib.suppress(OSError, ValueError):
-            if width := os.get_terminal_size(self.unfiltered.fileno()).columns:
-                return "\n".join(wrapped(line[0], width, indent="  "))
-        return line[0]
+        stream, text = self.unfiltered, _OBEYED.sub(" ", text)
+        return stream.write(_MESSAGE.sub(lambda found: _fitted(found[0], stream), text))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.unfiltered, name)
@@ -51,6 +47,18 @@ def draw(text: str, *, nl: bool = True, err: bool = False, color: bool | None = 
     """Print `text` with its escape sequences. Users' text in it must have passed `printable`."""
     stream = sys.stderr if err else sys.stdout
     click.echo(text, stream.unfiltered if isinstance(stream, _Filtered) else None, nl, err, color)
+
+
+def say(line: str) -> None:
+    """Print one line of prose. On a terminal, it breaks between words."""
+    click.echo(_fitted(printable(line), sys.stdout))
+
+
+def _fitted(text: str, stream: TextIO) -> str:
+    with contextlib.suppress(OSError, ValueError):
+        if width := os.get_terminal_size(stream.fileno()).columns:
+            return _PROSE.sub(lambda line: "\n".join(wrapped(line[0], width, indent="  ")), text)
+    return text
 
 
 def printable(text: str) -> str:

@@ -71,7 +71,8 @@ def _show(
     if subject and (events := subject.events(client)):
         click.echo("In the last hour:")
         for event in events[-EVENTS:]:
-            click.echo(f"  {event_line(event, named=event['Name'] != name)}")
+            line = event_line(event, named=event["Name"] != name)
+            click.echo("\n".join(wrapped(line, _width(), "  ", " " * 18)))
 
 
 def grouped(problems: list[Problem]) -> list[Problem]:

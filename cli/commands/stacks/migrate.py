@@ -56,7 +56,8 @@ def plan(client: Client, socket: str, stacks: tuple[str, ...]) -> None:
 
     docker, _ = _connect(client, socket)
     found = plans.plan(client, Reader(docker, client).world(), stacks)
-    click.echo(fmt.table(("STACK", "SERVICE", "RUNS IN", "AWAY"), found.rows))
+    headings = ("STACK", "SERVICE", "RUNS IN", "DOWNTIME")
+    fmt.show(headings, found.rows, (), quiet=False, output="table", below=("DOWNTIME",))
     for line in found.notes:
         click.echo(f"Note: {line}")
     if found.errors:

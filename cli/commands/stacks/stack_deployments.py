@@ -20,6 +20,7 @@ from cli.output.progress import deployment as output
 from cli.output.progress.certificates import after_deployment, warn_of_troubles
 from cli.output.progress.deployment import show_parts
 from cli.output.progress.routes import WAIT_S, answers, check_routes, show_routes
+from cli.output.safe_terminal import say
 from cli.output.views.homes import show_homes
 from cli.output.views.plan import show_plan
 
@@ -208,7 +209,7 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
         for one in found["Deployments"]
     ]
     headings = ("NUMBER", "CREATED", "BY", "STATE", "CHANGED", "MESSAGE")
-    fmt.show(headings, rows, found["Deployments"], quiet=False, output=style)
+    fmt.show(headings, rows, found["Deployments"], quiet=False, output=style, below=("MESSAGE",))
     if found["Changes"] and style == "table":
         click.echo(f"\nChanged since deployment {output.last_number(found)}:")
         show_parts(found["Changes"], verbose=False)
@@ -244,10 +245,10 @@ def _show_one(deployment: Deployment) -> None:
     if task := deployment["FailedTask"]:
         lines.append(f"For its log, run: shoal service logs {task}")
     for line in filter(None, lines):
-        click.echo(fmt.printable(line))
+        say(line)
     show_parts(deployment["Parts"], verbose=False)
     for one in deployment["Services"]:
-        click.echo(fmt.printable(f"{one['Name']}: {one['Status']}"))
+        say(f"{one['Name']}: {one['Status']}")
 
 
 @click.command()

@@ -15,9 +15,11 @@ import click
 from cli.daemon.client import Client
 from cli.daemon.errors import ApiError, CliError, HttpError, if_found
 from cli.output import format as fmt
+from cli.output.fit_table import without_shared_host
 from cli.output.progress.manager_wait import SILENCE_S
 from cli.output.progress.service_progress import Progress, interruptible, log_excerpt
 from cli.output.progress.stack_progress import DeployTimeout, Display, named
+from cli.output.safe_terminal import say
 from common.model.extension_labels import SOURCES
 
 if TYPE_CHECKING:
@@ -179,7 +181,7 @@ def show_parts(parts: Iterable[Part], otherwise: str = "", *, verbose: bool = Tr
             texts = [_short(text) for text in texts if not text.startswith(SOURCES)]
         changed = f" ({'; '.join(texts)})" if texts else ""
         line = f"{_SIGNS[part['Action']]} {part['Action']} {part['Kind']} {part['Name']}{changed}"
-        click.echo(fmt.printable(line))
+        say(line)
     if not shown and otherwise:
         click.echo(otherwise)
 
@@ -188,4 +190,4 @@ def _short(text: str) -> str:
     if not text.startswith("Image: "):
         return text
     old, _, new = _DIGEST.sub("", text.removeprefix("Image: ")).partition(" → ")
-    return "Image" if old == new else f"Image: {old} → {new}"
+    return "Image" if old == new else without_shared_host(f"Image: {old} → {new}")

@@ -129,6 +129,9 @@ class Watch:
         self._running = None
         if gone and running + len(gone) >= wanted and not is_updating(service):
             text = f"{running} of {wanted} tasks running, {len(gone)} will not be restarted"
+            if not _failure(gone):
+                others = f", {running} running" if running else ""
+                text = f"{len(gone)} of {wanted} tasks completed{others}"
             return Progress(text, over=True, failure=_failure(gone))
         return Progress(text)
 

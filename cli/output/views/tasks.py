@@ -58,7 +58,7 @@ def show_tasks(
         shown = f" \\_ {name}" if name == above and not quiet else name
         rows.append(_row(task, shown, nodes, down, no_trunc))
         above = name
-    fmt.show(_HEADINGS, rows, tasks, quiet=quiet, output=output)
+    fmt.show(_HEADINGS, rows, tasks, quiet=quiet, output=output, whole=no_trunc)
 
 
 def slot(task: Task) -> int:

@@ -1,5 +1,6 @@
 """Tests what tables and messages keep on a terminal of 80 columns."""
 
+import functools
 import os
 import random
 import sys
@@ -14,9 +15,11 @@ from cli.daemon.client import Client
 from cli.main import shoal
 from cli.output import safe_terminal
 from cli.output.fit_table import fitted
+from cli.output.progress.deployment import show_parts
 from cli.output.views.local_volumes import show_staying
 from cli.output.views.plan import show_plan
 from cli.output.views.service_history import show_history
+from cli.output.views.tasks import show_tasks
 from cli.output.wrap import wrapped
 
 DIGEST = "sha256:d1d1ba32aab7" + "0" * 52
@@ -31,7 +34,7 @@ class Daemon(Client):
 def shown(monkeypatch):
     """Return a function that returns the lines that its argument prints to a terminal."""
 
-    def run(show):
+    def run(show, *, may_overflow=False):
         reader, writer = os.openpty()
         termios.tcsetwinsize(writer, (24, 80))
         with open(writer, "w", encoding="utf-8") as terminal, monkeypatch.context() as patch:
@@ -47,7 +50,7 @@ def shown(monkeypatch):
                 text += os.read(reader, 4096)
         os.close(reader)
         lines = text.decode().splitlines()[:-1]
-        assert max(map(len, lines)) <= 80, lines
+        assert may_overflow or max(map(len, lines)) <= 80, lines
         return lines
 
     return run
@@ -124,3 +127,26 @@ def test_a_cut_image_can_be_recognised(image, width, cell):
 
 def test_scale_can_be_quiet_like_update():
     assert "-q, --quiet" in CliRunner().invoke(shoal, ["service", "scale", "--help"]).output
+
+
+def test_only_scripts_and_no_trunc_get_the_host_of_built_images(shown):
+    image = f"shoal.invalid/web@{DIGEST}"
+    task = {"ID": "t" * 25, "CreatedAt": "", "DesiredState": "running", "Slot": 1}
+    task |= {"Status": {"State": "running", "Timestamp": ""}}
+    task |= {"Spec": {"ContainerSpec": {"Image": image}}}
+
+    def text(output="table", **how):
+        show = functools.partial(show_tasks, Daemon([]), [task], quiet=False, output=output, **how)
+        return " ".join(shown(show, may_overflow=bool(how)))
+
+    assert " web@" in text()
+    assert text("{{.Image}}") == "shoal.invalid/web@sha256:d1d1ba32aab7"
+    assert {task["ID"], image} <= set(text(no_trunc=True).split())
+
+
+def test_changes_and_all_lines_of_an_error_break_between_words(shown):
+    changed = [f"Image: web:1 → shoal.invalid/web@{DIGEST}", *["StopGracePeriod: 1s → 2s"] * 3]
+    part = {"Action": "update", "Kind": "service", "Name": "web", "Changed": changed}
+    assert "(Image: web:1 → web;" in shown(lambda: show_parts([part], verbose=False))[0]
+    lines = shown(lambda: click.echo(f"Error: failed\n    a log line\n{'what to do ' * 9}"))
+    assert lines[:2] == ["Error: failed", "    a log line"]

@@ -175,3 +175,9 @@ def test_a_global_service_has_not_converged_if_it_failed_for_good_on_one_node():
     failed = task(1, "failed", EXIT, "shutdown") | {"Slot": 0, "NodeID": "other"}
     now = Watch().progress({"Spec": spec}, [task(0, "running") | {"Slot": 0}, failed], NODES)
     assert (now.text, bool(now.failure)) == ("1 of 2 tasks running, 1 will not be restarted", True)
+
+
+def test_a_task_that_has_done_its_work_is_called_completed():
+    spec = {"Mode": {"Replicated": {}}, "TaskTemplate": {"RestartPolicy": {"Condition": "none"}}}
+    now = Watch().progress({"Spec": spec}, [task(0, "complete", desired="shutdown")], NODES)
+    assert now == ("1 of 1 tasks completed", True, None)
