@@ -14,7 +14,7 @@ COMMANDS = {
     "config": ("services.secret", "Create, show, change and remove configs for services."),
     "stack": ("stacks.stack", "Deploy, show and remove stacks from compose files."),
     "certificate": ("networks.certificate", "Get and show the HTTPS certificates of routes."),
-    "access": ("cluster.access", "Give people and programs a role, by a client certificate."),
+    "access": ("cluster.access", "Give people and programs a role, with a client certificate."),
     "image": ("images.image", "Build, pull, show and remove images."),
     "container": ("containers.container", "Run, show, change and stop containers of this node."),
     "volume": ("volumes.volume", "Create, show, move, restore and remove volumes."),

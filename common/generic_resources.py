@@ -36,7 +36,7 @@ def parse(lines: Iterable[str]) -> tuple[GenericResource, ...]:
         if value in known or (known and any(each.isdecimal() for each in (value, *known))):
             raise Invalid(
                 f"generic resource {line!r}: {kind} is given already; "
-                "give one number, or names that differ and are no numbers"
+                "give one number, or names that differ and are not numbers"
             )
         known.append(value)
     return tuple(

@@ -23,8 +23,8 @@ def choose_kit(
     if in_cluster is not None and in_cluster.repository.address == address:
         if in_file is not None and not has_same_keys(in_file, in_cluster):
             raise CliError(
-                f"{file} has other keys than this cluster's backups, and is not overwritten. Give "
-                "--kit another file, which then gets the right keys"
+                f"{file} has different keys than this cluster's backups, and is not overwritten. "
+                "Give --kit another file, which then gets the right keys"
             )
         return in_cluster
     return in_file or Kit(

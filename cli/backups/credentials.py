@@ -81,7 +81,7 @@ def _with_s3_key(known: Repository) -> Repository:
     if key_id and os.environ.get("AWS_SESSION_TOKEN"):
         raise CliError(
             "AWS_SESSION_TOKEN is set, so these credentials expire. Unset it, and set "
-            f"{_S3_VARIABLES} to a lasting key"
+            f"{_S3_VARIABLES} to a permanent key"
         )
     if not key_id and not secret:
         key_id, secret = known.access_key_id, known.secret_access_key
@@ -114,7 +114,7 @@ def _certificates(file: str) -> str:
     pattern = r"-----BEGIN CERTIFICATE-----\n[^-]+-----END CERTIFICATE-----\n"
     if found := re.findall(pattern, _read("--cacert", file)):
         return "".join(found)
-    raise CliError(f"--cacert {file} has no certificate in the format PEM")
+    raise CliError(f"--cacert {file} has no certificate in PEM format")
 
 
 def _private_key(file: str) -> str:
@@ -126,7 +126,9 @@ def _private_key(file: str) -> str:
     except (binascii.Error, ValueError):
         found = None
     if found is None:
-        raise CliError(f"--ssh-key {file} is no private key of OpenSSH; give the file without .pub")
+        raise CliError(
+            f"--ssh-key {file} is not an OpenSSH private key; give the file without .pub"
+        )
     if "ENCRYPTED" in text or not start.startswith(_OPEN_KEY):
         raise CliError(
             f"--ssh-key {file} has a passphrase, which nodes cannot enter. Make a key only for "

@@ -101,7 +101,7 @@ def _settings(text: str) -> dict[str, str]:
             at = setting.end()
         if problem:
             number = text.count("\n", 0, at) + 1
-            raise Invalid(f"line {number} {problem}; mend it, or put # before it")
+            raise Invalid(f"line {number} {problem}; correct it, or put # before it")
     return values
 
 

@@ -288,8 +288,8 @@ class Client:
         why = "there is no socket" if isinstance(error, FileNotFoundError) else why
         if self.tls is not None and isinstance(error, ConnectionRefusedError):
             return (
-                f"nothing listens at {self.host}: the daemon is down, or your access was removed "
-                "and the cluster has no other. An admin sees that with: shoal access ls"
+                f"nothing listens at {self.host}: the daemon is down, or your certificate was "
+                "revoked and the cluster has no other. An admin can check with: shoal access ls"
             )
         return (
             f"cannot reach the daemon at {self.host} ({why}): is shoald running? "

@@ -258,5 +258,5 @@ def _line(stream: io.BufferedReader) -> str:
 
 def _number(text: str, base: int) -> int:
     if not 0 < len(text) <= 20 or text.lower().strip("0123456789abcdef"[:base]):
-        raise HttpError(f"the answer has the size {text[:60]!r}, which is no number")
+        raise HttpError(f"the answer has the size {text[:60]!r}, which is not a number")
     return int(text, base)

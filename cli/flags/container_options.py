@@ -216,7 +216,7 @@ _COMMAND = option_group(
     click.option(
         "--init",
         is_flag=True,
-        help="Run a small init process first, which removes ended processes.",
+        help="Run a small init process first, which reaps zombie processes.",
     ),
     click.option("--read-only", is_flag=True, help="Forbid writes to the image's files."),
 )
@@ -386,7 +386,7 @@ _RESOURCES = option_group(
         "--blkio-weight-device",
         metavar="PATH:WEIGHT",
         multiple=True,
-        help="Weight for access to one disk, from 10 to 1000.",
+        help="I/O weight of one disk, from 10 to 1000.",
     ),
     click.option(
         "--device-read-bps",

@@ -408,7 +408,7 @@ def no_healthcheck(flags: Mapping[str, Any]) -> bool:
     """
     wanted = bool(flags.get("no_healthcheck"))
     if wanted and any(name.startswith("health_") for name in flags):
-        raise click.UsageError("--no-healthcheck and --health-… exclude each other; give one")
+        raise click.UsageError("--no-healthcheck and --health-… cannot be combined; give one")
     return wanted
 
 

@@ -49,7 +49,11 @@ def findings(facts: Facts) -> list[Finding]:
         ("cgroups", f"version {facts.cgroups.version}", _cgroups),
         ("firewall", _nothing_closed(facts), _firewall),
         ("ports", "in use by Shoal" if facts.shoal_runs else f"{_wanted(facts)} are free", _ports),
-        ("clock", "synchronized" if facts.synchronized else "the kernel does not tell", _clock),
+        (
+            "clock",
+            "synchronized" if facts.synchronized else "the kernel does not report it",
+            _clock,
+        ),
         ("disk", f"{facts.disk.free // _GIB} GiB free at {facts.disk.place}", _disk),
         ("sysctl", "nothing in the way", _sysctls),
         ("routes", f"HAProxy {facts.haproxy} can serve them", _routes),

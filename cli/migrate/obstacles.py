@@ -10,7 +10,7 @@ from cli.migrate.state import SOURCE, Cluster, Old, Place, Record, World, labels
 from common.model.extension_labels import BACKUP_OF, STACK
 
 NO_MANAGER = (
-    "Docker is no manager of its swarm here: for the swarm's stacks, run this on a node that "
+    "Docker is not a manager of its swarm here: for the swarm's stacks, run this on a node that "
     "`docker node ls` shows as one"
 )
 
@@ -47,7 +47,7 @@ def to_shoal(world: World, stacks: Sequence[str]) -> Iterator[str]:
         part, there = world.old_parts[key], world.new_parts.get(key)
         if there is None and part.kind == "secret" and part.source and part.spec.get("Templating"):
             yield (
-                f"secret {part.name} is a template, whose text Docker tells nobody: run `shoal "
+                f"secret {part.name} is a template, whose text Docker never reveals: run `shoal "
                 f"secret create --template-driver golang {part.name} FILE` first"
             )
         is_other = there and labels(there.spec).get(SOURCE, part.source) != part.source

@@ -10,7 +10,7 @@ from cli.migrate.state import Old, World
 
 
 class Plan(NamedTuple):
-    rows: list[tuple[str, str, str, str]]  # stack, service, where it runs, how long it is away
+    rows: list[tuple[str, str, str, str]]  # stack, service, where it runs, its downtime
     notes: list[str]
     errors: list[str]
 
@@ -21,8 +21,8 @@ def plan(shoal: Client, world: World, stacks: Sequence[str]) -> Plan:
     for group in [stacks] if stacks else [[stack] for stack in world.stacks]:
         moving = steps.members(world, group)
         for old in world.of(group):
-            away = _time_away(old) if old in moving and not old.is_stopped else "-"
-            found.rows.append((old.stack, old.name, _side(world, old), away))
+            downtime = _downtime(old) if old in moving and not old.is_stopped else "-"
+            found.rows.append((old.stack, old.name, _side(world, old), downtime))
         found.notes.extend(obstacles.differences(world, group))
         found.errors.extend((*refusals(shoal, world, group), *_missing(shoal, world, moving)))
     return found._replace(errors=list(dict.fromkeys(found.errors)))
@@ -35,11 +35,11 @@ def _side(world: World, old: Old) -> str:
     return "Shoal" if old.is_stopped or specs.is_job(old.spec) else "both"
 
 
-def _time_away(old: Old) -> str:
+def _downtime(old: Old) -> str:
     if specs.is_job(old.spec) or not (why := specs.why_exclusive(old.spec)):
-        return "not at all"
+        return "none"
     grace_s = (specs.container(old.spec).get("StopGracePeriod") or 10**10) / 1e9
-    return f"up to {grace_s:g} s to stop, and its start: has {why}"
+    return f"up to {grace_s:g} s to stop, plus its start: has {why}"
 
 
 def _missing(shoal: Client, world: World, olds: list[Old]) -> Iterator[str]:

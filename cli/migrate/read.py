@@ -39,8 +39,8 @@ class Reader:
         node = shoal.get("/info")["Swarm"]
         if not node.get("ControlAvailable"):
             raise CliError(
-                "Shoal is no manager here: run this on a node that `shoal node ls` shows as one, "
-                "or create a cluster: shoal swarm init"
+                "Shoal is not a manager here: run this on a node that `shoal node ls` shows as "
+                "one, or create a cluster: shoal swarm init"
             )
         self._here: str = shoal.get(f"/nodes/{node['NodeID']}")["Description"]["Hostname"]
         self._projects = Projects(docker, self._here)

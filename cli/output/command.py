@@ -81,7 +81,7 @@ def show_each(
     end. Also raises CliError if both `output` and `pretty` are given.
     """
     if pretty is not None and output:
-        raise CliError("--pretty and --format exclude each other; give one of them")
+        raise CliError("--pretty and --format cannot be combined; give one of them")
     found: list[Any] = []
     try:
         for_each(refs, lambda ref: found.append(find(ref)), say=None)

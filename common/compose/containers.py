@@ -88,7 +88,7 @@ def _privileges(section: Section) -> Spec:
         else:
             section.note("security_opt", f"{option} is left out: tasks have the usual protection")
     if found:
-        why = "no-new-privileges holds, as with compose; `docker stack deploy` would leave it out"
+        why = "no-new-privileges applies, as with compose; `docker stack deploy` would leave it out"
         section.note("security_opt", why)
     return found
 

@@ -76,7 +76,7 @@ def lookalike(text: str, line: int) -> str:
                 return f"remove line {number}, which belongs to the web page that this comes from"
             name, place = strange_letter(lines[number - 1])
             if name:
-                return f"{name} stands on line {number}, column {place}"
+                return f"{name} is on line {number}, column {place}"
     return ""
 
 

@@ -81,7 +81,7 @@ def read(text: str, file: str, problems: Problems) -> list[dict[str, Any]]:
             if not isinstance(tree, dict):
                 name, place = strange_letter(text)
                 line = text.count("\n", 0, place) + 1
-                odd = f"; {name} stands on line {line}" if name else ""
+                odd = f"; {name} is on line {line}" if name else ""
                 raise Invalid(
                     f"{file}: is not a compose file: define the services under services:{odd}"
                 )

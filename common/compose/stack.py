@@ -251,7 +251,7 @@ class _Stack:
         if names := [name for name, value in values.items() if raw.get(name, value) != value]:
             shown = ", ".join(names[:_SHOWN]) + (", …" if len(names) > _SHOWN else "")
             why = "quotes, $ and comments are read as compose does"
-            other = "`docker stack deploy` passes all that stands after =, as format: raw does"
+            other = "`docker stack deploy` passes everything after =, as format: raw does"
             self._project.problems.note(keys, f"{shown}: {why}; {other}")
 
     def _attachments(self, name: str, section: Section) -> list[Spec]:

@@ -260,10 +260,10 @@ def _place(path: Path) -> Place:
     info = path.stat()
     file, mark = str(path), (info.st_ino, info.st_mtime_ns)
     if path.suffix == ".sock":
-        problem = "" if stat.S_ISSOCK(info.st_mode) else "is no socket"
+        problem = "" if stat.S_ISSOCK(info.st_mode) else "is not a socket"
         return Place(file, mark, f"unix://{path}", problem=problem)
     if not stat.S_ISREG(info.st_mode):  # opening a named pipe can block forever
-        return Place(file, mark, problem="is no file")
+        return Place(file, mark, problem="is not a file")
     try:
         with path.open("rb") as opened:
             text = opened.read(_FILE_MAX)

@@ -346,7 +346,7 @@ class _Expression:
         if callable(found):
             return found(*arguments)
         if arguments:
-            raise BadTemplate(f"{first.text} is no function")
+            raise BadTemplate(f"{first.text} is not a function")
         return found
 
     def _call(self, name: str, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:

@@ -60,7 +60,7 @@ class Accesses:
         def write(tx: Tx) -> None:
             found = tx.find(Access, name=name.lower())
             if not found:
-                raise not_found("access", name, (one.name for one in tx.all(Access)))
+                raise not_found("client certificate", name, (one.name for one in tx.all(Access)))
             tx.delete(Access, found[0].id)
 
         await self._store.update(write)
@@ -76,24 +76,24 @@ class Accesses:
 def _check_room(view: View, name: str) -> None:
     if view.has(Access, name=name.lower()):
         raise Conflict(
-            f"access {name} already exists; choose another name, or revoke its certificate first: "
+            f"client certificate {name} already exists; choose another name, or revoke it first: "
             f"shoal access rm {name}"
         )
     if view.count(Access) >= ACCESSES_MAX:
-        raise Conflict(f"a cluster has at most {ACCESSES_MAX} accesses; remove some")
+        raise Conflict(f"a cluster has at most {ACCESSES_MAX} client certificates; remove some")
 
 
 def _checked(asked: NewAccess) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the stacks and the hosts to store. Raises Invalid."""
-    validate.name("access", asked.name)
+    validate.name("client certificate", asked.name)
     if not 0 < asked.days <= DAYS_MAX:
         raise Invalid(f"Days = {asked.days:g} is not valid; use more than 0, up to {DAYS_MAX}")
     stacks = tuple(dict.fromkeys(asked.stacks))
     hosts = tuple(dict.fromkeys(host.lower().removesuffix(".") for host in asked.hosts))
     if max(len(stacks), len(hosts)) > LIST_MAX:
-        raise Invalid(f"an access has at most {LIST_MAX} stacks and {LIST_MAX} hosts")
+        raise Invalid(f"a client certificate has at most {LIST_MAX} stacks and {LIST_MAX} hosts")
     if asked.role is AccessRole.ADMIN and stacks not in ((), (ALL_STACKS,)):
-        raise Invalid("the role admin holds for the whole cluster; name no stack, or use deploy")
+        raise Invalid("the role admin applies to the whole cluster; name no stack, or use deploy")
     if asked.role is AccessRole.DEPLOY and not stacks:
         raise Invalid(f"the role deploy needs a stack: --stack NAME, or '{ALL_STACKS}' for all")
     for stack in stacks if stacks != (ALL_STACKS,) else ():

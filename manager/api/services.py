@@ -207,7 +207,7 @@ class Services:
                 f"registryAuthFrom = {auth_from!r} is not known; use spec or previous-spec"
             )
         if rollback and rollback_to is not None:
-            raise Invalid("rollback and rollbackTo exclude each other; give one of them")
+            raise Invalid("rollback and rollbackTo cannot be combined; give one of them")
         back = bool(rollback) or rollback_to is not None
         if not back:
             spec = await _checked(spec)

@@ -56,7 +56,7 @@ class Tasks:
         task is on two pages. Raises the errors of `list`, and Invalid for a wrong limit.
         """
         if limit < 1:
-            raise Invalid(f"limit={limit} is not valid; use a number from 1 on")
+            raise Invalid(f"limit={limit} is not valid; use 1 or more")
         view = self._store.view()
         filters = _by_id(view, filters)
         if not after or not self._ids:

@@ -103,7 +103,7 @@ def _set(tx: Tx, volume: str, new: Node, source: str) -> list[str]:
             if not constraint.fits((text,), new):
                 raise Conflict(
                     f"service {service.spec.name} may not run on {name_of(new)}: its constraint "
-                    f"{text} does not hold there; remove the constraint first"
+                    f"{text} is not met there; remove the constraint first"
                 )
     changes.relocate(tx, volume, new, key=new.id, source=source_id)
     others = []

@@ -141,4 +141,6 @@ def _check_same(old: Kit, new: Kit) -> None:
             "run: shoal backup disable"
         )
     if (old.repository.password, old.state_key) != (new.repository.password, new.state_key):
-        raise Conflict("this kit has other keys than the cluster's backups; name a new file for it")
+        raise Conflict(
+            "this kit has different keys than the cluster's backups; name a new file for it"
+        )

@@ -85,7 +85,7 @@ def closing_lines(view: View, recovery: Recovery) -> Iterator[str]:
     managers = [node.status.addr for node in ready if node.spec.role is Role.MANAGER]
     if view.count(Access):
         yield (
-            "Accesses keep their certificates. Give them the address of a new manager, such as "
+            "Client certificates stay valid. Give clients the address of a new manager, such as "
             f"DOCKER_HOST=tcp://{min(managers)}:2376, or point the managers' old names there."
         )
     if any(cluster.unlock_key for cluster in view.all(Cluster)):

@@ -31,6 +31,6 @@ def remedy(host: str, reason: str) -> Words:
             "80; or, if only the cluster cannot reach its address: " + _NO_PROBE
         ),
         r"^the authority's rate limit": "wait for the next attempt",
-        r"": "mend the cause, then: " + command("certificate", "renew", host),
+        r"": "fix the cause, then: " + command("certificate", "renew", host),
     }
     return next(words for pattern, words in remedies.items() if re.search(pattern, reason))

@@ -74,7 +74,7 @@ def _problems(
     if status.warning:
         yield problem(
             severity="warning",
-            text="the last backup needs a look",
+            text="the last backup needs attention",
             since=made_at,
             reasons=(status.warning,),
             remedy="if that is intended or corrected, run: " + run,

@@ -75,7 +75,7 @@ def _free_text(resource: _Resource, refusals: Sequence[Refusal]) -> str:
         f"{shown(resource.free(r.info))} of {shown(resource.total(r.info))} on {name_of(r.node)}"
         for r in sorted(refusals, key=lambda r: -resource.free(r.info))
     )
-    return f"a task reserves {shown(resource.asked)} {resource.name}; free are {listed(each)}"
+    return f"a task reserves {shown(resource.asked)} {resource.name}; available: {listed(each)}"
 
 
 def _resources(asked: Amount) -> Iterator[_Resource]:

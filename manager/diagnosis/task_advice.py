@@ -122,11 +122,11 @@ def for_dependencies(view: View, service: Service) -> Advice:
         further = [found for _, found in dependencies.unmet(view, other)]
         if None in further or _is_stuck(view, other):
             name = other.spec.name
-            way = f"mend {name} first; see: " + command("why", name)
+            way = f"fix {name} first; see: " + command("why", name)
             # Without its migration, new code would run against the old data.
             is_needed = any(dep.condition == "completed" for dep in unmet)
             ways = (way,) if is_needed else (way, without)
-            return Advice((f"{name} does not get ready by itself",), ways)
+            return Advice((f"{name} will not become ready by itself",), ways)
         queue += filter(None, further)
     names = listed(found.spec.name for found in unmet.values() if found is not None)
     return Advice((), (f"wait until {names or 'the other service'} is ready",), passes=True)

@@ -221,7 +221,7 @@ def check_constraints(service: Service, source: Node, destination: Node) -> None
         if not constraint.fits((text,), destination):
             raise Conflict(
                 f"service {spec.name} may not run on {name_of(destination)}: its constraint {text} "
-                "does not hold there; change the constraint, or the node's labels"
+                "is not met there; change the constraint, or the node's labels"
             )
 
 

@@ -93,7 +93,7 @@ def _check_labels(spec: ServiceSpec) -> None:
     label = extension_labels.ROUTE
     if extension_labels.ROUTE_TRUSTED in spec.labels and not proxy_service.is_proxy(spec):
         raise Invalid(
-            f"label {extension_labels.ROUTE_TRUSTED} of {spec.name} counts for all routes; set it "
+            f"label {extension_labels.ROUTE_TRUSTED} of {spec.name} applies to all routes; set it "
             f"on the service {routes.PROXY}"
         )
     if label not in spec.labels:

@@ -39,7 +39,7 @@ def granted(spec: ServiceSpec) -> Caller | None:
         stacks = (ALL_STACKS,)
     if role is AccessRole.ADMIN and stacks != (ALL_STACKS,):
         raise Invalid(
-            f"label {API_STACKS}: the role admin holds for the whole cluster; remove this label, "
+            f"label {API_STACKS}: the role admin applies to the whole cluster; remove this label, "
             f"or use {API}=deploy"
         )
     return Caller(name=spec.name, via="service", role=role, stacks=stacks)

@@ -156,7 +156,7 @@ def network_metrics(networks: NetworkController, refused: int) -> Iterator[Metri
     """
     yield counter(
         "shoal_overlay_refused_packets_total",
-        "Packets for overlay networks that were dropped, because their source is no node.",
+        "Packets for overlay networks that were dropped, because their source is not a node.",
         refused,
     )
     counts = networks.counts

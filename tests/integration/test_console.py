@@ -313,7 +313,7 @@ def test_a_stack_shows_its_deployments_and_goes_back_after_a_failed_one(page, ma
     expect(card.locator("h2 a")).to_have_attribute("href", "#/stacks/site")
     card.get_by_role("button", name="Roll back stack site").click()
     dialog = page.get_by_role("dialog")
-    expect(dialog).to_contain_text(re.compile("to deployment 1.*Data does not go back"))
+    expect(dialog).to_contain_text(re.compile("to deployment 1.*Data is not rolled back"))
     expect(dialog).to_contain_text("update service site_migrate")
     dialog.get_by_role("button", name="Roll back", exact=True).click()
     expect(card).to_have_count(0)

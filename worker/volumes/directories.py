@@ -89,7 +89,7 @@ class Directories:
         # read here, because it may be a mount whose server does not answer.
         if DATA not in os.listdir(directory) and not _records(directory):
             _log.info(
-                "ignored %s, which is no volume: it has no %s and no %s", directory, RECORD, DATA
+                "ignored %s, which is not a volume: it has no %s and no %s", directory, RECORD, DATA
             )
             return None
         lost = judge(_traces(directory, is_used))

@@ -21,7 +21,7 @@ _FILES = {"ca.pem": "CA", "cert.pem": "Certificate", "key.pem": "Key"}
 
 @click.group()
 def access() -> None:
-    """Give people and programs a role, by a client certificate."""
+    """Give people and programs a role, with a client certificate."""
 
 
 @access.command()
@@ -37,7 +37,7 @@ def access() -> None:
     "stacks",
     multiple=True,
     metavar="NAME",
-    help="A stack for which the role holds; '*': all (the default for discover and view).",
+    help="A stack to which the role applies; '*': all (the default for discover and view).",
 )
 @click.option("--days", type=float, default=365, show_default=True, help="Days until it expires.")
 @click.option(

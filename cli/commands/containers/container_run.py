@@ -86,7 +86,7 @@ def run(ctx: click.Context, /, **_: Any) -> int:
     client, flags = ctx.obj, explicit_flags(ctx)
     detached, tty = bool(flags.get("detach")), bool(flags.get("tty"))
     if detached and "attach" in flags:
-        raise click.UsageError("--attach and --detach contradict each other: leave one out")
+        raise click.UsageError("--attach and --detach cannot be combined: leave one out")
     streams = () if detached else _attached_streams(flags)
     if tty and "stdin" in streams and not sys.stdin.isatty():
         raise click.UsageError("standard input is not a terminal: leave out --tty")
@@ -103,7 +103,7 @@ def run(ctx: click.Context, /, **_: Any) -> int:
         right = options_first(ctx.command, flags["image"], flags.get("command", ()))
         if right and 'exec: "-' in str(error):
             others = "… " if flags.keys() - {"image", "command"} else ""
-            click.echo(f"Options stand before the image: shoal run {others}{right}", err=True)
+            click.echo(f"Options go before the image: shoal run {others}{right}", err=True)
         return exit_code(str(error))
 
 

@@ -44,7 +44,9 @@ def top(client: Client, ref: str, ps_options: tuple[str, ...]) -> None:
 
 @click.command()
 @click.option("-a", "--all", "everything", is_flag=True, help="Show stopped containers, too.")
-@click.option("--no-stream", is_flag=True, help="Print the figures once, instead of updating them.")
+@click.option(
+    "--no-stream", is_flag=True, help="Print the statistics once, instead of updating them."
+)
 @click.option("--no-trunc", is_flag=True, help="Show ids in full.")
 @output_option
 @click.argument("containers", type=CONTAINER, nargs=-1)

@@ -54,7 +54,7 @@ def enable(
     """Order and renew a certificate for each route.
 
     Run it again to change a setting; the others stay. After a change of the authority, all
-    certificates are ordered anew.
+    certificates are ordered again.
     """
     if authority == "":  # probably an unset variable, which must not choose the default
         raise click.BadParameter("is empty; give a URL", param_hint="--authority")

@@ -59,11 +59,11 @@ def create(ctx: click.Context, /, **_: Any) -> None:
     client: Client = ctx.obj
     flags = _with_image(explicit_flags(ctx), required=True)
     arguments = flags.get("args", [])
-    # Warn if a long option of `create` stands after the image. Ignore short ones such as -p and -e,
+    # Warn if a long option of `create` comes after the image. Ignore short ones such as -p and -e,
     # because many programs have them, too.
     is_long = bool(arguments) and arguments[0].startswith("--")
     if is_long and (right := options_first(ctx.command, flags["image"], arguments)):
-        why = f"{arguments[0]} stands after the image, so the container gets it"
+        why = f"{arguments[0]} comes after the image, so the container gets it"
         others = "… " if flags.keys() - {"image", "args"} else ""
         text = f"Warning: {why}. As an option: shoal service create {others}{right}"
         click.echo(text, err=True)

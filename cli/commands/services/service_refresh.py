@@ -25,7 +25,7 @@ from cli.output.progress.service_progress import wait_converged
 def refresh_services(
     client: Client, with_registry_auth: bool, quiet: bool, refs: tuple[str, ...]
 ) -> None:
-    """Update services whose tag now means another image.
+    """Update services whose tag now points to another image.
 
     A service stays as it is, and the exit code is 1, if its registry names no image, if that image
     was rolled back before, or if its last update is paused.

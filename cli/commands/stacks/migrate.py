@@ -48,7 +48,7 @@ def migrate() -> None:
 def plan(client: Client, socket: str, stacks: tuple[str, ...]) -> None:
     """Show what a move would do, and change nothing.
 
-    Lists the services of the stacks (default: all) with the time for which each is away, what will
+    Lists the services of the stacks (default: all) with the expected downtime of each, what will
     be different, and what cannot move. The exit code is 1 if something cannot move.
     """
     from cli.migrate import plan as plans

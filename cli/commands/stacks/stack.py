@@ -99,7 +99,7 @@ _build_option = click.option(
     "--build",
     "build_all",
     is_flag=True,
-    help="Also build services whose image: is one of a registry.",
+    help="Also build services whose image: names a registry.",
 )
 
 

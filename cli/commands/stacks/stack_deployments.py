@@ -33,7 +33,7 @@ NOT_STORED = (
     "shoal swarm update --upgrade finish"
 )
 _GIT_S = 5.0
-_DATA = "Data does not go back: volumes stay as they are, and no one-time service runs."
+_DATA = "Data is not rolled back: volumes stay as they are, and no one-time service runs."
 
 
 class Waiting(NamedTuple):
@@ -269,7 +269,7 @@ def rollback(
     """Go back to an earlier deployment of a stack.
 
     Restores its specs, secrets and configs. Builds nothing, and runs no one-time service, such as a
-    migration. Data does not go back.
+    migration. Data is not rolled back.
     """
     waiting, path = Waiting(**how), f"/shoal/stacks/{name}/rollback"
     request = {"To": to or 0, "Message": message}

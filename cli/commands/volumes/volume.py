@@ -120,7 +120,7 @@ def list_volumes(
     """
     if all_nodes:
         if cluster:
-            raise click.UsageError("--cluster and --all-nodes exclude each other; give one of them")
+            raise click.UsageError("--cluster and --all-nodes cannot be combined; give one of them")
         volume_copies.show_all(client, types.filters(wanted), quiet=quiet, output=output)
         return
     answer = client.get("/volumes", filters=types.filters(wanted))
@@ -167,10 +167,10 @@ def remove(
 
     With --node or --all-nodes, the containers of ended tasks that have the volume are removed, too.
     Nothing is removed if a service needs the files and is not scaled to 0, if a move holds them, or
-    if one of their nodes is away.
+    if one of their nodes is down.
     """
     if node is not None and all_nodes:
-        raise click.UsageError("--node and --all-nodes exclude each other; give one of them")
+        raise click.UsageError("--node and --all-nodes cannot be combined; give one of them")
     if node == "":
         raise click.UsageError("--node is empty; give the name or id of a node")
     if node is None and not all_nodes:
@@ -217,7 +217,7 @@ _which_home = click.option(
     "source",
     metavar="NODE",
     default="",
-    help="Present home; needed if services have volumes of this name on different nodes.",
+    help="Current home; needed if services have volumes of this name on different nodes.",
 )
 
 

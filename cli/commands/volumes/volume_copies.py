@@ -57,7 +57,7 @@ def remove(
     With `force`, a missing volume is no error. Raises ApiError.
     """
     if "/" in name:  # it would be another route
-        raise ApiError(HTTPStatus.BAD_REQUEST, f"{name} is no volume's name; see: {_LIST}")
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"{name} is not a volume name; see: {_LIST}")
     given = {"node": node, "all": node is None, "stack": stack, "force": force}
     query: dict[str, object] = {key: value for key, value in given.items() if value}
     errors, is_done = [], False

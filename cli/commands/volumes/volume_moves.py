@@ -100,7 +100,7 @@ def wait(client: Client, name: str) -> None:
 @click.argument("name")
 @pass_client
 def cancel(client: Client, name: str) -> None:
-    """Give up a move or restore.
+    """Cancel a move or restore.
 
     NAME is a volume or a service, which starts again with its old files. If the move or restore
     has failed already, `shoal why` stops reporting that.
@@ -114,7 +114,7 @@ def cancel(client: Client, name: str) -> None:
     "source",
     metavar="NODE",
     default="",
-    help="Present home; needed if services have volumes of this name on different nodes.",
+    help="Current home; needed if services have volumes of this name on different nodes.",
 )
 @click.option(
     "--copy",

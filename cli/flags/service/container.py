@@ -101,7 +101,7 @@ PROCESS = Group(
         setting("-t", "--tty/--no-tty", path=(*CONTAINER, "TTY"),
                 help="Give the command a terminal."),
         setting("--init/--no-init", path=(*CONTAINER, "Init"),
-                help="Run a small init process first, which removes ended processes."),
+                help="Run a small init process first, which reaps zombie processes."),
         setting("--read-only/--no-read-only", path=(*CONTAINER, "ReadOnly"),
                 help="Forbid writes to the image's files."),
         setting("--stop-signal", path=(*CONTAINER, "StopSignal"), metavar="SIGNAL",

@@ -90,7 +90,7 @@ class Follower:
             reason = str(error)
         except _FAILURES as error:
             reason = str(error)
-        return f"It goes on ({reason}); to cancel it: shoal volume cancel {self._name}"
+        return f"It continues ({reason}); to cancel it: shoal volume cancel {self._name}"
 
 
 def follow_steps(client: Client, path: str, query: dict[str, object], body: bytes = b"") -> None:

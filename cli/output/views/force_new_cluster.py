@@ -11,7 +11,7 @@ def text(found: dict[str, Any]) -> str:
         "",
         f"kept     {_counted(found['Objects'])}; certificates and join tokens",
         f"         its log up to {last}, of which all up to {found['CommittedIndex']} is",
-        f"         committed for sure; newest change {found.get('LastChange') or 'unknown'}",
+        f"         known to be committed; newest change {found.get('LastChange') or 'unknown'}",
     ]
     if found["UncommittedEntries"]:
         changes = _counted(found["UncommittedChanges"]) or "none changes an object"
@@ -50,5 +50,5 @@ def _plural(name: str, count: int) -> str:
 def _silence(found: dict[str, Any]) -> str:
     seconds = found.get("LeaderSilentSeconds")
     if seconds is None:
-        return "no leader was heard since this daemon started"
-    return f"the last leader was heard {seconds:.0f} s ago"
+        return "no contact with a leader since this daemon started"
+    return f"last contact with a leader {seconds:.0f} s ago"

@@ -18,7 +18,7 @@ STEPS_SHOWN = 50
 _HEADINGS = ("ACTION", "TASK", "FROM", "TO", "REASON")
 _SUMMARY = {
     "create": "{} to create",
-    "replace": "{} to replace where they are",
+    "replace": "{} to replace in place",
     "move": "{} to move",
     "stop": "{} to stop",
     "wait": "{} to wait, see REASON",

@@ -137,7 +137,7 @@ def test_another_kit_is_never_overwritten(daemon):
     daemon.kit = daemon.password = None
     enable("/mnt/a")
     before = first.replace("kit").read_bytes()
-    assert "kit has other keys than this cluster's backups" in enable("/mnt/a")
+    assert "kit has different keys than this cluster's backups" in enable("/mnt/a")
     assert "kit is the kit of another address" in enable("/mnt/b")
     assert Path("kit").read_bytes() == before
 

@@ -126,5 +126,5 @@ def test_the_kernel_watches_a_tcp_connection_and_a_closed_port_names_the_access(
         with Client(host).dial() as sock:
             assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
             assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) < 60
-    with pytest.raises(CliError, match=r"your access was removed.*shoal access ls$"):
+    with pytest.raises(CliError, match=r"your certificate was revoked.*shoal access ls$"):
         Client(host, tls=ssl.create_default_context()).get("/info")

@@ -63,7 +63,7 @@ def test_warning_says_that_the_only_manager_drops_nobody() -> None:
 def test_warning_without_uncommitted_entries_and_without_a_leader() -> None:
     text = force_new_cluster.text(FOUND | {"UncommittedEntries": 0, "LeaderSilentSeconds": None})
     assert "after that" not in text
-    assert "no leader was heard since this daemon started" in text
+    assert "no contact with a leader since this daemon started" in text
 
 
 @pytest.mark.parametrize(("status", "asked"), [(409, [True, None]), (503, [True])])

@@ -159,7 +159,7 @@ def test_options_after_the_image_cause_a_warning(monkeypatch: pytest.MonkeyPatch
     create = ["service", "create", "--no-resolve-image", "-d", "web:1"]
     result = CliRunner().invoke(shoal, [*create, "--replicas", "3", "--tty", "serve"])
     assert result.stderr == (
-        "Warning: --replicas stands after the image, so the container gets it. "
+        "Warning: --replicas comes after the image, so the container gets it. "
         "As an option: shoal service create … --replicas 3 --tty web:1 serve\n"
     )
     for arguments in (["--own", "3"], ["serve", "--replicas", "3"], ["-p", "80"]):

@@ -238,5 +238,5 @@ def test_an_empty_health_cmd_restores_the_health_check_of_the_image() -> None:
 
 
 def test_health_cmd_and_no_healthcheck_exclude_each_other() -> None:
-    with pytest.raises(click.UsageError, match="exclude each other"):
+    with pytest.raises(click.UsageError, match="cannot be combined"):
         created({"image": "web:1", "no_healthcheck": True, "health_cmd": "true"}, {})

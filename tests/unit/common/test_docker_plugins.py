@@ -98,7 +98,7 @@ async def test_other_files_in_the_plugin_directories_are_ignored(
 @pytest.mark.parametrize(
     ("file", "text", "complaint"),
     [
-        ("a.sock", "", "is no socket"),
+        ("a.sock", "", "is not a socket"),
         ("a.spec", "somewhere", "must be unix://PATH"),
         ("a.spec", "ftp://x", "must be unix://PATH"),
         ("a.json", "{", "truncated"),

@@ -74,7 +74,7 @@ def plain(path: str) -> str:
     A slash or dot at the end stays, because it has a meaning for `docker cp`.
     """
     if "\0" in path:
-        raise Invalid(f"path {path[:80]!r} holds a zero byte")
+        raise Invalid(f"path {path[:80]!r} contains a zero byte")
     clean = posixpath.normpath("/" + path.lstrip("/"))
     if path.rstrip("/").rpartition("/")[2] == ".":
         return f"{clean.rstrip('/')}/."

@@ -252,8 +252,8 @@ def test_the_plan_changes_nothing_and_says_what_is_away() -> None:
     found = plan(machines.shoal, Reader(machines.docker, machines.shoal).world(), ["shop"])
     assert machines.changes == []
     assert [row[1:] for row in found.rows] == [
-        ("shop_app", "Docker", "not at all"),
-        ("shop_db", "Docker", "up to 10 s to stop, and its start: has volume data"),
+        ("shop_app", "Docker", "none"),
+        ("shop_db", "Docker", "up to 10 s to stop, plus its start: has volume data"),
         ("shop_init", "Docker", "-"),
     ]
     assert found.notes == [

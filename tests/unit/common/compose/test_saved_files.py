@@ -65,14 +65,14 @@ def test_encoding_line_ends_and_comments_do_not_change_the_stack(data: bytes) ->
     [
         (SHOP.encode("latin-1"), "c.yaml:5: byte 0xe4 is not UTF-8 text; save the file as UTF-8"),
         ("a: b".encode("utf-16-le"), "c.yaml:1: has zero bytes; save the file as UTF-8 text"),
-        (b"services:\n\tweb: {image: a}", "; a tab stands on line 2, column 1"),
+        (b"services:\n\tweb: {image: a}", "; a tab is on line 2, column 1"),
         ("services:\n\u00a0 web:\n    image: a".encode(), "is not known: it has a no-break space"),
         (
             "services:\n  web:\n    image:\u00a0a\n    init: yes".encode(),
-            "a no-break space stands on",
+            "a no-break space is on",
         ),
         ("version:\u00a03\nservices: {}".encode(), "is not a compose file: define the services"),
-        ("version:\u00a03\n".encode(), "; a no-break space stands on line 1"),
+        ("version:\u00a03\n".encode(), "; a no-break space is on line 1"),
         (
             b"```yaml\nservices: {a: {image: a}}\n```",
             "remove line 1, which belongs to the web page",

@@ -201,7 +201,7 @@ def test_an_invalid_service_option_is_refused_with_advice(
         ("external_links: [db]", "external_links: is left out: put both services on one external"),
         ("mac_address: 02:42:ac:11:00:02", "mac_address: is left out"),
         ("security_opt: [label=disable]", "security_opt: label=disable is left out"),
-        ("security_opt: [no-new-privileges]", "security_opt: no-new-privileges holds, as with"),
+        ("security_opt: [no-new-privileges]", "security_opt: no-new-privileges applies, as with"),
         ("restart: no", "restart: is no: tasks that end are not replaced, as with compose"),
         ("command: run\u00a0-v", "command: a no-break space is letter 4: it is part of a word, as"),
         ("command: run \u2013v", "command: a long dash in place of - is letter 5"),

@@ -71,7 +71,7 @@ def test_stacks(role: str, stacks: str | None, own: str | None, expect: tuple[st
         ("view", "shop,", "write names of stacks"),
         ("view", "shop,*", "write names of stacks"),
         ("view", ",".join(f"s{n}" for n in range(65)), "64 at most"),
-        ("admin", "shop", "holds for the whole cluster"),
+        ("admin", "shop", "applies to the whole cluster"),
     ],
 )
 async def test_bad_labels(world: World, role: str | None, stacks: str | None, message: str) -> None:

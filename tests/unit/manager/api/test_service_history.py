@@ -93,7 +93,7 @@ async def test_a_service_can_return_to_an_earlier_revision(world: World) -> None
         ({"rollback_to": 3}, "in revision 3 already"),
         ({"rollback_to": 9}, "no earlier revision 9; kept: 1, 2"),
         ({"rollback_to": 0}, "no earlier revision 0"),
-        ({"rollback_to": 1, "rollback": "previous"}, "exclude each other"),
+        ({"rollback_to": 1, "rollback": "previous"}, "cannot be combined"),
     ],
 )
 async def test_a_return_to_an_invalid_revision_is_refused(

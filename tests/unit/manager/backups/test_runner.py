@@ -125,7 +125,7 @@ async def test_empty_and_shrunk_volumes_are_noticed_and_replace_nothing(disks, n
     await nodes.enable()
     for nodes.sizes["data"] in (50_000_000, 1000):
         assert await nodes.run() == ""
-    assert nodes.why() == {("data", "warning", "the last backup needs a look")}
+    assert nodes.why() == {("data", "warning", "the last backup needs attention")}
     nodes.sizes["data"] = 0
     assert await nodes.run("db") == "data: it is empty"
     assert ("data", *FAILED) in nodes.why()
@@ -257,7 +257,7 @@ async def test_versions_of_a_drill_are_reported_and_are_not_the_latest(disks, no
     await nodes.restore("db", version=version_of(own.made_at)[:4])
     assert nodes.done(actions.RESTORE)[0].volumes[0].snapshot == own
     await nodes.run()
-    assert nodes.why() == {("/repository", "warning", "the last backup needs a look")}
+    assert nodes.why() == {("/repository", "warning", "the last backup needs attention")}
 
 
 async def test_a_volume_that_stays_behind_does_not_take_its_companion_back(disks, nodes):

@@ -119,7 +119,7 @@ def test_a_silent_address_does_not_stop_an_order_but_a_stranger_does():
 def test_a_cdn_is_recognized_in_the_words_of_the_authority():
     said = f"the authority could not verify the name: 192.0.2.1: Invalid response from {APP}: "
     assert "Always Use HTTPS" in str(remedy(APP, said + "526"))
-    assert str(remedy(APP, said + "404")) == f"mend the cause, then: shoal certificate renew {APP}"
+    assert str(remedy(APP, said + "404")) == f"fix the cause, then: shoal certificate renew {APP}"
 
 
 def wants_cookie(request):

@@ -126,4 +126,4 @@ async def test_the_failed_migration_comes_before_those_that_wait_for_it(cluster)
     for subject in ("", "s"):
         found = await cluster.problems(subject)
         assert [problem["Name"] for problem in found] == ["c", "b", "a"]
-        assert found[1]["Remedy"] == "mend c first; see: shoal why c"
+        assert found[1]["Remedy"] == "fix c first; see: shoal why c"

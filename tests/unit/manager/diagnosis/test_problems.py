@@ -53,7 +53,7 @@ async def test_a_service_without_a_suitable_node_is_reported():
     )
     assert problem.reasons == (
         f"{error} (2 tasks)",
-        "a task reserves 5120 MiB of memory; free are 3072 MiB of 8192 MiB on m1",
+        "a task reserves 5120 MiB of memory; available: 3072 MiB of 8192 MiB on m1",
     )
     assert problem.since == START
     assert "--reserve-memory 1536M web" in problem.remedy

@@ -118,12 +118,12 @@ SITUATIONS = {
     ),
     "memory and CPUs": (
         [f"{WEB} --replicas 5 --reserve-memory 9G --reserve-cpu 3 web:1"],
-        "free are 8192 MiB of 8192 MiB on m1",
+        "available: 8192 MiB of 8192 MiB on m1",
         1,
     ),
     "some replicas have no room": (
         [f"{WEB} --replicas 5 --reserve-cpu 3 web:1"],
-        "reserves 3 CPUs; free are 1 of 4 on m1",
+        "reserves 3 CPUs; available: 1 of 4 on m1",
         1,
     ),
     "global service without room": (
@@ -281,7 +281,7 @@ SITUATIONS = {
     ),
     "no room at the home of its volume": (
         [f"{WEB} {DATA} web:1", "service update --reserve-cpu 5 web"],
-        "free are 4 of 4 on m1 | its files are on m1",
+        "available: 4 of 4 on m1 | its files are on m1",
         1,
     ),
     "global service without attempts": (

@@ -209,7 +209,7 @@ async def test_only_copies_that_no_service_counts_on_are_removed(shop):
     for where in ("--node m1", "--all-nodes"):
         assert "service scale shop_db=0" in await shop.refusal(f"volume rm {where} shop_data")
     assert "it is on m1, m2" in await shop.refusal("volume rm --node m3 shop_data")
-    assert "no volume's name" in await shop.refusal("volume rm --all-nodes shop_data/home")
+    assert "not a volume name" in await shop.refusal("volume rm --all-nodes shop_data/home")
     assert "m9 not found" in await shop.refusal("volume rm -f --node m9 shop_data")
     await shop.cluster.run("volume rm --node m2 shop_data", "volume rm -f --node m2 shop_data")
     assert shop.all() == ["shop_data.moved-to-m1@m3", "shop_data@m1"]
