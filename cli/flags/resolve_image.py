@@ -112,6 +112,12 @@ def _ask(client: Client, image: str) -> Pinned | CliError:
     return image if name.digest else f"{name.familiar}@{digest}", platforms
 
 
+def share(client: Client, images: list[str], name: str | None) -> Spec:
+    """Bring images of the daemon's node to the managers, and return the daemon's answer."""
+    query: dict[str, object] = {"image": images, "name": name}
+    return dict(client.call("POST", "/shoal/images/share", query=query, patient=True))
+
+
 def put_shared(template: Spec, shared: Spec) -> None:
     """Store the image and the platforms of an answer of /shoal/images/share in a task template."""
     _put(template, shared["Image"], [_platform(each) for each in shared["Platforms"]])

@@ -3,11 +3,17 @@
 import contextlib
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+import click
+
+from cli.daemon.connection import Response
 from cli.daemon.errors import CliError
+
+CHUNK = 1024 * 1024  # maximum number of bytes of an archive to copy at once
 
 
 @contextlib.contextmanager
@@ -49,3 +55,20 @@ def _is_device(path: Path) -> bool:
     if stat.S_ISDIR(mode):
         raise IsADirectoryError(None, "it is a directory")
     return not stat.S_ISREG(mode)
+
+
+def write_archive(response: Response, output: str | None) -> None:
+    """Write a response's body to the file `output`, or to standard output.
+
+    A regular file is only replaced when the whole response has arrived. Raises CliError,
+    UsageError, OSError and HttpError.
+    """
+    import shutil  # imported here, because the import is slow
+
+    if output is None:
+        if sys.stdout.isatty():
+            raise click.UsageError("the archive would go to the terminal: give --output FILE")
+        shutil.copyfileobj(response, sys.stdout.buffer, CHUNK)
+        return
+    with new_file(output) as file:
+        shutil.copyfileobj(response, file, CHUNK)

@@ -17,10 +17,9 @@ from cli.daemon.client import Client
 from cli.daemon.connection import Response
 from cli.daemon.errors import ApiError, CliError
 from cli.output.command import CONTAINER, pass_client
-from cli.output.new_file import new_file
+from cli.output.new_file import CHUNK, write_archive
 from cli.output.unpack import unpack
 
-CHUNK = 1024 * 1024  # maximum number of bytes of an archive to copy at once
 _STAT_HEADER = "X-Docker-Container-Path-Stat"
 # Bits of `mode` in the API's answer, as in Go's os.FileMode.
 _GO_DIRECTORY, _GO_LINK = 1 << 31, 1 << 27
@@ -226,22 +225,7 @@ def diff(client: Client, ref: str) -> None:
 @pass_client
 def export(client: Client, output: str | None, ref: str) -> None:
     """Export the file system of a container as a tar archive."""
-    save(client.open("GET", f"/containers/{ref}/export"), output)
-
-
-def save(response: Response, output: str | None) -> None:
-    """Write a response's body to the file `output`, or to standard output.
-
-    A regular file is only replaced when the whole response has arrived. Raises CliError,
-    UsageError, OSError and HttpError.
-    """
-    if output is None:
-        if sys.stdout.isatty():
-            raise click.UsageError("the archive would go to the terminal: give --output FILE")
-        shutil.copyfileobj(response, sys.stdout.buffer, CHUNK)
-        return
-    with new_file(output) as file:
-        shutil.copyfileobj(response, file, CHUNK)
+    write_archive(client.open("GET", f"/containers/{ref}/export"), output)
 
 
 @click.command()

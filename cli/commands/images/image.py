@@ -10,7 +10,7 @@ import click
 from cli.commands.lazy import LazyCommands
 from cli.daemon.client import Client
 from cli.daemon.errors import CliError
-from cli.flags import types
+from cli.flags import resolve_image, types
 from cli.output import format as fmt
 from cli.output.command import (
     for_each,
@@ -21,6 +21,7 @@ from cli.output.command import (
     show_each,
     template_option,
 )
+from cli.output.new_file import write_archive
 from cli.output.safe_terminal import draw, printable
 from cli.output.times import date
 
@@ -239,8 +240,6 @@ def _rows(item: dict[str, Any], *, whole: bool) -> Iterator[tuple[str, ...]]:
 def save(client: Client, output: str | None, platform: str | None, images: tuple[str, ...]) -> None:
     """Save images in one archive, for `shoal load`."""
     query: dict[str, object] = {"names": list(images), "platform": platform}
-    from cli.commands.containers.container_files import save as write_archive  # the import is slow
-
     write_archive(client.open("GET", "/images/get", query=query), output)
 
 
@@ -378,7 +377,6 @@ def share(client: Client, reference: str) -> None:
 
     Prints the name under which services can use the image on every node.
     """
-    from cli.commands.stacks import stack_builds
     from common.docker.image_reference import parse
 
     tags = client.get(f"/images/{reference}/json")["RepoTags"] or ()
@@ -387,7 +385,7 @@ def share(client: Client, reference: str) -> None:
     named = [tag for tag in tags if tag == parse(reference).familiar] or tags
     name = parse(named[0])
     path = f"{name.path.removeprefix('library/')}:{name.tag}"
-    click.echo(stack_builds.share(client, [named[0]], path)["Image"])
+    click.echo(resolve_image.share(client, [named[0]], path)["Image"])
 
 
 def _credentials(reference: str) -> dict[str, str]:

@@ -20,7 +20,7 @@ from cli.commands.images import build_context
 from cli.daemon.client import Client
 from cli.daemon.credentials import every_login
 from cli.daemon.errors import CliError, HttpError, if_found
-from cli.flags.resolve_image import Spec, keep_image, put_shared
+from cli.flags.resolve_image import Spec, keep_image, put_shared, share
 from cli.output.progress.build_log import BuildLog
 from common.compose.builds import Build, repository, unbuilt
 from common.docker.image_reference import is_shared
@@ -101,12 +101,6 @@ def plan_all(client: Client, stack: Spec, builds: Mapping[str, Build]) -> None:
                 # A build sets the label and the platforms again, so the plan must not drop them.
                 keep_image(spec, before)
                 spec["TaskTemplate"]["ContainerSpec"]["Image"] = unbuilt(name)
-
-
-def share(client: Client, images: list[str], name: str | None) -> Spec:
-    """Bring images of the daemon's node to the managers, and return the daemon's answer."""
-    query: dict[str, object] = {"image": images, "name": name}
-    return dict(client.call("POST", "/shoal/images/share", query=query, patient=True))
 
 
 @contextlib.contextmanager

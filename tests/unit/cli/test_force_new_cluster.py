@@ -38,7 +38,7 @@ def test_warning_names_objects_log_entries_and_dropped_managers() -> None:
         "entry 120 of term 3, of which all up to 117",
         "3 log records after that (1 service deleted, 2 tasks written)",
         "m2 (192.0.2.2:2377), n3 (192.0.2.3:2377)",
-        "heard 34 s ago",
+        "contact with a leader 34 s ago",
         "2026-01-02T03:04:05+00:00",
     ):
         assert words in text, words

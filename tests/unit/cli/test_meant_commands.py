@@ -116,7 +116,7 @@ def test_logs_of_a_service_suggests_service_logs(monkeypatch: pytest.MonkeyPatch
     def get(self: Client, path: str, **query: object) -> Any:
         if path.startswith("/containers"):
             raise ApiError(404, "No such container: web")
-        return {"ID": "s1"}
+        return {"ID": "s1", "Spec": {"Name": "web"}}
 
     monkeypatch.setattr(Client, "get", get)
     result = CliRunner().invoke(shoal, ["logs", "web"])

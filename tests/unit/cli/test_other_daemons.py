@@ -220,12 +220,12 @@ def test_no_command_connects_without_the_check() -> None:
     }
     console = {"commands/console.py", "console/channels.py", "console/server.py"}
     console.add("console/upstream.py")
-    agent = {"commands/build_session.py"}  # connects to the user's SSH agent
-    uninstall = {"commands/uninstall.py"}  # checks whether a daemon listens, and sends nothing
+    agent = {"commands/images/build_session.py"}  # connects to the user's SSH agent
+    uninstall = {"commands/host/uninstall.py"}  # only checks whether a daemon listens
     of_client = {"daemon/client.py", "daemon/ssh.py", "daemon/tls.py", "main.py"}
     of_client |= {"daemon/connection.py", "daemon/managers.py"}
     of_client.add("machines/login.py")  # gives a subclass of Client another transport
-    migrate = {"commands/migrate.py"}  # changes Docker on purpose, and checks that it is Docker
+    migrate = {"commands/stacks/migrate.py"}  # changes Docker, and checks that it is Docker
     assert found - console - agent - uninstall - migrate == of_client
 
 
