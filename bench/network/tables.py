@@ -112,9 +112,9 @@ async def _programmed(rig: Rig) -> float:
     Return the milliseconds that it takes to add them.
     """
     networks = rig.nodes[0].networks
-    helper, machine = networks._state.helper, networks._state.machine
+    helper, machine = networks._helper, networks._machine
     overlay = machine._networks.overlays[NETWORK.id]
-    remotes = networks._state.table.remotes(NETWORK.id, "n1")
+    remotes = networks._table.remotes(NETWORK.id, "n1")
     await helper.run(overlay.program, {})
     began = time.perf_counter()
     await helper.run(overlay.program, remotes)

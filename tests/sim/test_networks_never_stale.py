@@ -100,7 +100,7 @@ class Chaos:
                 await world.store.update(lambda tx: attachments.delete_all(tx, node.id))
             case "audit" if node.networks._operations.opened:
                 await node.networks.audit()
-                for box in node.networks._state.resolvers.served:
+                for box in node.networks._resolvers.served:
                     node.names(box)  # containers send DNS queries all the time
 
     async def _create(self, node: NetMachine) -> None:
@@ -253,7 +253,7 @@ async def _nothing(self: ClusterNetworks) -> None:
 
 
 def refused_changes_are_not_repeated(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ClusterNetworks, "_repair", _nothing)
+    patch.setattr(ClusterNetworks, "repair", _nothing)
 
 
 def dns_answers_are_cached_forever(patch: pytest.MonkeyPatch) -> None:

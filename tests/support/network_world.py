@@ -256,7 +256,7 @@ class NetMachine(Machine):
 
     def names(self, sandbox: str) -> Facts:
         """Return the addresses of the services, as the sandbox's DNS resolver answers."""
-        resolver = self.networks._state.resolvers.served[sandbox]
+        resolver = self.networks._resolvers.served[sandbox]
         found: Facts = set()
         for service in self.world.services():
             for name in (service.spec.name, f"tasks.{service.spec.name}"):
@@ -417,21 +417,17 @@ async def abandon(networks: NetworkController) -> None:
 
     Its descriptors are closed, and the kernel keeps its state.
     """
-    networks._operations.opened = False
     networks._auditor.close()
-    networks._operations.sweeper._task.cancel()
-    for timer in (networks._cluster.saving, networks._watch.retrying, networks._watch.looking):
-        if timer is not None:
-            timer.cancel()
-    await asyncio.gather(*networks._operations.running._tasks, return_exceptions=True)
-    await asyncio.gather(*(item.stop() for item in networks._state.resolvers.served.values()))
-    machine = networks._state.machine
+    networks._sweeper._task.cancel()
+    await networks._operations.close()
+    await asyncio.gather(*(item.stop() for item in networks._resolvers.served.values()))
+    machine = networks._machine
     for part in (*machine._namespaces.values(), *machine._networks.overlays.values()):
         part.close()
-    if networks._state.machine.sandboxes._spare is not None:
-        os.close(networks._state.machine.sandboxes._spare.descriptor)
-    networks._state.machine.tunnel.close()
-    networks._state.helper.close()
+    if networks._machine.sandboxes._spare is not None:
+        os.close(networks._machine.sandboxes._spare.descriptor)
+    networks._machine.tunnel.close()
+    networks._helper.close()
 
 
 class NetworkWorld(AgentsWorld):

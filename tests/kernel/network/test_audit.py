@@ -156,17 +156,17 @@ async def test_the_audit_also_repairs_wrong_data_in_memory(make_lab: MakeLab) ->
     await lab.put(NETWORK, web.entry)
     await web.add(lab.nodes[0], "10.0.1.10")
     networks = lab.nodes[0].networks
-    machine = networks._state.machine
-    machine._table.publish((), {("tcp", 9999): {("10.192.4.9", 80)}})
+    machine = networks._machine
+    machine._nat.publish((), {("tcp", 9999): {("10.192.4.9", 80)}})
     assert {item.part for item in await networks.audit()} == {"ports"}
     machine.vips._groups[NETWORK.id].members.clear()
-    endpoints = machine._records["box-web.10"].legs
+    endpoints = machine.records["box-web.10"].legs
     machine._namespaces["box-web.10"].load(machine.vips._groups[NETWORK.id], endpoints)
     assert {item.part for item in await networks.audit()} == {"sandbox"}
     for name in ("vips", "reach"):
         part = getattr(machine.vips.sockets._maps, name)
         part.delete(part.items())
         assert {item.part for item in await networks.audit()} == {"sockets"}
-    networks._state.table._names.clear()
+    networks._table._names.clear()
     assert {item.part for item in await networks.audit()} == {"names"}
     assert await networks.audit() == []

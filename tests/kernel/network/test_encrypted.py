@@ -119,7 +119,7 @@ async def test_a_machine_without_wireguard_refuses_encrypted_overlays(make_lab: 
     await lab.join()
     (node,) = lab.nodes
     if node.networks.tunnel_key:
-        node.networks._state.machine.tunnel.destroy()
+        node.networks._machine.tunnel.destroy()
     await lab.put(replace(NETWORK, encrypted=True))
     with pytest.raises(Unavailable, match="encrypted networks are not possible on this node"):
         await node.networks.open_sandbox(spec("box", "10.0.1.10"))

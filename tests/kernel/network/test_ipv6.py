@@ -185,9 +185,9 @@ async def test_published_ports_answer_at_the_nodes_ipv6_addresses(make_lab: Make
     for node in lab.nodes:
         address = f"fd77::{node.number}"
         sh("ip", "-n", node.netns, "addr", "add", f"{address}/64", "dev", "eth0", "nodad")
-    assert (
-        await first.networks._state.helper.run(first.networks._state.machine.host_networks)
-    ).ipv6 == ("fd77::1",)
+    assert (await first.networks._helper.run(first.networks._machine.host_networks)).ipv6 == (
+        "fd77::1",
+    )
     await lab.put(
         *(
             Peer(

@@ -157,15 +157,24 @@ async def test_changes_of_a_containers_networks_survive_a_killed_daemon(make_lab
         await here.remove("two")
 
     # as if the daemon was killed after it stored the new networks, and before it changed the kernel
-    sandboxes = here._state.machine.sandboxes
+    sandboxes = here._machine.sandboxes
     old = sandboxes.records[web.id]
-    left = here._state.planner.connected(
+    left = here._planner.connected(
         old, replace(old.spec, attachments=(attachment_to(here, "two"),))
     )
     sandboxes._journal.put("sandboxes", web.id, replace(left, changing=True))
     sh("ip", "-n", node.netns, "link", "del", "br-two000000000")
     sh("ip", "-n", node.netns, "link", "add", "br-gone", "type", "bridge")
-    sh("ip", "-n", node.netns, "link", "set", "br-gone", "alias", f"{here._state.owner}#{'9' * 64}")
+    sh(
+        "ip",
+        "-n",
+        node.netns,
+        "link",
+        "set",
+        "br-gone",
+        "alias",
+        f"{here._config.state_dir}#{'9' * 64}",
+    )
     await lab.restart(node)
     here = node.networks
     await reaches(web.netns, [f"{address_on(peer, 'two')}:80"])

@@ -173,7 +173,7 @@ class Series:
         for address in here:
             netns = node.networks.sandboxes()[f"box-{address}"].netns
             assert vips(netns) == self.vips()
-        table = node.networks._state.table
+        table = node.networks._table
         for service in SERVICES:
             answer = lookup(table, [Scope(NETWORK.id, "")], f"tasks.{service}")
             known = ("service", f"svc-{service}") in self.table

@@ -73,7 +73,7 @@ async def repeat(node: Node, count: int, change: Callable[[], None]) -> None:
         for _ in range(count):
             change()
 
-    await node.networks._state.helper.run(run)
+    await node.networks._helper.run(run)
 
 
 async def test_a_published_port_answers_while_its_table_is_loaded(make_lab: MakeLab) -> None:
@@ -81,14 +81,14 @@ async def test_a_published_port_answers_while_its_table_is_loaded(make_lab: Make
     await one_task(lab)
     [node] = lab.nodes
     async with none_fails(f"{lab.prefix}-client", node.address, PORT):
-        await repeat(node, 600, node.networks._state.machine._table.load)
+        await repeat(node, 600, node.networks._machine._nat.load)
 
 
 async def test_a_published_port_answers_while_it_gains_and_loses_tasks(make_lab: MakeLab) -> None:
     lab = await make_lab(1)
     address = (await one_task(lab)).sandbox.node_address
     [node] = lab.nodes
-    table = node.networks._state.machine._table
+    table = node.networks._machine._nat
 
     def change() -> None:
         for targets in (TARGETS, TARGETS[:1]):
@@ -105,11 +105,11 @@ async def test_a_virtual_ip_answers_while_the_tables_of_its_client_are_loaded(
     await one_task(lab)
     [node] = lab.nodes
     client = await node.networks.open_sandbox(spec("client", "10.0.1.20"))
-    state = node.networks._state
-    await repeat(node, 1, state.machine.vips.sockets.close)  # as at the start of a daemon
+    vips, table = node.networks._machine.vips, node.networks._table
+    await repeat(node, 1, vips.sockets.close)  # as at the start of a daemon
     async with none_fails(client.netns, "10.0.1.2", TARGETS[0]):
-        await repeat(node, 1000, lambda: state.machine.vips.reload("client", state.table))
-    await repeat(node, 1, state.machine.vips.sockets.load)
+        await repeat(node, 1000, lambda: vips.reload("client", table))
+    await repeat(node, 1, vips.sockets.load)
 
 
 def nft(netns: str, command: str) -> str:
@@ -170,7 +170,7 @@ async def test_a_load_undoes_what_another_program_did_to_the_table(
     await lab.put(NETWORK, web.entry)
     await web.add(lab.nodes[0], "10.0.1.10")
     [node] = lab.nodes
-    machine = node.networks._state.machine
+    machine = node.networks._machine
 
     def content() -> list[str]:
         lines = nft(node.netns, f"list table ip {machine._names.table}").splitlines()
@@ -178,6 +178,6 @@ async def test_a_load_undoes_what_another_program_did_to_the_table(
 
     before = content()
     nft(node.netns, damage.replace(" T", f" {machine._names.table}"))
-    await repeat(node, 1, machine._table.load)
+    await repeat(node, 1, machine._nat.load)
     assert content() == before
     assert await ask(f"{lab.prefix}-client", node.address, PORT) == {"web.10": 1}

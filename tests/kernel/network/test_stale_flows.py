@@ -48,7 +48,7 @@ async def test_only_clients_of_a_removed_task_are_searched(
     assert not any(searched)
     await node.networks.close_sandbox(called.sandbox.id)
     await lab.remove(called.endpoint, called.backend)
-    namespaces = node.networks._state.machine.sandboxes.namespaces
+    namespaces = node.networks._machine.sandboxes.namespaces
     assert list(filter(None, searched)) == [namespaces[client.sandbox.id]]
     assert await say(flow) == "!ConnectionResetError"
     flow.kill()
@@ -112,7 +112,7 @@ async def test_one_batch_removes_many_tasks_and_only_their_client_is_searched(
         await node.networks.close_sandbox(replica.sandbox.id)
     searched.clear()
     await lab.remove(*(replica.endpoint for replica in removed))
-    namespaces = node.networks._state.machine.sandboxes.namespaces
+    namespaces = node.networks._machine.sandboxes.namespaces
     assert list(filter(None, searched)) == [namespaces[client.sandbox.id]]
     assert await say(flow) == "!ConnectionResetError"
     flow.kill()
@@ -130,6 +130,6 @@ async def test_an_address_that_changes_its_owner_in_one_batch_leaves_no_late_sea
     old = task.endpoint, task.backend
     heirs = tuple(replace(item, task_id="heir") for item in old)
     await node.networks.apply(NetworkChange(puts=heirs, removes=tuple(map(key, old))))
-    assert not node.networks._state.machine.flows.is_due
+    assert not node.networks._machine.flows.is_due
     flow.kill()
     await flow.communicate()

@@ -85,7 +85,7 @@ async def test_connections_to_the_same_port_of_another_machine_are_not_forgotten
     address = far.partition("/")[0]
     web = Service(lab, "log", "10.0.1.2", (PORT,))
     await lab.put(NETWORK, replace(web.entry, ports=()))
-    run, channel = node.networks._state.helper.run, node.networks._state.machine._filter
+    run, channel = node.networks._helper.run, node.networks._machine._filter
     process = await asyncio.create_subprocess_exec(
         *enter(node.netns, "keep", address, str(PORT.published), "udp"),
         stdin=asyncio.subprocess.PIPE,

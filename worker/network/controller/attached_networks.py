@@ -55,7 +55,8 @@ class AttachedNetworks:
     """The networks that exist on this node.
 
     `overlays`: network id -> overlay. `underlay_mtu`: MTU of the network between the nodes.
-    `member`: None outside a cluster.
+    `member`: None outside a cluster. `directory`: where the namespaces of overlays are mounted.
+    `home`: a netlink connection in the machine's own namespace.
     """
 
     def __init__(
@@ -67,11 +68,12 @@ class AttachedNetworks:
         present: PresentSandboxes,
         flows: StaleFlows,
         underlay_mtu: int,
+        home: Channel,
+        tunnel: Tunnel,
+        bridge: NodeBridge,
+        bridges: Bridges,
+        rules: NatTable,
     ) -> None:
-        """Create the list of networks. Call `open` before you use it.
-
-        `directory`: where the namespaces of overlays are mounted.
-        """
         self._helper = helper
         self._journal = journal
         self._directory = directory
@@ -80,14 +82,6 @@ class AttachedNetworks:
         self.member: Membership | None = None
         self.overlays: dict[str, Overlay] = {}
         self.vips = Vips(self.overlays, present, flows)
-
-    def open(
-        self, home: Channel, tunnel: Tunnel, bridge: NodeBridge, bridges: Bridges, rules: NatTable
-    ) -> None:
-        """Set the objects for the WireGuard tunnel, the bridges, and the node's nftables table.
-
-        `home`: a netlink connection in the machine's own namespace.
-        """
         self._home = home
         self._tunnel = tunnel
         self._bridge = bridge

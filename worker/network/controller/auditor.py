@@ -5,13 +5,13 @@ This happens regularly, and soon after another program may have changed the kern
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 from common.errors import ShoalError
 from worker.network.controller.dataplane import DataPlane, Part
+from worker.network.controller.operations import Operations
 from worker.network.drift import Counts, Drift, summary
-from worker.network.endpoint_table import Table
 from worker.network.netns import NamespaceHelper
 
 # minimum number of seconds between two complete comparisons of the kernel with the endpoint table
@@ -27,16 +27,10 @@ _NOTIFIED_SHARE = 10.0  # comparisons after the kernel's notifications take at m
 log = logging.getLogger(__name__)
 
 
-class RunInTurn(Protocol):
-    """Runs network operations one after the other, and each to its end."""
-
-    def __call__(self, work: Coroutine[Any, Any, list[Drift]]) -> Awaitable[list[Drift]]: ...
-
-
 class Auditor:
     """Compares the kernel with the endpoint table regularly, and repairs the differences.
 
-    Use it only on the event loop.
+    Use it only on the event loop. `repair` is called in turn, and acts if `machine` is damaged.
     """
 
     def __init__(
@@ -44,35 +38,19 @@ class Auditor:
         *,
         helper: NamespaceHelper,
         machine: DataPlane,
-        table: Table,
         counts: Counts,
-        run_in_turn: RunInTurn,
-        repair: Callable[[bool], Awaitable[None]],
-        start: Callable[[Coroutine[Any, Any, None]], object],
+        operations: Operations,
+        repair: Callable[[], Awaitable[None]],
     ) -> None:
-        """Prepare the comparison of the kernel with the endpoint table; `open` starts it.
-
-        `repair(True)` makes the kernel's state match the endpoint table. `repair(False)` does this
-        only if an earlier change failed. `start` runs a coroutine in the background.
-        """
         self._helper = helper
         self._machine = machine
-        self._table = table
         self._counts = counts
-        self._run_in_turn = run_in_turn
+        self._operations = operations
         self._repair = repair
-        self._start = start
-        self._timer: asyncio.TimerHandle | None = None
         # time of the next complete comparison with the kernel, by the event loop's clock
-        self._all_at = 0.0
+        self._all_at = self._now() + _AUDIT_S
         # before this time, the kernel's notifications start no comparison with the endpoint table
         self._free_at = 0.0
-        self._is_open = False
-
-    def open(self) -> None:
-        """Start comparing the kernel with the endpoint table regularly."""
-        self._is_open = True
-        self._all_at = self._now() + _AUDIT_S
         self._plan(_WATCH_S)
 
     def close(self) -> None:
@@ -80,9 +58,7 @@ class Auditor:
 
         Call this before the sockets for the kernel's notifications are closed.
         """
-        self._is_open = False
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.cancel()
         self._listen(False)
 
     async def audit(self) -> list[Drift]:
@@ -93,17 +69,18 @@ class Auditor:
         """
         found = []
         for part in self._machine.parts():
-            found += await self._run_in_turn(self._audit_part(part))
+            found += await self._operations.run_in_turn(partial(self._audit_part, part))
         self._counts.audits += 1
         return found
 
     async def _audit_part(self, part: Part) -> list[Drift]:
-        await self._repair(False)
-        found = await self._helper.run(self._machine.differences, part, self._table)
+        await self._repair()
+        found = await self._helper.run(self._machine.differences, part)
         if found:
             self._counts.note(found)
             log.warning("repairing the network of this node: %s", summary(found))
-            await self._repair(True)
+            self._machine.damaged = True
+            await self._repair()
         return found
 
     async def _compare(self) -> None:
@@ -119,16 +96,18 @@ class Auditor:
             if is_time:
                 await self.audit()
             elif not await self._helper.run(self._machine.is_as_left):
-                await self._run_in_turn(self._audit_part(self._machine.parts()[0]))
+                await self._operations.run_in_turn(
+                    partial(self._audit_part, self._machine.parts()[0])
+                )
         except (OSError, ShoalError) as error:
-            if self._is_open:
+            if self._operations.opened:
                 log.warning("cannot check the networks of this node: %s", error)
         finally:
             took_s = self._now() - began
             self._free_at = began + _NOTIFIED_SHARE * took_s
             if is_time:
                 self._all_at = began + max(_AUDIT_S, _AUDIT_SHARE * took_s)
-            if self._is_open:
+            if self._operations.opened:
                 self._plan(max(_WATCH_S, _AUDIT_SHARE * took_s))
 
     def _plan(self, wait_s: float) -> None:
@@ -145,15 +124,14 @@ class Auditor:
         `DataPlane.is_as_left` reads the notification.
         """
         self._listen(False)
-        if self._timer is not None:
-            self._timer.cancel()
+        self._timer.cancel()
         wait_s = max(_SETTLE_S, self._free_at - self._now())
         self._timer = asyncio.get_running_loop().call_later(wait_s, self._begin)
 
     def _begin(self) -> None:
         self._listen(False)
-        if self._is_open:
-            self._start(self._compare())
+        if self._operations.opened:
+            self._operations.start(self._compare())
 
     def _listen(self, on: bool) -> None:
         loop = asyncio.get_running_loop()

@@ -1,7 +1,6 @@
 """Makes the kernel follow the cluster's endpoint table, and repairs it after an error."""
 
 import asyncio
-import contextlib
 import errno
 import logging
 
@@ -10,14 +9,17 @@ from msgspec.structs import replace
 from common.errors import Unavailable
 from common.host import port_holder
 from common.protocol.endpoint_table import NetworkChange
-from common.protocol.path_checks import PathCheck, PathReport
 from worker.network.controller.attached_networks import Membership
-from worker.network.controller.dataplane import subnets_of
+from worker.network.controller.dataplane import DataPlane
+from worker.network.controller.endpoint_planner import Planner
 from worker.network.controller.host_watch import HostWatch
-from worker.network.controller.network_state import NetworkState
 from worker.network.controller.operations import Operations, refused
 from worker.network.controller.own_networks import OwnNetworks
+from worker.network.drift import Counts
+from worker.network.endpoint_table import Table
 from worker.network.ipam import node_subnet
+from worker.network.netns import NamespaceHelper
+from worker.network.state_files import Journal
 
 _SAVE_AFTER_S = 2.0
 # A large table is written less often, because it is written whole. But after a crash, the kernel
@@ -32,144 +34,125 @@ class ClusterNetworks:
     """This node's part of the cluster's networks. Call its methods through `Operations`."""
 
     def __init__(
-        self, *, state: NetworkState, operations: Operations, watch: HostWatch, own: OwnNetworks
+        self,
+        *,
+        helper: NamespaceHelper,
+        machine: DataPlane,
+        table: Table,
+        journal: Journal,
+        planner: Planner,
+        counts: Counts,
+        operations: Operations,
+        watch: HostWatch,
+        own: OwnNetworks,
     ) -> None:
-        self._state = state
+        self._helper = helper
+        self._machine = machine
+        self._table = table
+        self._journal = journal
+        self._planner = planner
+        self._counts = counts
         self._operations = operations
         self._watch = watch
         self._own = own
-        self.saving: asyncio.TimerHandle | None = None
-        self.joined = False  # whether the kernel is configured for `NetworkState.member`
-        # the membership for which configuring the kernel has failed; the next repair tries again
-        self._joining: Membership | None = None
-        self._leaving = False  # True if leaving the cluster has begun, but is not complete
+        self._wanted = machine.member  # if the kernel refuses it, each repair tries again
+
+    @property
+    def member(self) -> Membership | None:
+        """Return the node's membership; None as soon as it has begun to leave."""
+        return self._machine.member if self._wanted else None
 
     async def join(self, member: Membership) -> None:
-        if self._state.member is not None and self._state.member.node_id == member.node_id:
-            member = replace(member, mtu=self._state.member.mtu)
-        if self.joined and member == self._state.member:
-            return
-        if self._leaving:
-            await self.leave()
-        subnet = node_subnet(member.pool, member.index)
-        records = self._state.records.values()
-        self.joined, self._joining = False, None
+        node_subnet(member.pool, member.index)  # raises Invalid
+        if self._wanted is None:
+            if not self._machine.is_set_up_for(None):
+                await self.leave()  # nothing of the last cluster may get into the next one
+        elif self._wanted.node_id == member.node_id:
+            member = replace(member, mtu=self._wanted.mtu)
+        self._wanted = member
+        if not self._machine.is_set_up_for(member):
+            await self._converge(f"join the cluster's network as {member.address}")
+
+    async def leave(self) -> None:
+        self._wanted = None
+        if self._table.items() or not self._machine.is_set_up_for(None):
+            self._table.apply(NetworkChange(complete=True))
+            await self._converge("leave the cluster's network")
+            await self._own.tidy()
+
+    async def repair(self) -> None:
+        """Make the kernel's state right again, if it is damaged."""
+        if self._machine.damaged:
+            await self._converge("configure the cluster's networks on this node")
+
+    async def _converge(self, what: str) -> None:
+        """Make the kernel and the disk match the wanted membership, and repair any damage.
+
+        Raises Unavailable, which says that the node cannot do `what`. The next change of the
+        endpoint table, or the next comparison with the kernel, then tries again.
+        """
+        machine, member = self._machine, self._wanted
+        is_new = not machine.is_set_up_for(member)
+        self._counts.repairs += machine.damaged
         try:
-            await self._state.helper.run(
-                self._state.machine.join, member, subnets_of(records, subnet), self._state.table
-            )
+            if is_new and member is None:
+                await asyncio.to_thread(self._journal.remove, "state", "member")
+                await asyncio.to_thread(self._journal.remove, "state", "table")
+            await self._helper.run(machine.converge, member, repair=machine.damaged)
+            await self._helper.run(machine.sandboxes.forget_flows, machine.leftovers)
         except OSError as error:
-            # The kernel may have only a part of the change. `_repair` completes it.
-            self._joining, self._state.damaged = member, True
-            if error.errno == errno.EADDRINUSE:
-                program = await self._state.helper.run(port_holder.by_program, "udp", member.port)
+            machine.damaged = True
+            if member is not None and error.errno == errno.EADDRINUSE:
+                program = await self._helper.run(port_holder.by_program, "udp", member.port)
                 raise Unavailable(
                     f"UDP port {member.port} of the overlay networks is in use{program}; stop "
                     "this program, or create the cluster with another port: "
                     "swarm init --data-path-port"
                 ) from error
-            raise refused(f"join the cluster's network as {member.address}", error) from error
-        self._state.member, self.joined = member, True
+            raise refused(what, error) from error
+        finally:
+            if is_new:
+                self._planner.node = machine.addresses()
+        if is_new and member is not None:
+            await self._save("member", member)
+        self._planner.give_back(machine.leftovers)
+        machine.damaged, machine.leftovers = False, []
         self._watch.note_ports()
-        self._state.collect_used_addresses(subnet, records)
-        try:
-            await self._state.write(self._state.journal.put, "state", "member", member)
-        except Unavailable as error:  # the managers send this data again after the next start
-            log.warning("this node's number in the cluster is not saved: %s", error)
-
-    async def leave(self) -> None:
-        if not (
-            self._state.member or self._joining or self._leaving or any(self._state.table.items())
-        ):
-            return
-        self._state.member, self.joined, self._joining = None, False, None
-        self._leaving = True
-        self._state.table.apply(NetworkChange(complete=True))
-        records = self._state.records.values()
-        self._state.collect_used_addresses(self._state.own_subnet(), records)
-        try:
-            await asyncio.to_thread(self._state.journal.remove, "state", "member")
-            await asyncio.to_thread(self._state.journal.remove, "state", "table")
-            await self._state.helper.run(
-                self._state.machine.leave, subnets_of(records, self._state.own_subnet())
-            )
-        except OSError as error:
-            self._state.damaged = True
-            raise refused("leave the cluster's network", error) from error
-        self._leaving = False
-        self._watch.note_ports()
-        await self._own.tidy()
 
     async def apply(self, change: NetworkChange) -> None:
-        if change == _NO_CHANGE and not self._state.damaged:
+        if change == _NO_CHANGE and not self._machine.damaged:
             await self._own.tidy()
             return
-        touched = self._state.table.apply(change)
+        touched = self._table.apply(change)
+        await self.repair()
         try:
-            if self._state.damaged:
-                await self._repair()
-            await self._state.helper.run(self._state.machine.apply, touched, self._state.table)
+            await self._helper.run(self._machine.apply, touched)
         except OSError as error:
             # A part of the kernel's state is now older than the endpoint table, but it is not known
             # which part. So repair everything.
             log.warning("repairing the network of this node after: %s", error)
-            await self._repair()
+            self._machine.damaged = True
+            await self.repair()
         self._watch.note_ports()
         await self._own.tidy()
-        if self.saving is None:
-            loop = asyncio.get_running_loop()
-            wait_s = len(self._state.table.items()) * _SAVE_EACH_ITEM_S
-            wait_s = min(max(wait_s, _SAVE_AFTER_S), _SAVE_AFTER_MAX_S)
-            self.saving = loop.call_later(wait_s, self._save_later)
+        wait_s = max(len(self._table.items()) * _SAVE_EACH_ITEM_S, _SAVE_AFTER_S)
+        self._operations.run_later(min(wait_s, _SAVE_AFTER_MAX_S), self.save_table)
 
-    async def prepare_check(self, check: PathCheck, began: float) -> PathReport:
-        if self._state.member is None or not self.joined:
+    async def follow_mtu(self, mtu: int) -> None:
+        """Use the cluster's smallest MTU; 0: the last known one. Raises OSError, Unavailable."""
+        if self._wanted is None or not self._machine.is_set_up_for(self._wanted):
             raise Unavailable("the cluster's networks are not set up on this node")
-        member = replace(self._state.member, mtu=check.mtu or self._state.member.mtu)
-        await self._state.helper.run(self._state.machine.follow_mtu, member, self._state.table)
-        if member != self._state.member:
-            self._state.member = member
-            with contextlib.suppress(Unavailable):  # the leader sends it again after the next start
-                await self._state.write(self._state.journal.put, "state", "member", member)
-        return await self._state.paths.prepare(check, began)
+        if mtu not in (0, self._wanted.mtu):
+            self._wanted = replace(self._wanted, mtu=mtu)
+            await self._save("member", self._wanted)
+        await self._helper.run(self._machine.follow_mtu, self._wanted)
 
-    async def _repair(self) -> None:
-        self._state.counts.repairs += 1
-        # If this repair fails, `damaged` stays True. The next change of the endpoint table, or the
-        # next comparison with the kernel, then repeats the repair.
-        self._state.damaged = True
-        if self._leaving:
-            await self.leave()
-        if self._joining is not None:
-            await self.join(self._joining)
-        try:
-            await self._state.helper.run(self._state.machine.repair, self._state.table)
-            await self._state.helper.run(
-                self._state.machine.sandboxes.forget_flows, self._state.leftovers
-            )
-        except OSError as error:
-            raise refused("configure the cluster's networks on this node", error) from error
-        self._state.damaged = False
-        self._state.planner.give_back(self._state.leftovers)
-        self._state.leftovers = []
+    async def save_table(self) -> None:
+        await self._save("table", NetworkChange(complete=True, puts=tuple(self._table.items())))
 
-    async def repair_if(self, differs: bool) -> None:
-        if differs or self._state.damaged:
-            await self._repair()
-
-    def _save_later(self) -> None:
-        self.saving = None
-        if self._state.member is not None and self._operations.opened:
-            self._operations.start(self._save())
-
-    async def _save(self) -> None:
-        async with self._operations.lock:  # the endpoint table must not change while it is saved
-            if self._state.member is not None:
-                await asyncio.to_thread(self.save_table)
-
-    def save_table(self) -> None:
-        puts = tuple(self._state.table.items())
-        try:
-            self._state.journal.put("state", "table", NetworkChange(complete=True, puts=puts))
-        except OSError as error:  # the managers send the table again after the next start
-            log.warning("cannot save the data of the cluster's networks: %s", error)
+    async def _save(self, name: str, value: Membership | NetworkChange) -> None:
+        if self.member is not None:
+            try:
+                await asyncio.to_thread(self._journal.put, "state", name, value)
+            except OSError as error:  # the managers send it again after the next start
+                log.warning("cannot save the data of the cluster's networks: %s", error)

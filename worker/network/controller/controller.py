@@ -3,8 +3,8 @@
 The engine, the agent and the API all change the same addresses, ports and kernel objects, and any
 of them may be cancelled halfway. So `NetworkController`, on the event loop, hands each change to
 `Operations`, which runs one after the other, and each to its end. The steps of a change are in
-`SandboxOperations`, `OwnNetworks` and `ClusterNetworks`, which share a `NetworkState`. `DataPlane`
-then changes the kernel on the thread of `NamespaceHelper`.
+`SandboxOperations`, `OwnNetworks` and `ClusterNetworks`. `DataPlane` then changes the kernel on the
+thread of `NamespaceHelper`.
 """
 
 import asyncio
@@ -24,32 +24,33 @@ from common.errors import NotFound, ShoalError, Unavailable
 from common.model.network import NetworkSpec
 from common.protocol.endpoint_table import NetworkChange, OverlayNetwork
 from common.protocol.path_checks import PathCheck, PathReport
+from common.waiting import wait_set
 from worker.network.controller.attachable import Attachments, Lost
 from worker.network.controller.attached_networks import Membership
 from worker.network.controller.auditor import Auditor
 from worker.network.controller.cluster_networks import ClusterNetworks
-from worker.network.controller.dataplane import DataPlane, subnets_of
-from worker.network.controller.endpoint_planner import (
-    check,
-    link_sysctls_on_loopback,
-)
+from worker.network.controller.dataplane import DataPlane
+from worker.network.controller.endpoint_planner import Planner, check, link_sysctls_on_loopback
 from worker.network.controller.flow_sweeper import FlowSweeper
 from worker.network.controller.host_watch import HostWatch
-from worker.network.controller.network_state import NetworkState
 from worker.network.controller.operations import Operations, refused
 from worker.network.controller.own_networks import OwnNetworks
 from worker.network.controller.path_checker import PathChecker
+from worker.network.controller.resolvers import Resolvers
 from worker.network.controller.sandbox_operations import SandboxOperations
+from worker.network.dns.resolv_conf import MachineSettings
+from worker.network.dns.upstream import Upstream
 from worker.network.drift import Counts, Drift
+from worker.network.endpoint_table import Table
 from worker.network.host_networks import HostNetworks
 from worker.network.local import api_view
-from worker.network.local.service import Tell
+from worker.network.local.config_only import Configs
+from worker.network.local.networks import LocalNetworks
+from worker.network.local.service import NodeNetworks, Tell
 from worker.network.model import Attachment, Sandbox, SandboxSpec
 from worker.network.netns import NamespaceHelper
-from worker.network.sandbox.sandbox import (
-    SandboxRecord,
-    network_sysctls,
-)
+from worker.network.sandbox.sandbox import SandboxRecord, network_sysctls
+from worker.network.state_files import Journal
 
 _RESOLV_CONF = Path("/etc/resolv.conf")
 
@@ -81,25 +82,38 @@ class NetworkController:
         process. `tell` sends Docker's events. `lost`: see `Attachments`.
         """
         self._namespace = machine
-        self._state = state = NetworkState(
-            config=config, clock=clock, rng=rng, resolv_conf=resolv_conf, tell=tell
+        self._config = config
+        self._clock = clock
+        self._rng = rng
+        self._journal = Journal(config.state_dir / "network")
+        self._table = Table()
+        self.local = LocalNetworks(self._journal)
+        self.configs = Configs(self._journal)
+        self.counts = Counts()
+        self._settings = MachineSettings(resolv_conf, config.dns)
+        self._node_networks = NodeNetworks(
+            owner=str(config.state_dir),
+            created=clock.now(),
+            here=self.local,
+            configs=self.configs,
+            table=self._table,
+            tell=tell,
         )
-        self.local = state.local
-        self.configs = state.configs
+        self._resolvers = Resolvers(
+            table=self._table,
+            here=self.local,
+            upstream=Upstream(lambda: self._settings.servers, rng),
+            bridge=self._node_networks.bridge_id,
+            rng=rng,
+        )
         self.attachments = Attachments(
-            table=state.table,
-            specs=lambda: (record.spec for record in state.records.values()),
-            node_id=lambda: state.member.node_id if state.member else "",
+            table=self._table,
+            specs=lambda: (record.spec for record in self._machine.records.values()),
+            node_id=lambda: member.node_id if (member := self._member) else "",
             rng=rng,
             lost=lost,
         )
-        self._operations = operations = Operations()
-        self._watch = watch = HostWatch(state=state, operations=operations)
-        self._own = own = OwnNetworks(state=state, watch=watch)
-        self._cluster = ClusterNetworks(state=state, operations=operations, watch=watch, own=own)
-        self._sandboxes = SandboxOperations(
-            state=state, operations=operations, watch=watch, own=own
-        )
+        self._operations = Operations(after_each=lambda: self._sweeper.wake())
 
     # Start and stop
 
@@ -108,77 +122,106 @@ class NetworkController:
 
         Raises Unavailable if the kernel refuses, or if the disk cannot be read.
         """
-        state = self._state
+        helper = self._helper = NamespaceHelper(self._namespace)
+        machine = self._machine = await self._take_over(helper)
+        table, operations, state_dir = self._table, self._operations, self._config.state_dir
+        self._planner = Planner(
+            table=table,
+            here=self.local,
+            owner=str(state_dir),
+            node=machine.addresses(),
+            # Names are not reused, because the link of a removed sandbox exists a moment longer.
+            near_name=lambda: f"sh{self._rng.getrandbits(48):012x}",
+        )
+        self._paths = PathChecker(helper, machine, self._rng)
+        self._watch = HostWatch(helper=helper, machine=machine, operations=operations)
+        self._own = OwnNetworks(
+            helper=helper,
+            machine=machine,
+            table=table,
+            local=self.local,
+            configs=self.configs,
+            node_networks=self._node_networks,
+            watch=self._watch,
+            clock=self._clock,
+            state_dir=state_dir,
+        )
+        self._cluster = ClusterNetworks(
+            helper=helper,
+            machine=machine,
+            table=table,
+            journal=self._journal,
+            planner=self._planner,
+            counts=self.counts,
+            operations=operations,
+            watch=self._watch,
+            own=self._own,
+        )
+        self._sandboxes = SandboxOperations(
+            helper=helper,
+            machine=machine,
+            table=table,
+            planner=self._planner,
+            resolvers=self._resolvers,
+            settings=self._settings,
+            node_networks=self._node_networks,
+            operations=operations,
+            watch=self._watch,
+            own=self._own,
+            state_dir=state_dir,
+        )
+        self._auditor = Auditor(
+            helper=helper,
+            machine=machine,
+            counts=self.counts,
+            operations=operations,
+            repair=self._cluster.repair,
+        )
+        searcher = NamespaceHelper(self._namespace)
+        self._sweeper = FlowSweeper(helper, searcher, machine.flows, lambda: len(table.peers()))
+        operations.opened = True
+        await self._watch.watch_host_networks()
+        self._watch.note_ports()
+        for name, record in machine.records.items():
+            self._resolvers.serve(record, machine.sandboxes.namespaces.get(name))
+        if self._resolvers.served:
+            self._resolvers.listed.note_missed(asyncio.get_running_loop().time())
+
+    async def _take_over(self, helper: NamespaceHelper) -> DataPlane:
+        """Read what an earlier daemon has saved, and return a data plane that matches it."""
+        config, journal, table = self._config, self._journal, self._table
         try:
-            state.member = state.journal.get("state", "member", Membership)
-            saved = state.journal.get("state", "table", NetworkChange)
+            member = journal.get("state", "member", Membership)
+            saved = journal.get("state", "table", NetworkChange)
         except OSError as error:
             what = f"read {error.filename or 'the state of the network'}; check the disk"
             raise refused(what, error) from error
-        if saved is not None and state.member is not None:
-            state.table.apply(saved)
-        state.helper = NamespaceHelper(self._namespace)
-        state.machine = DataPlane(
-            helper=state.helper,
-            journal=state.journal,
-            run_dir=state.config.run_dir,
-            owner=state.owner,
-            mtu=state.config.mtu,
-            rng=state.rng,
-            sources=state.config.data_path_sources,
-        )
-        state.paths = PathChecker(state.helper, state.machine, state.rng)
-        self._auditor = Auditor(
-            helper=state.helper,
-            machine=state.machine,
-            table=state.table,
-            counts=state.counts,
-            run_in_turn=self._operations.run_in_turn,
-            repair=self._cluster.repair_if,
-            start=self._operations.start,
-        )
+        if saved is not None and member is not None:
+            table.apply(saved)
         try:
-            state.number = await state.helper.run(state.machine.open)
-            # The sandboxes show which subnets are in use, so their records are read first.
-            records = state.journal.load("sandboxes", SandboxRecord).values()
-            state.collect_used_addresses(state.own_subnet(), records)
-            subnets = subnets_of(records, state.own_subnet())
-            networks = self.local.load(records)
-            self.configs.load()
-            self._cluster.joined = await state.helper.run(
-                state.machine.start, subnets, state.member, state.table, networks
+            machine = await helper.run(
+                DataPlane, config=config, helper=helper, journal=journal, table=table, rng=self._rng
             )
+            records = journal.load("sandboxes", SandboxRecord).values()
+            self.configs.load()
+            await helper.run(machine.start, member, records, self.local.load(records))
         except OSError as error:
             raise refused("open the node's network", error) from error
-        # `DataPlane.start` has found the addresses of containers whose records cannot be read. So
-        # create the list of used addresses again.
-        state.collect_used_addresses(state.own_subnet(), state.records.values())
         for record in records:
-            if record.spec.id not in state.records:  # the container ended, for example by a reboot
+            if record.spec.id not in machine.records:  # the container ended, as by a reboot
                 self.local.give_back(record.legs)
-        for address in state.machine.taken:
+        for address in machine.taken:
             self.local.note(address)
-        self._operations.opened = True
-        self._auditor.open()
-        searcher = NamespaceHelper(self._namespace)
-        self._operations.sweeper = FlowSweeper(
-            state.helper, searcher, state.machine.flows, lambda: len(state.table.peers())
-        )
-        await self._watch.watch_host_networks()
-        self._watch.note_ports()
-        for name, record in state.records.items():
-            state.resolvers.serve(record, state.machine.sandboxes.namespaces.get(name))
-        if state.resolvers.served:
-            state.resolvers.listed.note_missed(asyncio.get_running_loop().time())
+        return machine
+
+    @property
+    def _member(self) -> Membership | None:
+        return self._cluster.member if self._operations.opened else None
 
     @property
     def pool(self) -> str:
         """Return the address range of all nodes' own subnets."""
-        return (
-            self._state.member.pool
-            if self._state.member is not None
-            else self._state.config.node_pool
-        )
+        return member.pool if (member := self._member) else self._config.node_pool
 
     async def close(self) -> None:
         """Stop the controller. Running containers and published ports continue to work.
@@ -188,20 +231,14 @@ class NetworkController:
         """
         if not self._operations.opened:
             return
-        self._operations.opened = False
         self._auditor.close()
-        await self._operations.running.wait()
-        async with self._operations.lock:
-            for timer in (self._cluster.saving, self._watch.retrying, self._watch.looking):
-                if timer is not None:
-                    timer.cancel()
-            if self._state.member is not None:
-                await asyncio.to_thread(self._cluster.save_table)
-            await self._state.resolvers.close()
-            await self._operations.sweeper.close()
-            await self._state.paths.close()
-            await self._state.helper.run(self._state.machine.close)
-            await asyncio.to_thread(self._state.helper.close)
+        await self._operations.close()
+        await self._cluster.save_table()
+        await self._resolvers.close()
+        await self._sweeper.close()
+        await self._paths.close()
+        await self._helper.run(self._machine.close)
+        await asyncio.to_thread(self._helper.close)
 
     # Membership in the cluster
 
@@ -210,12 +247,12 @@ class NetworkController:
 
         Call this before the cluster needs the device's public key.
         """
-        await self._operations.run_in_turn(self._state.helper.run(self._state.machine.tunnel.open))
+        await self._operations.run_in_turn(lambda: self._helper.run(self._machine.tunnel.open))
 
     @property
     def tunnel_key(self) -> str:
         """Return the public key for encrypted networks; "" if this node cannot encrypt."""
-        return self._state.machine.tunnel.key
+        return self._machine.tunnel.key
 
     async def join(
         self,
@@ -238,51 +275,53 @@ class NetworkController:
             index=node_index,
             pool=node_pool,
             address=address,
-            port=data_path_port or self._state.config.data_path_port,
+            port=data_path_port or self._config.data_path_port,
             behind_nat=behind_nat,
         )
-        await self._operations.run_in_turn(self._cluster.join(member))
+        await self._operations.run_in_turn(lambda: self._cluster.join(member))
 
     async def leave(self) -> None:
         """Remove all networks, published ports and data of the cluster from this node.
 
         Safe to repeat. Raises Unavailable if the kernel or the disk refuses.
         """
-        await self._operations.run_in_turn(self._cluster.leave())
+        await self._operations.run_in_turn(lambda: self._cluster.leave())
 
     async def apply(self, change: NetworkChange) -> None:
         """Apply a change of the endpoint table to the kernel, the load balancers and DNS."""
-        await self._operations.run_in_turn(self._cluster.apply(change))
+        await self._operations.run_in_turn(lambda: self._cluster.apply(change))
 
     def listed(self) -> tuple[str, ...] | None:
         """Return the ids of the services whose tasks DNS has listed lately; None if unknown."""
-        return self._state.resolvers.listed.recent(asyncio.get_running_loop().time())
+        return self._resolvers.listed.recent(asyncio.get_running_loop().time())
 
     async def check_paths(self, check: PathCheck) -> PathReport:
         """Use the cluster's MTU, try the paths to some nodes, and return the results."""
-        began = self._state.clock.now().timestamp()
+        began = self._clock.now().timestamp()
+
+        async def prepare() -> PathReport:
+            await self._cluster.follow_mtu(check.mtu)
+            return await self._paths.prepare(check, began)
+
         try:
-            report = await self._operations.run_in_turn(self._cluster.prepare_check(check, began))
+            report = await self._operations.run_in_turn(prepare)
         except (OSError, ShoalError) as error:
             log.info("cannot check the paths to other nodes: %s", error)
             return PathReport(number=check.number, began=began, ended=began)
-        lost = await self._state.paths.lost(check)
-        ended = self._state.clock.now().timestamp()
-        return replace(report, lost=lost, heard=self._state.paths.heard(lost), ended=ended)
+        lost = await self._paths.lost(check)
+        ended = self._clock.now().timestamp()
+        return replace(report, lost=lost, heard=self._paths.heard(lost), ended=ended)
 
     async def forget_stale_flows(self) -> None:
         """Make conntrack forget stale connections now. Otherwise, that happens in a moment."""
-        await self._operations.sweeper.sweep()
+        await self._sweeper.sweep()
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """Return a warning for each feature that does not work on this node as users may expect."""
-        known = (
-            *self._watch.warnings,
-            *(self._state.machine.firewall_warnings if self._operations.opened else ()),
-        )
+        known = (*self._watch.warnings, *self._machine.firewall_warnings)
         own = [(one.network, net.name) for net in self.local.all() for one in net.subnets]
-        return (*known, *self._state.nodes.warnings(own, self._watch.around.networks))
+        return (*known, *self._machine.nodes.warnings(own, self._watch.around.networks))
 
     @property
     def around(self) -> HostNetworks:
@@ -298,22 +337,15 @@ class NetworkController:
         Changes since the end of the last call count, too. Return after `timeout_s` seconds at the
         latest.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._state.moved.wait()
-                self._state.moved.clear()
+        if await wait_set(self._watch.moved, timeout_s):
+            self._watch.moved.clear()
 
     # Comparison with the kernel
-
-    @property
-    def counts(self) -> Counts:
-        """Return the numbers of comparisons with the kernel, of differences and of repairs."""
-        return self._state.counts
 
     async def refused_packets(self) -> int:
         """Return the number of overlay packets that were dropped, because no node sent them."""
         return (
-            (await self._state.helper.run(self._state.machine.refused)).packets
+            (await self._helper.run(self._machine.refused)).packets
             if self._operations.opened
             else 0
         )
@@ -325,15 +357,15 @@ class NetworkController:
     @property
     def balances_sockets(self) -> bool:
         """Whether an eBPF program balances TCP connections to virtual IPs, instead of nftables."""
-        return self._operations.opened and self._state.machine.vips.sockets.is_on
+        return self._operations.opened and self._machine.vips.sockets.is_on
 
     def digest(self) -> str:
         """Return the digest of the endpoint table, for comparison with the dispatcher's digest."""
-        return self._state.table.digest()
+        return self._table.digest()
 
     def is_backend(self, task_id: str) -> bool:
         """Whether the cluster's published ports lead to the task, or did until it had to stop."""
-        return self._state.table.is_backend(task_id)
+        return self._table.is_backend(task_id)
 
     # Sandboxes
 
@@ -349,29 +381,29 @@ class NetworkController:
         error, nothing of the sandbox remains.
         """
         async with self.attachments.held(spec) as ready:
-            return await self._operations.run_in_turn(self._sandboxes.open_sandbox(ready, early))
+            return await self._operations.run_in_turn(
+                lambda: self._sandboxes.open_sandbox(ready, early)
+            )
 
     async def try_sandbox(self, spec: SandboxSpec) -> None:
         """Raise Invalid or PortTaken if `open_sandbox` would. Nothing of the sandbox remains."""
         check(spec)
-        sandboxes = self._state.machine.sandboxes
+        sandboxes = self._machine.sandboxes
         if sysctls := network_sysctls(spec.sysctls) | link_sysctls_on_loopback(spec):
-            await self._state.helper.run(lambda: sandboxes.create_empty(sysctls).remove())
+            await self._helper.run(lambda: sandboxes.create_empty(sysctls).remove())
         # The node may get a network only at the start.
         with contextlib.suppress(NotFound, Unavailable):
-            if spec.host_ports and self._state.planner.leads_in(spec):
-                await self._state.helper.run(
-                    sandboxes.try_ports, spec.id, *self._state.planner.ports(spec)
-                )
+            if spec.host_ports and self._planner.leads_in(spec):
+                await self._helper.run(sandboxes.try_ports, spec.id, *self._planner.ports(spec))
 
     async def close_sandbox(self, sandbox_id: str) -> None:
         """Remove a sandbox whose processes have ended. It is no error if it does not exist."""
-        await self._operations.run_in_turn(self._sandboxes.close_sandbox(sandbox_id))
+        await self._operations.run_in_turn(lambda: self._sandboxes.close_sandbox(sandbox_id))
         self.attachments.sandboxes_changed()
 
     def sandboxes(self) -> dict[str, Sandbox]:
         """Return all sandboxes by container id."""
-        return {name: record.sandbox for name, record in self._state.records.items()}
+        return {name: record.sandbox for name, record in self._machine.records.items()}
 
     async def reconnect(self, sandbox_id: str, attachments: tuple[Attachment, ...]) -> Sandbox:
         """Replace the networks of a running sandbox by `attachments`.
@@ -381,12 +413,12 @@ class NetworkController:
         internal, its ports are published. Raises Invalid, Forbidden, NotFound, NotSupported,
         Conflict, Unavailable.
         """
-        old = self._state.records.get(sandbox_id)
+        old = self._machine.records.get(sandbox_id)
         if old is None:
             raise NotFound(f"container {sandbox_id[:12]} has no network here")
         async with self.attachments.held(replace(old.spec, attachments=attachments)) as ready:
             return await self._operations.run_in_turn(
-                self._sandboxes.reconnect(sandbox_id, ready.attachments)
+                lambda: self._sandboxes.reconnect(sandbox_id, ready.attachments)
             )
 
     async def rename(self, sandbox_id: str, name: str) -> None:
@@ -394,7 +426,7 @@ class NetworkController:
 
         Raises Unavailable if the disk refuses.
         """
-        await self._operations.run_in_turn(self._sandboxes.rename(sandbox_id, name))
+        await self._operations.run_in_turn(lambda: self._sandboxes.rename(sandbox_id, name))
         self.attachments.sandboxes_changed()
 
     async def renew_resolv_conf(self, sandbox_id: str, write: Callable[[str, str], None]) -> None:
@@ -402,7 +434,9 @@ class NetworkController:
 
         Raises Unavailable if the disk refuses, and the errors of `write`.
         """
-        await self._operations.run_in_turn(self._sandboxes.renew_resolv_conf(sandbox_id, write))
+        await self._operations.run_in_turn(
+            lambda: self._sandboxes.renew_resolv_conf(sandbox_id, write)
+        )
 
     async def share(self, sandbox_id: str) -> None:
         """Record that another container will use this sandbox.
@@ -410,40 +444,40 @@ class NetworkController:
         When the sandbox is closed, its network interfaces are then removed at once. Otherwise, the
         other container would keep them and their addresses. Raises Unavailable if the disk refuses.
         """
-        await self._operations.run_in_turn(self._sandboxes.share(sandbox_id))
+        await self._operations.run_in_turn(lambda: self._sandboxes.share(sandbox_id))
 
     # Networks of this node, for the API
 
     def list(self) -> list[dict[str, Any]]:
         """Return the node's own networks in Docker's JSON."""
-        return [row | {"Containers": self.containers(row["Id"])} for row in self._state.rows()]
+        return [row | {"Containers": self.containers(row["Id"])} for row in self._own.rows()]
 
     def inspect(self, ref: str) -> dict[str, Any]:
         """Return a network by name, id or beginning of an id, in Docker's JSON.
 
         Its field `Containers` is empty. Raises NotFound.
         """
-        return api_view.find(self._state.rows(), ref)
+        return api_view.find(self._own.rows(), ref)
 
     def overlays(self) -> builtins.list[OverlayNetwork]:
         """Return the cluster's overlay networks that containers of this node use."""
-        return [*self._state.table.networks()]
+        return [*self._table.networks()]
 
     def containers(self, network_id: str) -> dict[str, Any]:
         """Return the field `Containers` of a network, with the containers of this node."""
-        return api_view.containers(network_id, self._state.records.values())
+        return api_view.containers(network_id, self._machine.records.values())
 
     @property
     def in_cluster(self) -> bool:
         """Whether this node is in a cluster."""
-        return self._state.member is not None
+        return self._member is not None
 
     def check_address(self, network_id: str, address: str) -> None:
         """Check that a container can have `address` on a network of this node.
 
         Raises Invalid, NotFound.
         """
-        self._state.node_networks.check_address(network_id, address)
+        self._node_networks.check_address(network_id, address)
 
     async def create(self, spec: NetworkSpec, network_id: str) -> None:
         """Create a network of this node.
@@ -452,7 +486,7 @@ class NetworkController:
         or configuration network, or Unavailable if the kernel or the disk refuses. After an error,
         the network does not exist.
         """
-        await self._operations.run_in_turn(self._own.create(spec, network_id))
+        await self._operations.run_in_turn(lambda: self._own.create(spec, network_id))
 
     async def remove(self, ref: str) -> None:
         """Remove a network of this node.
@@ -460,4 +494,4 @@ class NetworkController:
         Raises NotFound, Forbidden if the network is predefined or in use, or Unavailable if the
         kernel or the disk refuses.
         """
-        await self._operations.run_in_turn(self._own.remove(ref))
+        await self._operations.run_in_turn(lambda: self._own.remove(ref))

@@ -4,8 +4,8 @@ The kernel has no transaction that covers links, routes and firewall rules. Its 
 daemon, and other programs change it, too. So it must be possible at any time to work out that state
 from the endpoint table and the records, to compare it, and to restore it.
 
-The methods make the kernel match the endpoint table and the records. After an error, the kernel may
-have only a part of a change, until `ClusterNetworks` repairs it. Methods that read or change the
+`DataPlane.converge` does that; `apply` is the short way for a change of the table. After an error,
+the kernel may have only a part of a change, until the next repair. Methods that read or change the
 kernel's state run one after the other, on the thread of `NamespaceHelper`.
 """
 
@@ -14,9 +14,9 @@ import random
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Interface, IPv4Network
-from pathlib import Path
 from socket import AF_INET, AF_INET6
 
+from common.config import DaemonConfig
 from common.errors import Unavailable
 from common.protocol.endpoint_table import IngressBackend, NetworkChange, key
 from worker.network import ipv6_forwarding
@@ -40,19 +40,20 @@ from worker.network.ingress.host_firewall import Firewall
 from worker.network.ingress.nat_table import NatTable, Refused
 from worker.network.ingress.port_allocator import Ports
 from worker.network.ingress.port_publisher import PortPublisher, all_ports
-from worker.network.ipam import Address, node_subnet
+from worker.network.ipam import Address, Ipam, node_subnet
 from worker.network.local.spec import LocalNetwork
 from worker.network.netlink import nft, rtnl
 from worker.network.netlink.connection import NETFILTER, ROUTE, Channel
 from worker.network.netlink.notifications import Notifications
 from worker.network.netns import NamespaceHelper
+from worker.network.node_pool import NodePool
 from worker.network.overlay import published_ports_vxlan
 from worker.network.overlay.encryption import Tunnel
 from worker.network.overlay.overlay import facts as overlay_facts
 from worker.network.overlay.published_ports_vxlan import Mesh
 from worker.network.sandbox.isolator import Isolator
 from worker.network.sandbox.present import PresentSandboxes
-from worker.network.sandbox.sandbox import SandboxRecord
+from worker.network.sandbox.sandbox import Endpoint, SandboxRecord
 from worker.network.sandbox.sandboxes import SandboxManager
 from worker.network.stale_flows import Stale, StaleFlows
 from worker.network.state_files import Journal
@@ -69,59 +70,35 @@ class DataPlane:
     def __init__(
         self,
         *,
+        config: DaemonConfig,
         helper: NamespaceHelper,
         journal: Journal,
-        run_dir: Path,
-        owner: str,
-        mtu: int,
+        table: Table,
         rng: random.Random,
-        sources: Sequence[str] = (),
     ) -> None:
-        self._sources = [IPv4Network(source) for source in sources]
-        self._helper = helper
+        """Open the netlink connections and the node's bridge, on the thread of `helper`."""
+        owner, directory = str(config.state_dir), config.run_dir / "netns"
         self._journal = journal
-        self._netns = run_dir / "netns"
-        self._owner = owner
-        self._configured_mtu = mtu
+        self._table = table
+        self._configured_mtu = config.mtu
         # The MTU of this node's interface, or its setting: now, and when the mesh was opened
-        self.own_mtu = self._mtu_at_join = mtu or _UNDERLAY_MTU
+        self.own_mtu = self._mtu_at_join = config.mtu or _UNDERLAY_MTU
         self._resized_to = 0  # the MTU that `follow_mtu` has given to all links; 0: none yet
-        self._ports = Ports(rng)
-        self._settings = HostSettings()
-        self._notifications: Notifications | None = None
-        self._mesh: Mesh | None = None
-        self._present = present = PresentSandboxes()
-        self.flows = StaleFlows()
-        self._networks = AttachedNetworks(
-            helper=helper,
-            journal=journal,
-            directory=self._netns,
-            present=present,
-            flows=self.flows,
-            underlay_mtu=mtu or _UNDERLAY_MTU,
-        )
-        self.sandboxes = SandboxManager(
-            helper=helper,
-            journal=journal,
-            directory=self._netns,
-            ports=self._ports,
-            attacher=self._networks,
-            present=present,
-            flows=self.flows,
-            rng=rng,
-        )
+        self._is_settled = False  # whether the last change of `member` is complete
+        self.damaged = False  # set by callers whose change has failed, until the next repair
+        # removed endpoints to which published ports may lead until the next repair
+        self.leftovers: list[Endpoint] = []
         # addresses of containers that may be running, but whose records cannot be read
         self.taken: list[Address] = []
-        self._namespaces, self._records = self.sandboxes.namespaces, self.sandboxes.records
-        self.vips = self._networks.vips
-
-    def open(self) -> int:
-        """Open the netlink connections and the node's bridge.
-
-        Return the number in the bridge's name.
-        """
+        self._ports = Ports(rng)
+        self._settings = HostSettings()
+        self._mesh: Mesh | None = None
+        self._present = PresentSandboxes()
+        self._namespaces, self.records = self._present.namespaces, self._present.records
+        self.flows = StaleFlows()
         self._home = Channel.open(ROUTE)
         self._filter = Channel.open(NETFILTER)
+        self._notifications: Notifications | None = None
         try:
             self._notifications = Notifications()
         except OSError as error:
@@ -129,120 +106,149 @@ class DataPlane:
                 "the kernel sends no notifications, so changes are found later, by comparisons: %s",
                 error,
             )
-        self.tunnel = Tunnel(self._helper, self._home, self._netns / "tunnel")
-        self._bridge = NodeBridge.open(self._home, self._helper.home, self._owner, self._settings)
+        self.tunnel = Tunnel(helper, self._home, directory / "tunnel")
+        self._bridge = NodeBridge.open(self._home, helper.home, owner, self._settings)
+        # Members of a cluster get subnets from the beginning of the pool, so this is at its end.
+        self._subnet_alone = node_subnet(config.node_pool, -1 - self._bridge.number)
         name, link = self._bridge.name, self._bridge.link
         self._names = Names(table=name, bridge=link, mesh=f"{name}-ing", closed=self._bridge.closed)
-        self._table = NatTable(
-            channel=self._filter, names=self._names, flows=self.flows, sources=self._sources
+        sources = [IPv4Network(source) for source in config.data_path_sources]
+        self._nat = NatTable(
+            channel=self._filter, names=self._names, flows=self.flows, sources=sources
         )
         names6 = Names(nft.Ip6(name), link, self._names.mesh, ipv6_forwarding.serves_loopback())
-        self._table6 = NatTable(channel=self._filter, names=names6, flows=self.flows)
-        self.sandboxes.open(Isolator(self._bridge), self._table, self._table6)
-        self._published = PortPublisher(self._ports, self._table)
-        published6 = self._published6 = PortPublisher(self._ports, self._table6, "::")
-        self._entry6 = IngressIPv6(
-            home=self._home,
-            names=self._names,
-            table=self._table6,
-            published=published6,
-            sandboxes=self.sandboxes,
-            settings=self._settings,
-        )
+        self._nat6 = NatTable(channel=self._filter, names=names6, flows=self.flows)
+        self._published = PortPublisher(self._ports, self._nat)
+        self._published6 = PortPublisher(self._ports, self._nat6, "::")
         self.bridges = Bridges(
             home=self._home,
             filter_=self._filter,
-            owner=self._owner,
+            owner=owner,
             own=(link, self._names.mesh),
             settings=self._settings,
             mtu=lambda: self.own_mtu,
         )
-        self._networks.open(self._home, self.tunnel, self._bridge, self.bridges, self._table)
+        self._networks = AttachedNetworks(
+            helper=helper,
+            journal=journal,
+            directory=directory,
+            present=self._present,
+            flows=self.flows,
+            underlay_mtu=self.own_mtu,
+            home=self._home,
+            tunnel=self.tunnel,
+            bridge=self._bridge,
+            bridges=self.bridges,
+            rules=self._nat,
+        )
+        self.vips = self._networks.vips
+        self.sandboxes = SandboxManager(
+            helper=helper,
+            journal=journal,
+            directory=directory,
+            ports=self._ports,
+            attacher=self._networks,
+            present=self._present,
+            flows=self.flows,
+            isolator=Isolator(self._bridge),
+            tables=(self._nat, self._nat6),
+            rng=rng,
+        )
+        self._entry6 = IngressIPv6(
+            home=self._home,
+            names=self._names,
+            table=self._nat6,
+            published=self._published6,
+            sandboxes=self.sandboxes,
+            settings=self._settings,
+        )
         self._firewalls = (
             Firewall(self._filter, name, lambda: self.bridges.open_links(0)),
             Firewall(self._filter, name, self._links6, ipv6=True),
         )
         self._firewalld = Firewalld(self._filter, name, self._user_bridges)
-        return self._bridge.number
+
+    @property
+    def member(self) -> Membership | None:
+        """Return the membership that the kernel has, or has in part; None outside a cluster."""
+        return self._networks.member
+
+    def is_set_up_for(self, member: Membership | None) -> bool:
+        return self._is_settled and member == self.member
+
+    @property
+    def subnet(self) -> IPv4Network:
+        """Return the subnet of the node's own bridge in which new sandboxes get addresses."""
+        member = self.member
+        return node_subnet(member.pool, member.index) if member else self._subnet_alone
+
+    @property
+    def nodes(self) -> NodePool:
+        """Return the address ranges of the nodes' containers. Other networks must not use them."""
+        if (member := self.member) is None:
+            return NodePool((self._subnet_alone,))
+        others = {
+            one.index: one.address for one in self._table.peers() if one.index != member.index
+        }
+        return NodePool((self.subnet, self._subnet_alone), member.pool, others)
+
+    def addresses(self) -> Ipam:
+        """Work out which addresses of `subnet` are free."""
+        legs = (leg for record in self.records.values() for leg in record.legs)
+        used = (one.ip for one in _on_node_bridge((*legs, *self.leftovers)))
+        return Ipam(self.subnet, [*self.taken, *used])
 
     def start(
         self,
-        subnets: Sequence[IPv4Network],
         member: Membership | None,
-        table: Table,
-        networks: Iterable[LocalNetwork] = (),
-    ) -> bool:
-        """Configure the kernel for `subnets` and `networks`, and restore an earlier daemon's state.
+        records: Iterable[SandboxRecord],
+        networks: Sequence[LocalNetwork],
+    ) -> None:
+        """Take over the kernel state of an earlier daemon, and remove what is not needed any more.
 
-        Kernel state that is not needed any more is removed. Return whether the kernel is configured
-        for the cluster. If it is not, although `member` is set, the machine may have another
-        address now: then call `join` with the new address.
+        The arguments are what that daemon has saved.
         """
         # Keep the old nftables tables until the new ones are complete, because a published port
         # that is missing even for a moment refuses connections.
-        with self._table.in_one_step(), self._table6.in_one_step():
-            return self._start(subnets, member, table, networks)
+        with self._nat.in_one_step(), self._nat6.in_one_step():
+            self._set_member(member, records)
+            if member is None:
+                published_ports_vxlan.remove_all(self._home, self._filter, self._names)
+                self._is_settled = True
+            else:
+                self.tunnel.open()
+                # The machine may have another address now, with which the agent then joins.
+                with suppress(Unavailable, OSError):
+                    self._open_mesh(member, self._underlay_mtu(member), adopt=True)
+                    self._is_settled = True
+            self._adopt(networks)
+            self._program()
 
-    def _start(
-        self,
-        subnets: Sequence[IPv4Network],
-        member: Membership | None,
-        table: Table,
-        networks: Iterable[LocalNetwork],
-    ) -> bool:
-        self._bridge.set_subnets(tuple(subnets))
-        if member is None:
-            self._table.load(subnets, vxlan=0)
-        else:
-            self._table.load(subnets, vxlan=member.port, pool=IPv4Network(member.pool))
-        self._networks.member = member
-        joined = False
-        if member is None:
-            published_ports_vxlan.remove_all(self._home, self._filter, self._names)
-        else:
-            self.tunnel.open()
-            joined = self._rejoin(member)
-        networks = list(networks)
+    def _adopt(self, networks: Sequence[LocalNetwork]) -> None:
         kept = self._journal.lost("networks", [network.id for network in networks])
         for problem in self.bridges.start(networks, kept):
             log.error("%s", problem)
-        self._admit()
-        lost = self._networks.adopt(table)
+        lost = self._networks.adopt(self._table)
         overlays = self._networks.overlays.keys() | lost
-        self.sandboxes.adopt(table, overlays)
-        for record in self._records.values():
+        self.sandboxes.adopt(self._table, overlays)
+        for record in self.records.values():
             self._reattach(record)
         self._networks.remove_unused()
         kept_at = map(self._networks.path_of, self._networks.overlays.keys() | lost)
         self.taken = self.sandboxes.sweep([*kept_at, *self.tunnel.paths])
-        if member is not None:
-            self._forget_ended_backends(member.node_id, table)
-        self._program_peers(table)
-        self._narrow(table)
-        self._published.publish((), all_ports(table))
-        self._follow6(table)
-        if member is not None:
-            self.vips.sockets.load()
-        return joined
+        if self.member is not None:
+            self._forget_ended_backends(self.member.node_id)
 
-    def _forget_ended_backends(self, node_id: str, table: Table) -> None:
+    def _forget_ended_backends(self, node_id: str) -> None:
         """Remove this node's backends from the saved table if their containers are gone.
 
         After a reboot, their addresses lead nowhere, and soon to containers of other services.
         """
-        here = {record.sandbox.node_address for record in self._records.values()}
+        here = {record.sandbox.node_address for record in self.records.values()}
         here |= set(map(str, self.taken))
-        backends = (item for item in table.items() if isinstance(item, IngressBackend))
+        backends = (item for item in self._table.items() if isinstance(item, IngressBackend))
         gone = (item for item in backends if item.node_id == node_id and item.address not in here)
-        table.apply(NetworkChange(removes=tuple(map(key, gone))))
-
-    def _rejoin(self, member: Membership) -> bool:
-        try:
-            self._open_mesh(member, self._underlay_mtu(member), adopt=True)
-        except (Unavailable, OSError):
-            self._mesh = None
-            return False
-        return True
+        self._table.apply(NetworkChange(removes=tuple(map(key, gone))))
 
     def close(self) -> None:
         """Close the netlink connections.
@@ -251,15 +257,15 @@ class DataPlane:
         none, everything is removed.
         """
         self.vips.sockets.close()
-        if not (self._records or self._present.lost or self._table.published):
+        if not (self.records or self._present.lost or self._nat.published):
             self._entry6.stop()
             published_ports_vxlan.remove_all(self._home, self._filter, self._names)
             self._networks.destroy_all()
             self.tunnel.destroy()
             for firewall in (*self._firewalls, self._firewalld):
                 firewall.withdraw()
-            self._table.destroy()
-            self._table6.destroy()
+            self._nat.destroy()
+            self._nat6.destroy()
             self.bridges.close()
             self._bridge.destroy()
             for firewall in self._firewalls:
@@ -273,27 +279,66 @@ class DataPlane:
         self._home.close()
         self._filter.close()
 
-    def join(self, member: Membership, subnets: Sequence[IPv4Network], table: Table) -> None:
-        """Configure the kernel for the membership `member`.
+    def converge(self, member: Membership | None, *, repair: bool) -> None:
+        """Make the kernel's state match `member`, the endpoint table and the records.
 
-        Kernel state that was created for an earlier membership is created again. Raises OSError,
-        Unavailable.
+        With `repair`, do so whatever that state was before; this visits every sandbox. After an
+        error, call it again. Raises OSError, or Unavailable if the node's address is gone.
         """
-        mtu = self._underlay_mtu(member)
+        try:
+            if not self.is_set_up_for(member):
+                self._change_member(member)
+        finally:  # a node that cannot join still needs its firewall
+            if repair:
+                self._restore()
+            self._program()
+        self._is_settled = True
+
+    def _change_member(self, member: Membership | None) -> None:
+        """Remove the kernel state of the earlier membership, and create that of `member`."""
+        mtu = self._underlay_mtu(member) if member else self.own_mtu
+        self._is_settled = False
         self._entry6.stop()
-        # This fails if another program uses the port. The node's bridge does not change until then,
-        # so new containers can still reach other networks.
-        self._open_mesh(member, mtu, adopt=False)
-        self._bridge.set_subnets(tuple(subnets))
-        self.sandboxes.introduce_all()
+        self._mesh = None
+        published_ports_vxlan.remove_all(self._home, self._filter, self._names)
+        if member is None:
+            self.vips.sockets.close()
+            self._networks.underlay_mtu = mtu
+            self._settings.forget(self._names.mesh)
+            self._networks.destroy_all()
+            self.tunnel.destroy()
+            self._published.close()
+        else:
+            # This fails if another program uses the port. The node's bridge does not change until
+            # then, so new containers can still reach other networks.
+            self._open_mesh(member, mtu, adopt=False)
+        self._set_member(member, self.records.values())
+        if member is not None:
+            self._networks.rewire(member, self._table)
+
+    def _set_member(self, member: Membership | None, records: Iterable[SandboxRecord]) -> None:
+        """Give the node's bridge the subnet of `member`, and older ones that are still in use."""
         self._networks.member = member
-        self._table.load(subnets, vxlan=member.port, pool=IPv4Network(member.pool))
-        self._networks.rewire(member, table)
-        self._program_peers(table)
-        self._narrow(table)
-        self._published.publish((), all_ports(table))
-        self._follow6(table)
-        self.vips.sockets.load()
+        used = {one.network for record in records for one in _on_node_bridge(record.legs)}
+        self._bridge.set_subnets(tuple(sorted({self.subnet, *used})))
+        self.sandboxes.introduce_all()
+
+    def _program(self) -> None:
+        """Write the machine's firewall rules, routes to other nodes, and published ports."""
+        member = self.member
+        port, pool = (member.port, IPv4Network(member.pool)) if member else (0, None)
+        self._nat.load(self._bridge.subnets, self.sandboxes.host_targets(0), port, pool)
+        self._nat6.load(hosts=self.sandboxes.host_targets(1))
+        self.bridges.load()
+        self._admit()
+        self._program_peers()
+        self._narrow()
+        self._published.renew(all_ports(self._table))
+        self._entry6.forget()
+        self._follow6()
+        self._entry6.publish(self._table)
+        if member is not None:
+            self.vips.sockets.load()
 
     def _underlay_mtu(self, member: Membership) -> int:
         if member.behind_nat:
@@ -306,14 +351,20 @@ class DataPlane:
         return self._networks.underlay_mtu
 
     @property
+    def bridge_name(self) -> str:
+        return self._bridge.name
+
+    @property
     def mesh_name(self) -> str:
         return self._names.mesh
 
-    def follow_mtu(self, member: Membership, table: Table) -> None:
+    def follow_mtu(self, member: Membership) -> None:
         """Make all links fit the MTUs of this node's interface and of the cluster.
 
-        After an error, call it again. Raises OSError, Unavailable.
+        `member` is the present membership with the cluster's MTU. After an error, call it again.
+        Raises OSError, Unavailable.
         """
+        self._networks.member = member
         self.own_mtu = self._underlay_mtu(member)
         mtu = shared_mtu(self.own_mtu, member.mtu, self._mtu_at_join)
         if mtu == self._resized_to or self._mesh is None:
@@ -323,16 +374,14 @@ class DataPlane:
         self._resized_to, self._networks.underlay_mtu = 0, mtu
         self._mesh.resize(mtu - VXLAN_OVERHEAD)
         self.tunnel.join(member.index, member.port + 1, mtu)
-        self._networks.resize(table)
+        self._networks.resize(self._table)
         self._resized_to = mtu
 
     def _open_mesh(self, member: Membership, own_mtu: int, adopt: bool) -> None:
         self.own_mtu = self._mtu_at_join = own_mtu
         self._networks.underlay_mtu = mtu = shared_mtu(own_mtu, member.mtu, own_mtu)
         self._resized_to = 0
-        if not adopt:
-            published_ports_vxlan.remove_all(self._home, self._filter, self._names)
-        self._mesh = Mesh(
+        mesh = Mesh(
             home=self._home,
             filter=self._filter,
             names=self._names,
@@ -340,62 +389,32 @@ class DataPlane:
             pool=member.pool,
             own=member.index,
         )
-        self._mesh.open(member.source, member.port, mtu - VXLAN_OVERHEAD, adopt)
+        mesh.open(member.source, member.port, mtu - VXLAN_OVERHEAD, adopt)
+        self._mesh = mesh
         self.tunnel.join(member.index, member.port + 1, mtu)
 
-    def leave(self, subnets: Sequence[IPv4Network]) -> None:
-        """Remove the kernel state that belongs to the cluster."""
-        self.vips.sockets.close()
-        self._entry6.stop()
-        published_ports_vxlan.remove_all(self._home, self._filter, self._names)
-        self._mesh = self._networks.member = None
-        self._networks.underlay_mtu = self.own_mtu
-        self._settings.forget(self._names.mesh)
-        self._networks.destroy_all()
-        self.tunnel.destroy()
-        self._published.close()
-        self.set_subnets(subnets)
-
-    def set_subnets(self, subnets: Sequence[IPv4Network]) -> None:
-        """Set the subnets of the node's own bridge."""
-        self._bridge.set_subnets(tuple(subnets))
-        self.sandboxes.introduce_all()
-        self._table.load(subnets)
-
-    def repair(self, table: Table) -> None:
-        """Make the kernel's state match `table`, whatever that state was before."""
-        table.index()
+    def _restore(self) -> None:
+        """Restore links, overlays and sandboxes, and read again what `_program` builds on."""
+        self._table.index()
         self._restore_links()
-        self.sandboxes.finish_changes(table)
+        self.sandboxes.finish_changes(self._table)
         self._networks.remove_unused()
-        private = {name: one for name, one in self._records.items() if one.spec.mode == "private"}
+        private = {name: one for name, one in self.records.items() if one.spec.mode == "private"}
         for record in private.values():
             self._reattach(record)
         # `_reattach` makes the overlays send packets for a sandbox's MAC to this sandbox, even if
         # the MAC now belongs to a container on another node. The repair of the overlays corrects
         # this, so it comes later.
         for network_id, overlay in self._networks.overlays.items():
-            overlay.repair(self._networks.remotes(network_id, table))
-            self._networks.fill(network_id, table)
-            self.sandboxes.follow_subnets(network_id, table)
+            overlay.repair(self._networks.remotes(network_id, self._table))
+            self._networks.fill(network_id, self._table)
+            self.sandboxes.follow_subnets(network_id, self._table)
         for name, record in private.items():
             self.sandboxes.isolator.isolate(self._namespaces[name], record)
-            self.vips.reload(name, table)
-        if self._networks.member is not None:
-            self.vips.sockets.load()
+            self.vips.reload(name, self._table)
         if self._mesh is not None:
             self._mesh.refresh()
         self.tunnel.refresh()
-        for family, ports in enumerate((self._table, self._table6)):
-            ports.load(hosts=self.sandboxes.host_targets(family))
-        self.bridges.load()
-        self._admit()
-        self._program_peers(table)
-        self._narrow(table)
-        self._published.renew(all_ports(table))
-        self._entry6.forget()
-        self._follow6(table)
-        self._entry6.publish(table)
 
     def _restore_links(self) -> None:
         """Restore links, addresses and sysctls of this machine if they were changed."""
@@ -425,32 +444,32 @@ class DataPlane:
             *(("sandbox", name) for name in self._namespaces),
         ]
 
-    def differences(self, part: Part, table: Table) -> list[Drift]:
-        """Return where the kernel's state of `part` does not match `table`.
+    def differences(self, part: Part) -> list[Drift]:
+        """Return where the kernel's state of `part` does not match the endpoint table.
 
         The result is empty if the part no longer exists.
         """
         kind, name = part
         if kind == "machine":
-            return self._machine_differences(table)
+            return self._machine_differences()
         if kind == "names":
-            return table.differences()
+            return self._table.differences()
         if kind == "sockets":
-            return self.vips.socket_differences(table)
+            return self.vips.socket_differences(self._table)
         if kind == "overlay" and name in self._networks.overlays:
             macs = (
                 endpoint.mac
-                for record in self._records.values()
+                for record in self.records.values()
                 for endpoint in record.endpoints_on(name)
             )
-            wanted = overlay_facts(self._networks.remotes(name, table), macs)
+            wanted = overlay_facts(self._networks.remotes(name, self._table), macs)
             found = self._networks.overlays[name].facts()
             # For a moment, the bridge can still have the port and the MAC of a removed sandbox.
             gone = {fact for fact in found - wanted if fact[0] == "port"}
             return compare("overlay", name, wanted, found - gone)
         if kind == "sandbox" and name in self._namespaces:
             lost = self.sandboxes.isolator.differences(self._namespaces[name], name)
-            return lost + self.vips.sandbox_differences(name, table)
+            return lost + self.vips.sandbox_differences(name, self._table)
         return []
 
     @property
@@ -474,7 +493,7 @@ class DataPlane:
         changed = self._notifications is not None and self._notifications.any_relevant(
             links, mesh, self._home.port
         )
-        return self._table.is_as_left and not changed
+        return self._nat.is_as_left and not changed
 
     def _link_differences(self) -> list[Drift]:
         """Return links that are missing or down, and missing addresses, as differences."""
@@ -489,67 +508,67 @@ class DataPlane:
                 found.add(("address", names.get(item.index, ""), str(item.interface)))
         return compare("links", "", wanted - found, set())
 
-    def _machine_differences(self, table: Table) -> list[Drift]:
+    def _machine_differences(self) -> list[Drift]:
         found, nodes = self._link_differences(), {}
         found += compare("settings", "", self._settings.wanted(), self._settings.facts())
         if self._mesh is not None:
-            peers = self._networks.peers(table)
+            peers = self._networks.peers(self._table)
             found += compare("mesh", "", self._mesh.wanted(peers), self._mesh.facts())
             nodes = self._mesh.sources(peers)
-        found += self.tunnel.differences(self._networks.ends(table), self._networks.encrypts)
-        ports = self._published.answered(all_ports(table))
-        wanted = self._table.wanted(ports, nodes, self.sandboxes.host_targets(0))
+        found += self.tunnel.differences(self._networks.ends(self._table), self._networks.encrypts)
+        ports = self._published.answered(all_ports(self._table))
+        wanted = self._nat.wanted(ports, nodes, self.sandboxes.host_targets(0))
         found += self.bridges.differences()
         for firewall in (*self._firewalls, self._firewalld):
             found += compare("firewall", "", firewall.missing(), set())
-        found += compare("ports", "", wanted, self._table.facts())
-        return found + self._entry6.differences(table)
+        found += compare("ports", "", wanted, self._nat.facts())
+        return found + self._entry6.differences(self._table)
 
-    def apply(self, touched: TableChanges, table: Table) -> None:
-        """Make the kernel's state match `table`, but only the parts that are in `touched`."""
+    def apply(self, touched: TableChanges) -> None:
+        """Make the kernel's state match the parts of the endpoint table that are in `touched`."""
         if touched.peers:
-            self._program_peers(table)
-        self._networks.follow(touched, table)
+            self._program_peers()
+        self._networks.follow(touched, self._table)
         for network_id in touched.networks:
-            self.sandboxes.follow_subnets(network_id, table)
-        self.vips.follow(touched, table)
+            self.sandboxes.follow_subnets(network_id, self._table)
+        self.vips.follow(touched, self._table)
         # Before `publish`, because the same batch may give one of these addresses to a new task.
         gone = set(filter(None, touched.gone_ingress))
         self.flows.add(Stale(gone=gone | self._entry6.addresses_of(gone)))
         if touched.published:
-            self._narrow(table)
-        self._published.publish(touched.ports_gone, all_ports(table, touched.published))
-        self._entry6.publish(table, touched.ports_gone, touched.published)
+            self._narrow()
+        self._published.publish(touched.ports_gone, all_ports(self._table, touched.published))
+        self._entry6.publish(self._table, touched.ports_gone, touched.published)
         if touched.peers or touched.ports_gone or (touched.published and not self._entry6.links):
-            self._follow6(table)
+            self._follow6()
 
-    def _narrow(self, table: Table) -> None:
+    def _narrow(self) -> None:
         """Make published ports answer only where and when their services allow it."""
-        self._published.shared = self._published6.shared = table.shared()
-        ports = table.narrow()
-        for family in (self._table, self._table6):
+        self._published.shared = self._published6.shared = self._table.shared()
+        ports = self._table.narrow()
+        for family in (self._nat, self._nat6):
             family.narrow(ports)
 
-    def _program_peers(self, table: Table) -> None:
+    def _program_peers(self) -> None:
         if self._mesh is None:
             return
-        peers = self._networks.peers(table)
+        peers = self._networks.peers(self._table)
         self._mesh.program(peers)
-        self._table.set_nodes(self._mesh.sources(peers))
+        self._nat.set_nodes(self._mesh.sources(peers))
         # Without encrypted networks, the other nodes are not added to the WireGuard tunnel, which
         # saves memory.
-        self.tunnel.program(self._networks.ends(table) if self._networks.encrypts else {})
+        self.tunnel.program(self._networks.ends(self._table) if self._networks.encrypts else {})
 
-    def _follow6(self, table: Table) -> None:
+    def _follow6(self) -> None:
         """Start or stop publishing the cluster's ports at IPv6 addresses, as needed."""
-        member = self._networks.member
+        member = self.member
         if self._mesh is None or member is None:
             return
-        others, writes = self._networks.peers(table), self._mesh.writes_nodes
-        if self._entry6.follow(table, others, member.pool, member.index, writes):
+        others, writes = self._networks.peers(self._table), self._mesh.writes_nodes
+        if self._entry6.follow(self._table, others, member.pool, member.index, writes):
             self._admit()
             self.sandboxes.introduce_all()
-            self._entry6.publish(table)
+            self._entry6.publish(self._table)
 
     def _links6(self) -> dict[str, bool]:
         return self.bridges.open_links(1) | dict.fromkeys(self._entry6.links, False)
@@ -576,19 +595,19 @@ class DataPlane:
     def refused(self) -> Refused:
         """Return the overlay packets that this node has dropped, because no node sent them."""
         try:
-            return self._table.refused()
+            return self._nat.refused()
         except OSError:  # another program removed the table; the next repair restores it
             return Refused()
 
-    def retry_ports(self, table: Table) -> None:
+    def retry_ports(self) -> None:
         """Publish ports that were in use on this node, but are free now.
 
         Also publish the ports of new sandboxes at IPv6 addresses.
         """
-        self._follow6(table)
+        self._follow6()
         if self._published.reserve_freed():
-            self._published.publish((), all_ports(table))
-        self._entry6.retry(table)
+            self._published.publish((), all_ports(self._table))
+        self._entry6.retry(self._table)
 
     def unanswered(self) -> tuple[str, ...]:
         """Return a sentence with the reason for each published port that does not answer here."""
@@ -601,8 +620,8 @@ class DataPlane:
         return tuple(line for firewall in firewalls for line in firewall.warnings)
 
     def _admit(self) -> None:
-        for table in (self._table, self._table6):
-            table.set_bridges(self.bridges.links)
+        for family in (self._nat, self._nat6):
+            family.set_bridges(self.bridges.links)
         began, self._settings.began_forwarding = self._settings.began_forwarding, set()
         for version, firewall in zip((4, 6), self._firewalls, strict=True):
             if version in began:
@@ -624,19 +643,5 @@ class DataPlane:
         self._admit()
 
 
-def default_subnet(pool: str, number: int) -> IPv4Network:
-    """Return the subnet of a node outside a cluster.
-
-    This subnet is at the end of the pool. Members of a cluster get subnets from its beginning.
-    """
-    return node_subnet(pool, -1 - number)
-
-
-def subnets_of(records: Iterable[SandboxRecord], current: IPv4Network) -> tuple[IPv4Network, ...]:
-    """Return `current`, and older subnets in which existing sandboxes still have addresses."""
-    found = {current}
-    for record in records:
-        for endpoint in record.legs:
-            if not endpoint.network_id:
-                found.add(IPv4Interface(endpoint.address).network)
-    return tuple(sorted(found))
+def _on_node_bridge(endpoints: Iterable[Endpoint]) -> list[IPv4Interface]:
+    return [IPv4Interface(one.address) for one in endpoints if not one.network_id]

@@ -72,13 +72,19 @@ class Planner:
     """
 
     def __init__(
-        self, *, table: Table, here: LocalNetworks, owner: str, near_name: Callable[[], str]
+        self,
+        *,
+        table: Table,
+        here: LocalNetworks,
+        owner: str,
+        node: Ipam,
+        near_name: Callable[[], str],
     ) -> None:
         self._table = table
         self._here = here
         self._bridge_id = api_view.network_id(owner, api_view.BRIDGE)
         self._near_name = near_name
-        self.node: Ipam  # free and used addresses of the node's bridge
+        self.node = node  # free and used addresses of the node's bridge
 
     def open(
         self, spec: SandboxSpec, ports: tuple[HostPort, ...], machine: Settings

@@ -7,16 +7,17 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from common.errors import Forbidden, NotFound, ShoalError
-from worker.network.controller.endpoint_planner import (
-    Settings,
-    check,
-)
+from worker.network.controller.dataplane import DataPlane
+from worker.network.controller.endpoint_planner import Planner, Settings, check
 from worker.network.controller.host_watch import HostWatch
-from worker.network.controller.network_state import NetworkState
 from worker.network.controller.operations import Operations, refused
 from worker.network.controller.own_networks import OwnNetworks
-from worker.network.local.service import network_ids
+from worker.network.controller.resolvers import Resolvers
+from worker.network.dns.resolv_conf import MachineSettings
+from worker.network.endpoint_table import Table
+from worker.network.local.service import NodeNetworks, network_ids
 from worker.network.model import Attachment, HostPort, Sandbox, SandboxSpec
+from worker.network.netns import NamespaceHelper
 from worker.network.sandbox.sandbox import (
     EmptyNamespace,
     Endpoint,
@@ -33,85 +34,100 @@ class SandboxOperations:
     """The steps of each change to a sandbox. Call its methods through `Operations`."""
 
     def __init__(
-        self, *, state: NetworkState, operations: Operations, watch: HostWatch, own: OwnNetworks
+        self,
+        *,
+        helper: NamespaceHelper,
+        machine: DataPlane,
+        table: Table,
+        planner: Planner,
+        resolvers: Resolvers,
+        settings: MachineSettings,
+        node_networks: NodeNetworks,
+        operations: Operations,
+        watch: HostWatch,
+        own: OwnNetworks,
+        state_dir: Path,
     ) -> None:
-        self._state = state
+        self._helper = helper
+        self._machine = machine
+        self._table = table
+        self._planner = planner
+        self._resolvers = resolvers
+        self._settings = settings
+        self._node_networks = node_networks
         self._operations = operations
         self._watch = watch
         self._own = own
+        self._state_dir = state_dir
 
     async def open_sandbox(
         self, spec: SandboxSpec, early: Callable[[Sandbox], Awaitable[None]] | None
     ) -> Sandbox:
-        existing = self._state.records.get(spec.id)
+        existing = self._machine.records.get(spec.id)
         if existing is not None:
             return existing.sandbox
         check(spec)
         await self._own.create_own_copies(spec.attachments)
-        sandboxes, ports = self._state.machine.sandboxes, await self._claim_ports(spec)
+        sandboxes, ports = self._machine.sandboxes, await self._claim_ports(spec)
         record = None
         try:
             hosts = _read(_HOSTS) if spec.mode == "host" else ""
-            machine = Settings(self._state.settings.text, hosts)
-            record = self._state.planner.open(spec, ports, machine)
+            machine = Settings(self._settings.text, hosts)
+            record = self._planner.open(spec, ports, machine)
             empty = None if spec.mode == "host" else await self._empty_namespace(spec)
             if empty is not None:
                 record = record.with_netns(empty.path)
             if early is not None:
                 await early(record.sandbox)
-            await self._state.helper.run(sandboxes.complete, record, empty, self._state.table)
+            await self._helper.run(sandboxes.complete, record, empty, self._table)
             self._operations.start(self._prepare_spare())
         except (OSError, ShoalError) as error:
             if record is not None:
-                self._state.planner.give_back(record.legs)
-            await self._state.helper.run(sandboxes.release_ports, spec.id)
+                self._planner.give_back(record.legs)
+            await self._helper.run(sandboxes.release_ports, spec.id)
             if isinstance(error, OSError):
                 raise refused(f"create the network of container {spec.id[:12]}", error) from error
             raise
         if ports:
             await self._watch.retry_ports()
-            record = self._state.records[spec.id]
-        self._state.resolvers.serve(record, sandboxes.namespaces.get(spec.id))
-        self._state.node_networks.tell_all("connect", record)
+            record = self._machine.records[spec.id]
+        self._resolvers.serve(record, sandboxes.namespaces.get(spec.id))
+        self._node_networks.tell_all("connect", record)
         return record.sandbox
 
     async def _claim_ports(self, spec: SandboxSpec) -> tuple[HostPort, ...]:
         """Reserve the published ports of a sandbox, unless all its networks are internal."""
-        if not spec.host_ports or not self._state.planner.leads_in(spec):
+        if not spec.host_ports or not self._planner.leads_in(spec):
             return ()
-        wanted, ipv6 = self._state.planner.ports(spec)
-        claim = self._state.machine.sandboxes.claim_ports
-        return await self._state.helper.run(claim, spec.id, wanted, ipv6)
+        wanted, ipv6 = self._planner.ports(spec)
+        claim = self._machine.sandboxes.claim_ports
+        return await self._helper.run(claim, spec.id, wanted, ipv6)
 
     async def _empty_namespace(self, spec: SandboxSpec) -> EmptyNamespace:
         """Return an empty network namespace: the prepared one, or a new one."""
-        sandboxes, sysctls = self._state.machine.sandboxes, network_sysctls(spec.sysctls)
+        sandboxes, sysctls = self._machine.sandboxes, network_sysctls(spec.sysctls)
         ready = sandboxes.take_spare(sysctls)
-        return (
-            await self._state.helper.run(sandboxes.create_empty, sysctls)
-            if ready is None
-            else ready
-        )
+        return await self._helper.run(sandboxes.create_empty, sysctls) if ready is None else ready
 
     async def _prepare_spare(self) -> None:
         """Prepare an empty network namespace for the next sandbox."""
         await asyncio.sleep(_SPARE_AFTER_S)
-        await self._state.helper.run(self._state.machine.sandboxes.prepare_spare)
+        await self._helper.run(self._machine.sandboxes.prepare_spare)
 
     async def close_sandbox(self, sandbox_id: str) -> None:
-        await self._state.resolvers.stop(sandbox_id)
-        record = self._state.records.get(sandbox_id)
+        await self._resolvers.stop(sandbox_id)
+        record = self._machine.records.get(sandbox_id)
         try:
-            await self._state.helper.run(self._state.machine.sandboxes.destroy, sandbox_id)
+            await self._helper.run(self._machine.sandboxes.destroy, sandbox_id)
         except OSError as error:
             # If its namespace could not be removed, the sandbox still exists.
-            if record is not None and sandbox_id not in self._state.records:
+            if record is not None and sandbox_id not in self._machine.records:
                 self._give_back_later(record.legs)
-            self._state.damaged = True
+            self._machine.damaged = True
             raise refused(f"remove the network of container {sandbox_id[:12]}", error) from error
         if record is not None:
-            self._state.planner.give_back(record.legs)
-            self._state.node_networks.tell_all("disconnect", record)
+            self._planner.give_back(record.legs)
+            self._node_networks.tell_all("disconnect", record)
         await self._own.tidy()
 
     def _give_back_later(self, endpoints: Iterable[Endpoint]) -> None:
@@ -119,11 +135,11 @@ class SandboxOperations:
 
         Until then, published ports may still lead to them.
         """
-        self._state.leftovers += endpoints
-        self._state.damaged = True
+        self._machine.leftovers += endpoints
+        self._machine.damaged = True
 
     async def reconnect(self, sandbox_id: str, attachments: tuple[Attachment, ...]) -> Sandbox:
-        old = self._state.records.get(sandbox_id)
+        old = self._machine.records.get(sandbox_id)
         if old is None:
             raise NotFound(f"container {sandbox_id[:12]} has no network here")
         if old.spec.mode != "private":
@@ -133,7 +149,7 @@ class SandboxOperations:
             )
         await self._own.create_own_copies(attachments)
         spec = replace(old.spec, attachments=attachments, internal_only=not attachments)
-        record = self._state.planner.connected(old, spec)
+        record = self._planner.connected(old, spec)
         fresh = [
             endpoint for endpoint in record.legs if endpoint.network_id not in network_ids(old)
         ]
@@ -145,62 +161,56 @@ class SandboxOperations:
         try:
             if not (had_ports or was_open) and (ports := await self._claim_ports(spec)):
                 record = replace(record, sandbox=replace(record.sandbox, host_ports=ports))
-            await self._state.helper.run(
-                self._state.machine.sandboxes.change, record, self._state.table
-            )
+            await self._helper.run(self._machine.sandboxes.change, record, self._table)
         except (OSError, ShoalError) as error:
             # If only the load balancing or the ports failed, the container keeps its new addresses.
-            now = self._state.records[sandbox_id]
+            now = self._machine.records[sandbox_id]
             if now == old or now.changing:
-                self._state.damaged |= now.changing
-                self._state.planner.give_back(fresh)
+                self._machine.damaged |= now.changing
+                self._planner.give_back(fresh)
                 if not had_ports:
-                    await self._state.helper.run(
-                        self._state.machine.sandboxes.release_ports, sandbox_id
-                    )
+                    await self._helper.run(self._machine.sandboxes.release_ports, sandbox_id)
             else:
                 self._give_back_later(gone)
             if isinstance(error, OSError):
                 raise refused(f"connect container {sandbox_id[:12]}", error) from error
             raise
-        self._state.planner.give_back(gone)
+        self._planner.give_back(gone)
         if record.sandbox.host_ports:
             await self._watch.retry_ports()
-            record = self._state.records[sandbox_id]
-        await self._state.resolvers.stop(sandbox_id)
-        self._state.resolvers.serve(
-            record, self._state.machine.sandboxes.namespaces.get(sandbox_id)
-        )
-        self._state.node_networks.tell_all("disconnect", old, besides=record)
-        self._state.node_networks.tell_all("connect", record, besides=old)
+            record = self._machine.records[sandbox_id]
+        await self._resolvers.stop(sandbox_id)
+        self._resolvers.serve(record, self._machine.sandboxes.namespaces.get(sandbox_id))
+        self._node_networks.tell_all("disconnect", old, besides=record)
+        self._node_networks.tell_all("connect", record, besides=old)
         await self._own.tidy()
         return record.sandbox
 
     async def rename(self, sandbox_id: str, name: str) -> None:
-        old = self._state.records.get(sandbox_id)
+        old = self._machine.records.get(sandbox_id)
         if old is not None:
             record = replace(old, spec=replace(old.spec, name=name))
             await self._store(record)
-            self._state.resolvers.show(record)
+            self._resolvers.show(record)
 
     async def renew_resolv_conf(self, sandbox_id: str, write: Callable[[str, str], None]) -> None:
-        if (old := self._state.records.get(sandbox_id)) is None:
+        if (old := self._machine.records.get(sandbox_id)) is None:
             return
-        text = self._state.planner.resolv_conf(old.spec, self._state.settings.text)
+        text = self._planner.resolv_conf(old.spec, self._settings.text)
         if text != old.sandbox.resolv_conf:
             await asyncio.to_thread(write, old.sandbox.resolv_conf, text)
             await self._store(replace(old, sandbox=replace(old.sandbox, resolv_conf=text)))
 
     async def share(self, sandbox_id: str) -> None:
-        old = self._state.records.get(sandbox_id)
+        old = self._machine.records.get(sandbox_id)
         if old is not None and not old.shared:
             await self._store(replace(old, shared=True))
 
     async def _store(self, record: SandboxRecord) -> None:
         try:
-            await self._state.helper.run(self._state.machine.sandboxes.store, record)
+            await self._helper.run(self._machine.sandboxes.store, record)
         except OSError as error:
-            raise refused(f"write to {self._state.config.state_dir}", error) from error
+            raise refused(f"write to {self._state_dir}", error) from error
 
 
 def _read(path: Path) -> str:

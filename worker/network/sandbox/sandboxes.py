@@ -88,8 +88,12 @@ class SandboxManager:
         attacher: NetworkAttacher,
         present: PresentSandboxes,
         flows: StaleFlows,
+        isolator: Isolator,
+        tables: tuple[NatTable, NatTable],
         rng: random.Random,
     ) -> None:
+        self.isolator = isolator
+        self._tables = tables  # for published ports: IPv4, IPv6
         self._flows = flows
         self._helper = helper
         self._journal = journal
@@ -102,11 +106,6 @@ class SandboxManager:
         self.records, self.namespaces = present.records, present.namespaces
         # IPv6 subnet of the node's own bridge; None while it has no IPv6
         self.subnet6: Range | None = None
-
-    def open(self, isolator: Isolator, *tables: NatTable) -> None:
-        """Start to use `tables` for published ports: one for IPv4, and one for IPv6."""
-        self.isolator = isolator
-        self._tables = tables
 
     def close(self) -> None:
         """Close the daemon's descriptors, and remove the spare namespace.

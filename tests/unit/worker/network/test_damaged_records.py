@@ -43,11 +43,11 @@ class Node:
 
     async def restart(self) -> NetworkController:
         """Kill the daemon, and start another one."""
-        await self.daemon._state.resolvers.close()
+        await self.daemon._resolvers.close()
         self.daemon._operations.opened = False
         self.daemon = networks(self.directory, self.machine)
         # each simulated daemon chooses other random names
-        self.daemon._state.rng.seed(len(self.records("*/*")))
+        self.daemon._rng.seed(len(self.records("*/*")))
         await self.daemon.open()
         return self.daemon
 
@@ -109,7 +109,7 @@ async def test_networks_stay_until_their_damaged_records_are_deleted(
 ) -> None:
     links = set(node.home.links)
     if knows_table:
-        node.daemon._cluster.save_table()
+        await node.daemon._cluster.save_table()
     await node.restart()
     for path in [*node.records("networks/*"), *node.records("overlays/*")]:
         path.write_bytes(b"{")
@@ -117,7 +117,7 @@ async def test_networks_stay_until_their_damaged_records_are_deleted(
     assert set(node.home.links) >= links
     assert f"overlay-{OVERLAY.id}" in node.kept()
     assert set(daemon.sandboxes()) == {"near", "far"}
-    assert not daemon._state.records["far"].changing
+    assert not daemon._machine.records["far"].changing
     await daemon.close()
     for path in node.records("networks/*.damaged"):
         path.unlink()

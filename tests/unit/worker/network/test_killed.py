@@ -165,7 +165,7 @@ async def test_a_daemon_killed_at_any_step_leaves_nothing_behind(
                 killed = False
             except Killed:
                 first._operations.opened = False
-                await first._state.resolvers.close()
+                await first._resolvers.close()
         second = networks(directory, machine)
         await second.open()
         if scenario is not use_local_networks:
@@ -211,10 +211,10 @@ async def test_after_a_crash_a_container_is_on_the_network_in_its_record(
                 await first.reconnect("c", (two,))
                 killed = False
         first._operations.opened = False
-        await first._state.resolvers.close()
+        await first._resolvers.close()
         second = networks(directory, machine)
         await second.open()
-        (endpoint,) = second._state.records["c"].legs
+        (endpoint,) = second._machine.records["c"].legs
         inside = kernel.kept(Path(second.sandboxes()["c"].netns))
         link = inside.named("eth0")
         if endpoint.near:

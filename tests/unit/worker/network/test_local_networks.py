@@ -179,8 +179,13 @@ def world(tmp_path: Path) -> World:
     here, table = LocalNetworks(Journal(tmp_path)), Table()
     table.apply(NetworkChange(puts=(OVERLAY,)))
     numbers = iter(range(1000))
-    planner = Planner(table=table, here=here, owner="me", near_name=lambda: f"sh{next(numbers)}")
-    planner.node = Ipam(IPv4Network("10.192.0.0/22"))
+    planner = Planner(
+        table=table,
+        here=here,
+        owner="me",
+        node=Ipam(IPv4Network("10.192.0.0/22")),
+        near_name=lambda: f"sh{next(numbers)}",
+    )
     for number, name in enumerate(("amber", "blue", "sealed")):
         here.add(
             plan_network(

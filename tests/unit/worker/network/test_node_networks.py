@@ -58,7 +58,7 @@ async def test_sysctls_are_checked_only_for_bridges_that_exist(
 ) -> None:
     async with running_node(kernel, tmp_path) as networks:
         monkeypatch.setattr(netns, "read_sysctl", lambda name: "1")
-        settings = networks._state.machine._settings
+        settings = networks._machine._settings
         await networks.create(NetworkSpec(name="one"), "a" * 64)
         before = settings.wanted()
         assert ("sysctl", "net/ipv4/conf/br-aaaaaaaaaaaa/route_localnet", "1") in before

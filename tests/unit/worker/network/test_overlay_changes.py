@@ -33,7 +33,17 @@ class Node:
         channel = SimpleNamespace(send=lambda requests, *_: self.sent.extend(requests))
         self.overlay = Overlay(None, -1, channel)
         self.networks = AttachedNetworks(
-            helper=None, journal=None, directory=None, present=None, flows=None, underlay_mtu=0
+            helper=None,
+            journal=None,
+            directory=None,
+            present=None,
+            flows=None,
+            underlay_mtu=0,
+            home=None,
+            tunnel=None,
+            bridge=None,
+            bridges=None,
+            rules=None,
         )
         self.networks.member = SimpleNamespace(node_id="n1", address="192.0.2.1")
         self.networks.overlays["net"] = self.overlay

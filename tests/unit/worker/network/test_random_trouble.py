@@ -48,7 +48,7 @@ def namespaces(directory: Path) -> list[Path]:
 
 def check(node: NetworkController, kernel: FakeKernel) -> None:
     """Compare the interfaces of containers, and reserved addresses and ports, with the records."""
-    records = node._state.records.values()
+    records = node._machine.records.values()
     for record in records:
         inside = kernel.kept(Path(record.sandbox.netns))
         links = {(link.name, link.index) for link in inside.links.values() if link.index > 1}
@@ -57,7 +57,7 @@ def check(node: NetworkController, kernel: FakeKernel) -> None:
         assert used == {one.address for one in record.legs}
     addresses = {one.address.partition("/")[0] for record in records for one in record.legs}
     assert reserved_addresses(node) == addresses
-    owners = {owner for owner, _ in node._state.machine.sandboxes._ports._claims.values()}
+    owners = {owner for owner, _ in node._machine.sandboxes._ports._claims.values()}
     assert owners == {record.spec.id for record in records if record.sandbox.host_ports}
 
 

@@ -63,6 +63,6 @@ async def test_published_ports_lead_only_to_containers_that_are_still_there(
     daemon = networks(tmp_path, machine)
     await daemon.open()
     left = {(there, 80)} if reboots else {(here, 80), (there, 80)}
-    assert daemon._state.table.published("s") == {("tcp", 8099): left}
+    assert daemon._table.published("s") == {("tcp", 8099): left}
     assert await daemon.audit() == []  # the kernel has the same
     await daemon.close()

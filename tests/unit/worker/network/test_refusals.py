@@ -207,12 +207,12 @@ async def test_a_moved_address_stays_reachable_when_its_old_sandbox_ends(
 
 def reserved_addresses(networks: NetworkController) -> set[str]:
     """Return the addresses that no new container can get."""
-    ipams = [networks._state.planner.node, *chain.from_iterable(networks.local._ipams.values())]
+    ipams = [networks._planner.node, *chain.from_iterable(networks.local._ipams.values())]
     return {str(address) for ipam in ipams if ipam is not None for address in ipam._taken}
 
 
 def endpoint_addresses(networks: NetworkController) -> set[str]:
-    endpoints = chain.from_iterable(record.legs for record in networks._state.records.values())
+    endpoints = chain.from_iterable(record.legs for record in networks._machine.records.values())
     return {endpoint.address.partition("/")[0] for endpoint in endpoints}
 
 

@@ -105,7 +105,7 @@ async def test_a_node_stops_if_an_operation_has_ended_at_the_same_moment(
         running_node(kernel, tmp_path, joins=False) as node,
         asyncio.TaskGroup() as group,
     ):
-        node._operations.start(node._cluster._save())
+        node._operations.start(node._cluster.save_table())
         group.create_task(node.close())
 
 
@@ -168,7 +168,7 @@ async def test_connecting_a_container_to_an_open_network_publishes_its_ports(
         assert len(node.sandboxes()["c"].interfaces) == 1
         await node.close_sandbox(taken.id)
         assert (await node.reconnect("c", (ONE, TWO))).host_ports == (port,)
-        assert [target.target for target in node._state.machine.sandboxes.host_targets(0)] == [80]
+        assert [target.target for target in node._machine.sandboxes.host_targets(0)] == [80]
 
 
 async def test_a_container_without_its_ports_can_be_disconnected_after_an_upgrade(

@@ -77,7 +77,7 @@ async def test_overlays_in_use_get_the_nodes_new_number_and_address(
 
         await node.join("again", 2, POOL, ADDRESS, 4799)
 
-        overlays = node._state.machine._networks.overlays
+        overlays = node._machine._networks.overlays
         places = {name: (one.record.local, one.record.port) for name, one in overlays.items()}
         assert places == {"open": (ADDRESS, 4799), "secret": ("100.64.0.2", 4799)}
         tunnel = kernel.kept(tmp_path / "run/netns/tunnel")
@@ -97,7 +97,7 @@ async def test_a_node_with_encrypted_networks_joins_again_although_the_tunnels_p
         await run_container(node)
         monkeypatch.setattr(Device, "join", refuse)
         await node.join("again", 2, POOL, ADDRESS, 4799)
-        assert node._state.machine._networks.overlays["open"].record.port == 4799
+        assert node._machine._networks.overlays["open"].record.port == 4799
         assert await node.audit() == []
         await node.close_sandbox("c")
 
