@@ -25,7 +25,7 @@ class BridgeRule(NamedTuple):
     """The properties of a bridge that its firewall rules depend on."""
 
     link: str
-    subnet: IPv4Network | IPv6Network
+    subnet: IPv4Network | IPv6Network | None  # None: it lacks the table's IP version
     internal: bool = False
     talk: bool = True
     masquerade: bool = True
@@ -78,6 +78,7 @@ def _guard(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
 
 def _no_forgery(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
     """Return rules that drop packets with a forged source, unless they stay on their bridge."""
+    ipv6 = isinstance(table, nft.Ip6)
     follows = *expr.ct_bit(expr.CT_STATE, _FOLLOWS), expr.verdict(nft.ACCEPT)
     return [
         nft.add_base_chain(table, "sources", "filter", nft.PREROUTING, nft.MANGLE),
@@ -86,7 +87,7 @@ def _no_forgery(table: str, bridges: Sequence[BridgeRule]) -> list[Message]:
             nft.add_rule(
                 table,
                 "sources",
-                *forged(bridge.link, [bridge.subnet], ipv6=bridge.subnet.version == 6),
+                *forged(bridge.link, [bridge.subnet] if bridge.subnet else [], ipv6=ipv6),
                 *where,
                 expr.verdict(nft.DROP),
             )
@@ -153,7 +154,7 @@ def _leave(table: str, bridge: BridgeRule, own: Sequence[str]) -> list[Message]:
         ),
         nft.add_rule(table, "post", *translated, *expr.local(source=True), *to_bridge, masquerade),
     ]
-    if bridge.masquerade:
+    if bridge.masquerade and bridge.subnet:
         inside = expr.from_subnet(bridge.subnet)
         elsewhere = [
             part for name in (bridge.link, *own[1:]) for part in expr.outgoing(name, unequal=True)

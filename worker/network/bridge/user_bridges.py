@@ -8,9 +8,7 @@ the daemon finds its bridges, and removes those of networks that no longer exist
 import errno
 import os
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
-from pathlib import Path
 
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from worker.network import ipv6_forwarding
@@ -232,14 +230,15 @@ class Bridges:
         rules = [
             BridgeRule(
                 net.link,
-                subnet.network,
-                internal=net.internal,
+                subnet.network if subnet else None,
+                internal=net.internal or not subnet,
                 talk=net.talk,
                 masquerade=net.masquerade,
-                is_open=net.is_open(family),
+                is_open=bool(subnet) and net.is_open(family),
             )
             for net in sorted(self._networks.values(), key=lambda net: net.link)
-            if net.driver == BRIDGE and (subnet := net.families[family])
+            # Unlike IPv6, IPv4 cannot be switched off for a link, so every bridge needs its rules.
+            if net.driver == BRIDGE and ((subnet := net.families[family]) or family == 0)
         ]
         return ruleset(self._tables[family], rules, self._own) if rules else []
 
@@ -313,8 +312,7 @@ class Bridges:
             self._settings.keep(f"net/ipv6/conf/{network.link}/disable_ipv6", "0")
             self._home.send([rtnl.loopback6(index)])
         else:
-            with suppress(OSError):  # the kernel does not support IPv6
-                Path(f"/proc/sys/net/ipv6/conf/{network.link}/disable_ipv6").write_text("1")
+            self._settings.keep(f"net/ipv6/conf/{network.link}/disable_ipv6", "1")
         self._home.send([rtnl.add_address(index, address) for address in _addresses(network)])
 
     def _probe(self, network: LocalNetwork) -> None:
