@@ -6,6 +6,7 @@ the daemon finds its bridges, and removes those of networks that no longer exist
 """
 
 import errno
+import logging
 import os
 from collections.abc import Callable, Collection, Iterable, Sequence
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
@@ -22,6 +23,8 @@ from worker.network.netlink.codec import Message
 from worker.network.netlink.connection import GONE, Channel, NetlinkError
 from worker.network.sandbox.sandbox import Endpoint
 
+log = logging.getLogger(__name__)
+
 _PROBE = "shoal-probe"
 _VLANS = 4095
 
@@ -30,7 +33,7 @@ class Bridges:
     """The bridges and parent links of all networks of one daemon.
 
     `own`: names of the interfaces that belong to no user's network. `mtu` returns the current MTU
-    of the machine's network.
+    of the machine's network. `admit` makes the machine's other firewall rules follow `links`.
     """
 
     def __init__(
@@ -42,7 +45,9 @@ class Bridges:
         own: Sequence[str],
         settings: HostSettings,
         mtu: Callable[[], int],
+        admit: Callable[[], None],
     ) -> None:
+        self._admit = admit
         self._home = home
         self._filter = filter_
         self._owner = owner
@@ -53,6 +58,7 @@ class Bridges:
         self._networks: dict[str, LocalNetwork] = {}
         # network id -> interface number of its bridge or parent link
         self._indexes: dict[str, int] = {}
+        self.problems: dict[str, str] = {}  # network id -> why its bridge could not be set up
         # network id -> MAC address of its bridge, which running containers know as their gateway
         self._macs: dict[str, str] = {}
         # removed networks whose interfaces may still exist, because the kernel refused a request
@@ -62,25 +68,27 @@ class Bridges:
         return network_id in self._networks
 
     @property
+    def _bridged(self) -> list[LocalNetwork]:
+        """Return the networks that have their bridge. Rules for others could hit a foreign link."""
+        networks = self._networks.values()
+        return [net for net in networks if net.driver == BRIDGE and net.id in self._indexes]
+
+    @property
     def links(self) -> set[str]:
-        return {net.link for net in self._networks.values() if net.driver == BRIDGE}
+        return {net.link for net in self._bridged}
 
     def open_links(self, family: int) -> dict[str, bool]:
         """Return the name of each bridge, and whether it is open to other machines.
 
         Only bridges that have IPv4 (`family` 0) or IPv6 (`family` 1) are returned.
         """
-        return {
-            net.link: net.is_open(family)
-            for net in self._networks.values()
-            if net.driver == BRIDGE and net.families[family] is not None
-        }
+        return {net.link: net.is_open(family) for net in self._bridged if net.families[family]}
 
-    def start(self, networks: Iterable[LocalNetwork], kept: Collection[str] = ()) -> list[str]:
+    def start(self, networks: Iterable[LocalNetwork], kept: Collection[str] = ()) -> None:
         """Create the bridges of `networks`, and remove the bridges of all other networks.
 
-        Return an error text for each network that lacks its bridge or parent interface. `kept`: ids
-        of networks whose records cannot be read. The interfaces of these networks stay.
+        Call `load` afterwards. `kept`: ids of networks whose records cannot be read. The interfaces
+        of these networks stay.
         """
         wanted = self._networks = {network.id: network for network in networks}
         self._remove_probe()
@@ -89,14 +97,15 @@ class Bridges:
             ours = place == self._owner and link.kind in ("bridge", "vlan")
             if ours and network_id not in wanted and network_id not in kept:
                 self._release(link)
-        problems = []
         for network in wanted.values():
-            try:
-                self._make(network)
-            except (OSError, ShoalError) as error:
-                problems.append(f"network {network.name}: {error}")
-        self._load()
-        return problems
+            self._try_to_make(network)
+
+    def _try_to_make(self, network: LocalNetwork) -> None:
+        """Like `_make`, but only log errors, because all other networks can still work."""
+        try:
+            self._make(network)
+        except (OSError, ShoalError) as error:
+            log.error("network %s: %s", network.name, error)
 
     def create(self, network: LocalNetwork) -> None:
         """Create the bridge of `network`. For macvlan and ipvlan, check the parent interface.
@@ -128,6 +137,7 @@ class Bridges:
         if network.driver == BRIDGE:
             self._settings.forget(network.link)
             self._macs.pop(network.id, None)
+            self.problems.pop(network.id, None)
         self._gone.append(network)
         self._discard_gone()
 
@@ -178,22 +188,25 @@ class Bridges:
     def wanted(self) -> set[KernelFact]:
         """Return the bridges that must be up, and their addresses.
 
-        They are compared with the kernel's state.
+        They are compared with the kernel's state. A bridge is left out while its name is taken.
         """
         found: set[KernelFact] = set()
         for network in self._networks.values():
-            if network.driver == BRIDGE:
+            if network.driver == BRIDGE and not self._is_displaced(network):
                 found.add(("up", network.link))
                 found |= {("address", network.link, str(own)) for own in _addresses(network)}
         return found
+
+    def _is_displaced(self, network: LocalNetwork) -> bool:
+        link = None if network.id in self._indexes else self._find(network.link)
+        return link is not None and not self._is_of(network, link)
 
     def restore(self, missing: Collection[KernelFact]) -> None:
         """Restore the bridges that occur in the facts `missing`, with settings and addresses."""
         links = {link for _, link, *_ in missing}
         for network in self._networks.values():
             if network.driver == BRIDGE and network.link in links:
-                index = self._indexes[network.id] = self._make_bridge(network)
-                self._home.send([rtnl.set_up(index)])
+                self._try_to_make(network)
 
     def load(self) -> None:
         """Replace the bridges' nftables tables in the kernel by new ones.
@@ -236,9 +249,9 @@ class Bridges:
                 masquerade=net.masquerade,
                 is_open=bool(subnet) and net.is_open(family),
             )
-            for net in sorted(self._networks.values(), key=lambda net: net.link)
+            for net in sorted(self._bridged, key=lambda net: net.link)
             # Unlike IPv6, IPv4 cannot be switched off for a link, so every bridge needs its rules.
-            if net.driver == BRIDGE and ((subnet := net.families[family]) or family == 0)
+            if (subnet := net.families[family]) or family == 0
         ]
         return ruleset(self._tables[family], rules, self._own) if rules else []
 
@@ -248,18 +261,25 @@ class Bridges:
                 nft_reload.load(self._filter, table, rules)
             else:
                 nft.remove_table(self._filter, table)
+        self._admit()
 
     def _make(self, network: LocalNetwork) -> None:
         if network.driver == BRIDGE:
-            self._indexes[network.id] = self._make_bridge(network)
+            try:
+                self._make_bridge(network)
+            except (OSError, ShoalError) as error:
+                self.problems[network.id] = f"network {network.name} does not work: {error}"
+                raise
         else:
             parent = self._find(network.link) or self._make_vlan(network)
             self._indexes[network.id] = parent.index
 
-    def _make_bridge(self, network: LocalNetwork) -> int:
+    def _make_bridge(self, network: LocalNetwork) -> None:
         alias = self._alias(network)
         link = self._find(network.link)
         if link is not None and not self._is_of(network, link):
+            self._indexes.pop(network.id, None)
+            self._settings.forget(network.link)
             raise Conflict(
                 f"interface {network.link} exists already and belongs to something else: "
                 "choose another com.docker.network.bridge.name"
@@ -268,8 +288,10 @@ class Bridges:
             index, self._macs[network.id] = link.index, link.mac
         else:
             index = self._add_bridge(network, alias)
+        self._indexes[network.id] = index
+        self._home.send([rtnl.set_up(index)])
         self._tune(network, index)
-        return index
+        self.problems.pop(network.id, None)
 
     def _add_bridge(self, network: LocalNetwork, alias: str) -> int:
         """Create the bridge, set its alias, and rename it if the user chose a name.
@@ -284,8 +306,7 @@ class Bridges:
         index = rtnl.parse_link(self._home.ask(rtnl.get_link(name))).index
         self._home.send([rtnl.set_alias(index, alias)])
         if network.link != name:
-            rename = [rtnl.set_up(index, False), rtnl.set_name(index, network.link)]
-            self._home.send([*rename, rtnl.set_up(index)])
+            self._home.send([rtnl.set_up(index, False), rtnl.set_name(index, network.link)])
         return index
 
     def _find(self, name: str) -> rtnl.Link | None:
@@ -376,7 +397,7 @@ class Bridges:
         network = self._networks[network_id]
         index = self._indexes.get(network_id)
         found = self._find(network.link)
-        if index is not None and found is not None and found.index == index:
+        if found is not None and found.index == index and network_id not in self.problems:
             return False
         self._make(network)
         self._load()
@@ -387,8 +408,9 @@ class Bridges:
         return (network.mtu if network is not None else 0) or self._mtu()
 
     def attach(self, network_id: str, port: str) -> None:
-        """Connect `port`, the outer end of a sandbox's veth pair, to the bridge."""
-        index = self._indexes[network_id]
+        """Connect `port`, the outer end of a sandbox's veth pair, to the bridge, if that exists."""
+        if (index := self._indexes.get(network_id)) is None:
+            return
         self._home.send([rtnl.without_ipv6(port), rtnl.enslave(port, index)], {errno.EAFNOSUPPORT})
         if not self._networks[network_id].talk:
             near = rtnl.parse_link(self._home.ask(rtnl.get_link(port))).index

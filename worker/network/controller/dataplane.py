@@ -127,6 +127,7 @@ class DataPlane:
             own=(link, self._names.mesh),
             settings=self._settings,
             mtu=lambda: self.own_mtu,
+            admit=self._admit,
         )
         self._networks = AttachedNetworks(
             helper=helper,
@@ -226,8 +227,7 @@ class DataPlane:
 
     def _adopt(self, networks: Sequence[LocalNetwork]) -> None:
         kept = self._journal.lost("networks", [network.id for network in networks])
-        for problem in self.bridges.start(networks, kept):
-            log.error("%s", problem)
+        self.bridges.start(networks, kept)
         lost = self._networks.adopt(self._table)
         overlays = self._networks.overlays.keys() | lost
         self.sandboxes.adopt(self._table, overlays)
@@ -330,7 +330,6 @@ class DataPlane:
         self._nat.load(self._bridge.subnets, self.sandboxes.host_targets(0), port, pool)
         self._nat6.load(hosts=self.sandboxes.host_targets(1))
         self.bridges.load()
-        self._admit()
         self._program_peers()
         self._narrow()
         self._published.renew(all_ports(self._table))
@@ -614,10 +613,11 @@ class DataPlane:
         return (*self._published.unanswered(), *self._entry6.unanswered())
 
     @property
-    def firewall_warnings(self) -> tuple[str, ...]:
-        """Return the warnings from the last check of the machine's own firewall."""
+    def warnings(self) -> tuple[str, ...]:
+        """Return warnings about users' bridges, and from the last check of the firewall."""
         firewalls = (*self._firewalls, self._firewalld)
-        return tuple(line for firewall in firewalls for line in firewall.warnings)
+        lines = (line for firewall in firewalls for line in firewall.warnings)
+        return (*self.bridges.problems.values(), *lines)
 
     def _admit(self) -> None:
         for family in (self._nat, self._nat6):
@@ -628,19 +628,6 @@ class DataPlane:
                 firewall.drop_by_default()
             firewall.admit()
         self._firewalld.admit()
-
-    def create_network(self, network: LocalNetwork) -> None:
-        """Create the kernel state of a user's network. Raises the errors of `Bridges.create`."""
-        self.bridges.create(network)
-        try:
-            self._admit()
-        except BaseException:
-            self.bridges.remove(network.id)
-            raise
-
-    def remove_network(self, network_id: str) -> None:
-        self.bridges.remove(network_id)
-        self._admit()
 
 
 def _on_node_bridge(endpoints: Iterable[Endpoint]) -> list[IPv4Interface]:

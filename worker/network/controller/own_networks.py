@@ -65,7 +65,7 @@ class OwnNetworks:
         )
         await self._write(self._local.add, network)
         try:
-            await self._helper.run(self._machine.create_network, network)
+            await self._helper.run(self._machine.bridges.create, network)
         except (OSError, ShoalError) as error:
             await self._write(self._local.drop, network_id)
             if isinstance(error, OSError):
@@ -94,7 +94,7 @@ class OwnNetworks:
     async def _drop(self, network_id: str, name: str, driver: str) -> None:
         await self._write(self._local.drop, network_id)
         try:
-            await self._helper.run(self._machine.remove_network, network_id)
+            await self._helper.run(self._machine.bridges.remove, network_id)
         except OSError as error:
             self._machine.damaged = True  # the repair removes the interface
             raise refused(f"remove the interface of network {name}", error) from error
