@@ -285,13 +285,16 @@ class DataPlane:
         With `repair`, do so whatever that state was before; this visits every sandbox. After an
         error, call it again. Raises OSError, or Unavailable if the node's address is gone.
         """
+        # Each step runs even if an earlier one fails: the node needs its firewall in any case.
         try:
             if not self.is_set_up_for(member):
                 self._change_member(member)
-        finally:  # a node that cannot join still needs its firewall
-            if repair:
-                self._restore()
-            self._program()
+        finally:
+            try:
+                if repair:
+                    self._restore()
+            finally:
+                self._program()
         self._is_settled = True
 
     def _change_member(self, member: Membership | None) -> None:

@@ -172,6 +172,7 @@ class SandboxOperations:
                     await self._helper.run(self._machine.sandboxes.release_ports, sandbox_id)
             else:
                 self._give_back_later(gone)
+                await self._announce(old, now)
             if isinstance(error, OSError):
                 raise refused(f"connect container {sandbox_id[:12]}", error) from error
             raise
@@ -179,12 +180,16 @@ class SandboxOperations:
         if record.sandbox.host_ports:
             await self._watch.retry_ports()
             record = self._machine.records[sandbox_id]
-        await self._resolvers.stop(sandbox_id)
-        self._resolvers.serve(record, self._machine.sandboxes.namespaces.get(sandbox_id))
-        self._node_networks.tell_all("disconnect", old, besides=record)
-        self._node_networks.tell_all("connect", record, besides=old)
+        await self._announce(old, record)
         await self._own.tidy()
         return record.sandbox
+
+    async def _announce(self, old: SandboxRecord, record: SandboxRecord) -> None:
+        """Tell DNS and the readers of events that a sandbox has other networks."""
+        await self._resolvers.stop(old.spec.id)
+        self._resolvers.serve(record, self._machine.sandboxes.namespaces.get(old.spec.id))
+        self._node_networks.tell_all("disconnect", old, besides=record)
+        self._node_networks.tell_all("connect", record, besides=old)
 
     async def rename(self, sandbox_id: str, name: str) -> None:
         old = self._machine.records.get(sandbox_id)

@@ -1,0 +1,55 @@
+"""Tests that an error in one part of the network leaves no other part half done."""
+
+import errno
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from common.errors import Unavailable
+from common.model.network import NetworkSpec
+from tests.support.fake_kernel import FakeKernel
+from tests.unit.worker.network.test_refusals import join, running_node
+from tests.unit.worker.network.test_sandbox_changes import ONE, TWO
+from worker.network.controller.vips import Vips
+from worker.network.model import SandboxSpec
+from worker.network.netlink.connection import NetlinkError
+from worker.network.overlay.published_ports_vxlan import Mesh
+
+
+def refuse(*args: object) -> None:
+    raise NetlinkError(errno.EPERM)
+
+
+@pytest.mark.parametrize("broken", ["join", "sandbox"])
+async def test_the_firewall_is_repaired_although_something_else_keeps_failing(
+    tmp_path: Path, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, broken: str
+) -> None:
+    async with running_node(kernel, tmp_path, joins=False) as node:
+        await node.open_sandbox(SandboxSpec(id="c"))
+        if broken == "join":
+            monkeypatch.setattr(Mesh, "open", refuse)
+            with pytest.raises(Unavailable):
+                await join(node)
+        else:
+            monkeypatch.setattr(Vips, "reload", refuse)
+        home = kernel.namespace(cast(int, node._namespace))
+        del home.tables["shoal0"]
+        with pytest.raises(Unavailable):
+            await node.audit()
+        assert "shoal0" in home.tables
+
+
+async def test_dns_follows_a_container_that_has_moved_in_spite_of_an_error(
+    tmp_path: Path, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_node(kernel, tmp_path, joins=False) as node:
+        for item in (ONE, TWO):
+            await node.create(NetworkSpec(name=item.network_name), item.network_id)
+        await node.open_sandbox(SandboxSpec(id="c", name="db", attachments=(ONE,)))
+        monkeypatch.setattr(Vips, "admit", refuse)
+        with pytest.raises(Unavailable):
+            await node.reconnect("c", (TWO,))
+        assert node.sandboxes()["c"].attachments == (TWO,)
+        assert not node.local.endpoint(ONE.network_id, "c")
+        assert node.local.endpoint(TWO.network_id, "c")
