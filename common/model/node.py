@@ -119,6 +119,10 @@ class NodeChecks(Model, frozen=True, kw_only=True):
     conntrack_full: int = 0  # the size of its conntrack table if that is nearly full, else 0
 
 
+# `NodeStatus.message` of a node that has left for good. Stored and compared: never reword it.
+GONE = "the node left the cluster"
+
+
 class NodeStatus(Model, frozen=True, kw_only=True):
     """The state of a node, as managers see it.
 

@@ -11,7 +11,7 @@ forward the requests to the leader. But they answer /ca/root themselves, and ref
     POST /ca/abandon  (empty)                       a node that could not complete its join
     POST /raft/join   RaftJoin        -> RaftJoined a manager joins Raft, or has a new address
     POST /raft/leave  (empty)                       a manager leaves the cluster
-    POST /node/leave  (empty)                       a node leaves the cluster, or shuts down
+    POST /node/leave  Leaving                       a node leaves the cluster, or shuts down
     POST /node/pause  (empty)                       a node's daemon ends, and may start again
     POST /raft/read-index  (empty) -> ReadIndex     a manager wants to read the latest state
 """
@@ -52,6 +52,12 @@ class RaftJoin(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     raft_id: str = ""
     release: str = FIRST  # release of the manager that sends the request
+
+
+class Leaving(msgspec.Struct, frozen=True, kw_only=True):
+    """Releases before 0.4.0 send no body, and ignore this one."""
+
+    for_good: bool = False  # False if the machine only shuts down
 
 
 class ReadIndex(msgspec.Struct, frozen=True, kw_only=True):

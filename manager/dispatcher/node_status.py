@@ -10,7 +10,7 @@ from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
 from common.model.network import INGRESS, Network
-from common.model.node import Node, NodeState, NodeStatus, Role
+from common.model.node import GONE, Node, NodeState, NodeStatus, Role
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
@@ -95,6 +95,13 @@ def left(tx: Tx, node_id: str, now: dt.datetime) -> None:
     """
     set_down(tx, [node_id], now, LEFT)
     attachments.delete_all(tx, node_id)
+
+
+def gone(tx: Tx, node_id: str) -> None:
+    """Record that a node which is down has left for good, so that the others refuse its packets."""
+    node = tx.get(Node, node_id)
+    if node is not None and node.status.state is NodeState.DOWN:
+        tx.put(replace(node, status=replace(node.status, message=GONE)))
 
 
 def orphan(tx: Tx, node_id: str, now: dt.datetime) -> bool:

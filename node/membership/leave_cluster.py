@@ -32,7 +32,7 @@ async def leave_cluster(swarm: Swarm, force: bool) -> None:
             await tell_others(member, "/raft/leave")
         await swarm.close()
         if member is not None:
-            await announce_leaving(member)
+            await announce_leaving(member, for_good=True)
             if member.follower.original:
                 await member.follower.take_leave()
         # The membership's files are deleted last. If the daemon is killed before, the node is

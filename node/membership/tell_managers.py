@@ -10,6 +10,7 @@ from common.errors import (
     Unavailable,
     describe,
 )
+from common.protocol.ca import Leaving
 from common.wire.rpc import CALL_S
 from manager.dispatcher.liveness.node_listener import takes_connections
 from node.membership.member import ClusterMembership
@@ -23,9 +24,10 @@ TELL_MANAGERS_S = 5.0
 CONNECT_S = 1.0
 
 
-async def announce_leaving(member: ClusterMembership) -> None:
+async def announce_leaving(member: ClusterMembership, *, for_good: bool = False) -> None:
     """Tell the managers that this node leaves or shuts down, so that they replace its tasks."""
-    await tell_others(member, "/node/leave", limit_s=CALL_S)  # the answer waits for other nodes
+    # The answer waits for other nodes.
+    await tell_others(member, "/node/leave", Leaving(for_good=for_good), limit_s=CALL_S)
 
 
 async def tell_others(

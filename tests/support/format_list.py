@@ -13,7 +13,15 @@ import msgspec
 from common.backup.backup_file import Summary, _End, _Header
 from common.config import DaemonConfig
 from common.model.audit import AuditRecord
-from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, ReadIndex, RenewRequest
+from common.protocol.ca import (
+    Issued,
+    IssueRequest,
+    Leaving,
+    RaftJoin,
+    RaftJoined,
+    ReadIndex,
+    RenewRequest,
+)
 from common.protocol.dispatcher import EncodedAssign, FromAgent, ToAgent
 from common.protocol.endpoint_table import NetworkChange
 from common.protocol.local_volumes import VolumeMark
@@ -119,6 +127,7 @@ FORMATS: Formats = {
     "certificate answer": Issued,
     "manager join request": RaftJoin,
     "manager join answer": RaftJoined,
+    "leave notice": Leaving,
     "read index answer": ReadIndex,
     "manager notice": ManagerNotice,
     "manager notice answer": NoticeAnswer,

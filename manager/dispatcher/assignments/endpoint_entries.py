@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from common.model.attachment import ContainerAttachment
 from common.model.network import Network
-from common.model.node import Node
+from common.model.node import GONE, Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.protocol.endpoint_table import (
@@ -43,8 +43,11 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
 
 def node_entries(node: Node) -> list[Entry]:
-    """Return the entry with which other nodes reach `node`, if it has an index and an address."""
-    if not node.index or not node.status.addr:
+    """Return the entry with which other nodes reach `node`, if it has an index and an address.
+
+    The entry also admits its packets, so a node that has left the cluster has none.
+    """
+    if not node.index or not node.status.addr or node.status.message == GONE:
         return []
     peer = Peer(
         node_id=node.id,

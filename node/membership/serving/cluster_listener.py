@@ -31,7 +31,7 @@ from common.errors import Forbidden, Invalid, NotFound, NotLeader, ShoalError, U
 from common.log import limited_logger
 from common.model import audit
 from common.protocol import api_socket, manager_notice, usage_history
-from common.protocol.ca import Issued, IssueRequest, RaftJoin, RaftJoined, RenewRequest
+from common.protocol.ca import Issued, IssueRequest, Leaving, RaftJoin, RaftJoined, RenewRequest
 from common.protocol.dispatcher import Revoked
 from common.wire import rpc, socket_relay
 from common.wire.frames import accept_frames
@@ -384,10 +384,10 @@ class Listener:
     async def _node_leave(self, request: web.Request) -> web.StreamResponse:
         caller = self._original(request, *ROLES)
 
-        async def do(manager: Manager, _: object) -> None:
-            await manager.node_left(caller)
+        async def do(manager: Manager, leaving: Leaving) -> None:
+            await manager.node_left(caller, for_good=leaving.for_good)
 
-        return await self._at_leader(request, object, caller, do)
+        return await self._at_leader(request, Leaving, caller, do)
 
     async def _node_pause(self, request: web.Request) -> web.StreamResponse:
         caller = self._original(request, *ROLES)
