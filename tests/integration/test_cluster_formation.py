@@ -12,6 +12,7 @@ import shutil
 import socket
 import time
 from pathlib import Path
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
@@ -28,6 +29,7 @@ from common.protocol.ca import Issued, RenewRequest
 from common.protocol.layer_peers import ImagePeer
 from common.wire import rpc
 from manager.ca import join_tokens
+from manager.dispatcher.dispatcher import Dispatcher
 from manager.manager import Manager
 from manager.raft.storage import FileDisk
 from manager.store.store import Tx
@@ -358,9 +360,12 @@ async def test_a_node_is_down_at_once_when_its_machine_shuts_down(tmp_path: Path
             return node.status.state if node else None
 
         # before a daemon stops, it reports this to the managers
-        await made[0].swarm.pause()
+        with mock.patch.object(
+            Dispatcher, "pauses", autospec=True, side_effect=Dispatcher.pauses
+        ) as pauses:
+            await made[0].swarm.pause()
         (leader,) = (one.manager for one in made[1:] if one.manager.is_leader)
-        assert leader.dispatcher.paused == [node_id]
+        pauses.assert_awaited_once_with(leader.dispatcher, node_id)
         await made[0].swarm.halt()
         await until("it is down", lambda: state() is NodeState.DOWN)
         await made[0].restart()
@@ -1036,10 +1041,7 @@ async def test_a_leader_with_a_failing_component_hands_over(tmp_path: Path) -> N
     """If it is the only manager, it gives up the lead, and then leads again."""
     async with machines(tmp_path, 2) as made:
         await form_cluster(made)
-        member = made[0].swarm.member
-        assert member is not None
-        assert member.manager is not None
-        member.manager.dispatcher.fail()
+        made[0].part.fail()
         await until("the other leads", lambda: made[1].leads)
         await leave_cluster(made[0].swarm, force=True)
         await until("it leads alone", lambda: voters(made[1]) == 1 and made[1].leads)
@@ -1047,7 +1049,7 @@ async def test_a_leader_with_a_failing_component_hands_over(tmp_path: Path) -> N
         assert member is not None
         assert member.manager is not None
         failing = member.manager.dispatcher
-        failing.fail()
+        made[1].part.fail()
         await until("the term ends", lambda: not made[1].leads)
         await until("it leads again", lambda: made[1].leads)
         assert member.manager.dispatcher is not failing

@@ -1,216 +1,105 @@
 """Forms real clusters of managers and workers, which run no containers.
 
-They use loopback, with real certificates and Raft logs. The fake agents and dispatchers only
-exchange roles and addresses.
+They use loopback, with real certificates, Raft logs, dispatchers and agents. Engines and networks
+are fake.
 """
 
 import asyncio
 import contextlib
 import functools
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 from aiohttp import web
-from msgspec.structs import replace
 
 from common.asyncio_tasks import cancel_and_wait
 from common.clock import Clock, SystemClock
 from common.config import DaemonConfig
-from common.errors import NodeRemoved, ShoalError
+from common.csi.client import CSIPlugins
 from common.ids import Ids
 from common.model.cluster import ClusterSpec
-from common.model.node import Node, NodeDescription, NodeState, Role
-from common.protocol import dispatcher as protocol
-from common.wire.message_stream import Stream, StreamClosed
-from manager.ca import revocation, root_rotation
+from common.model.node import Node, NodeDescription, Role
+from manager.ca import root_rotation
 from manager.ca.authority import Authority
 from manager.ca.join_tokens import new_token
 from manager.component_types import Term
+from manager.dispatcher.dispatcher import Dispatcher
+from manager.leader_loops import service_loops
 from manager.raft.node import RaftNode
+from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
 from node.api.cluster.events import relay
+from node.host.machine_watch import MachineWatch
 from node.membership.addresses.requests import InitRequest, JoinRequest
 from node.membership.create_cluster import create_cluster
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.join_cluster import join_cluster
 from node.membership.member import AgentMembership, MembershipDeps
 from node.membership.swarm import Swarm
+from tests.support.fake_engine import FakeEngine, FakeNetworks
 from tests.support.inline import run_inline
 from tests.support.ports import free_port
+from worker.agent.agent import Agent
+from worker.agent.task_secrets import TaskFiles
 from worker.engine.events import EventBus
+from worker.volumes.cluster_volumes import ClusterVolumes
 
 
-class FakeDispatcher:
-    """Sends each agent its role and the managers' addresses whenever these change."""
+class FailingPart:
+    """A component of the leader that fails when the test calls `fail`."""
 
-    def __init__(self, store: Store, raft: RaftNode) -> None:
-        self._store = store
-        self._raft = raft
-        self._leads = False
+    def __init__(self) -> None:
         self._broken = asyncio.Event()
-        self.paused: list[str] = []
-        self._served: list[str] = []
-
-    def listener_of(self, node_id: str) -> str:
-        return "somewhere" if node_id in self._served else ""
 
     def fail(self) -> None:
         self._broken.set()
 
-    def pauses(self, node_id: str) -> None:
-        self.paused.append(node_id)
-
-    async def left(self, node_id: str) -> None:
-        def down(tx: Any) -> None:
-            node = tx.get(Node, node_id)
-            status = msgspec.structs.replace(node.status, state=NodeState.DOWN)
-            tx.put(msgspec.structs.replace(node, status=status))
-
-        await self._store.update(down)
-
     async def run(self) -> None:
-        self._leads = True
-        try:
-            await self._broken.wait()
-            raise RuntimeError("a part failed, as the test wants")
-        finally:
-            self._leads = False
-
-    async def serve(self, node_id: str, stream: Stream) -> None:
-        with contextlib.suppress(StreamClosed):
-            hello = protocol.decode_from_agent(await stream.receive())
-            assert isinstance(hello, protocol.Hello)
-            self._served.append(node_id)
-            try:
-                await self._serve(node_id, hello, stream)
-            finally:
-                self._served.remove(node_id)
-
-    async def _serve(self, node_id: str, hello: protocol.Hello, stream: Stream) -> None:
-        if not self._leads:
-            leader = self._raft.status.leader
-            told = None
-            if leader is not None:
-                told = protocol.Manager(node_id=leader.node_id, address=leader.address)
-            await stream.send(protocol.encode(protocol.Redirect(leader=told)))
-            return
-
-        def ready(tx: Any) -> None:
-            node = tx.get(Node, node_id)
-            status = replace(node.status, state=NodeState.READY, addr=hello.address)
-            told = replace(node, status=status, index=1, description=hello.description)
-            tx.put(replace(told, listener=hello.listener))
-
-        await self._store.update(ready)
-        sent: tuple[object, ...] = ()
-        while self._leads:
-            node = self._store.view().get(Node, node_id)
-            role = node.role.value if node else "worker"
-            managers = tuple(
-                protocol.Manager(node_id=member.node_id, address=member.address)
-                for member in self._raft.status.members
-            )
-            trust = root_rotation.trust_update(self._store.view(), node) if node else None
-            revoked = revocation.revoked(self._store.view(), SystemClock().now())
-            news = (role, managers, trust, revoked.removed, revoked.demoted)
-            if sent != news:
-                welcome = protocol.Welcome(
-                    session_id="s", node_id=node_id, heartbeat_s=1, role=role, managers=managers,
-                    node_index=1, node_pool="10.192.0.0/10", data_path_port=4789, trust=trust,
-                    revoked=revoked,
-                )  # fmt: skip
-                await stream.send(protocol.encode(welcome))
-                sent = news
-            await asyncio.sleep(0.02)
+        await self._broken.wait()
+        self._broken.clear()
+        raise RuntimeError("a part failed, as the test wants")
 
 
-class FakeParts:
-    def __init__(self, store: Store, raft: RaftNode) -> None:
-        self.api = None
-        self._store = store
-        self._raft = raft
+class Parts:
+    """Those components of a manager that a membership depends on."""
+
+    api = None
+
+    def __init__(
+        self,
+        failing: FailingPart,
+        store: Store,
+        raft: RaftNode,
+        clock: Clock,
+        ids: Ids,
+        rng: random.Random,
+    ) -> None:
+        self._failing, self._store, self._raft = failing, store, raft
+        self._clock, self._ids, self._rng = clock, ids, rng
 
     def term(self) -> Term:
-        rng = random.SystemRandom()
-        rotating = root_rotation.RootRotation(lambda root: new_token(root.encode(), rng))
-        return Term(FakeDispatcher(self._store, self._raft), [rotating])
+        dispatcher = Dispatcher(
+            self._store,
+            self._clock,
+            self._rng,
+            silent_elsewhere=lambda node_id: self._raft.status.is_silent(node_id),
+            first_leader=self._raft.is_first_leader,
+        )
+        rotating = root_rotation.RootRotation(lambda root: new_token(root.encode(), self._rng))
+        loops = service_loops(self._ids, Scheduler())  # the allocator gives nodes their subnets
+        return Term(dispatcher, [*loops, rotating], [self._failing])
 
 
-def make_parts(
-    store: Store, raft: RaftNode, clock: Clock, ids: Ids, rng: random.Random
-) -> FakeParts:
-    return FakeParts(store, raft)
+class RestlessNetworks(FakeNetworks):
+    """Makes the agent look for a new certificate after each heartbeat, which saves seconds."""
 
-
-class FakeAgent:
-    """Keeps a session with the leader until the node learns that it was removed."""
-
-    def __init__(self, membership: AgentMembership) -> None:
-        self._membership = membership
-        self._hints: list[str] = []
-        self._manager = ""
-        self._leaves = False
-
-    @property
-    def leader(self) -> str:
-        return self._manager
-
-    def reconnect(self) -> None:
-        self._leaves = True
-
-    def try_managers(self, addresses: Iterable[str], *, leave: bool = False) -> str:
-        if leave or not self._manager:
-            self._hints, self._leaves = list(addresses), leave
-        return self._manager
-
-    async def run(self) -> None:
-        hint = ""
-        while True:
-            known = [*self._hints, *self._membership.state.manager_addresses]
-            for address in [hint, *known] if hint else known:
-                try:
-                    hint = await self._session(address)
-                    break
-                except NodeRemoved:
-                    return
-                except (ShoalError, StreamClosed):
-                    continue
-            else:
-                hint = ""
-            await asyncio.sleep(0.02)
-
-    async def _session(self, address: str) -> str:
-        stream = await self._membership.connect(address)
-        try:
-            told = self._membership.tls_info
-            hello = protocol.Hello(
-                description=NodeDescription(tls_info=told),
-                address=self._membership.state.data_address,
-                listener=self._membership.state.address,
-            )
-            await stream.send(protocol.encode(hello))
-            while True:
-                try:
-                    async with asyncio.timeout(0.1):
-                        message = protocol.decode_to_agent(await stream.receive())
-                except TimeoutError:
-                    if self._leaves or self._membership.tls_info != told:
-                        self._leaves = False
-                        # the next session reports the new certificate, as a real agent does
-                        return ""
-                    continue
-                if isinstance(message, protocol.Redirect):
-                    return message.leader.address if message.leader else ""
-                assert isinstance(message, protocol.Welcome)
-                self._manager = address
-                self._membership.on_role(message)
-        finally:
-            self._manager = ""
-            await stream.close()
+    async def moved(self, timeout_s: float) -> None:
+        pass
 
 
 def echo_app() -> web.Application:
@@ -230,6 +119,10 @@ async def read_layer(digest: str, offset: int, *, whole: bool) -> AsyncGenerator
     yield digest.encode()[offset:]
 
 
+async def read_volume(move_id: str, peer: str) -> AsyncGenerator[bytes, None]:
+    yield f"{move_id} for {peer}".encode()
+
+
 class Machine:
     """The cluster membership of one daemon, at its own address."""
 
@@ -243,6 +136,7 @@ class Machine:
         self.advertise = ""  # the address that the daemon advertises
         self.listen = ""
         self.events = EventBus(clock)
+        self.part = FailingPart()
         self.swarm = self._make()
 
     def _make(self) -> Swarm:
@@ -255,13 +149,42 @@ class Machine:
             clock=self.clock,
             ids=Ids(rng),
             rng=rng,
-            make_agent=FakeAgent,
+            make_agent=self._make_agent,
             make_api=echo_app,
-            make_parts=make_parts,
+            make_parts=functools.partial(Parts, self.part),
             read_layer=read_layer,
+            read_volume=read_volume,
+            make_image_holder=lambda *_: AsyncMock(),
+            usage=Mock(run=AsyncMock(), series=lambda service_id: None),
+            traffic=AsyncMock(return_value=[]),
+            machine=MachineWatch(),
+            serve_api=AsyncMock(),
+            serve_access=AsyncMock(),
             relay=lambda manager: relay(manager, self.events),
         )
         return Swarm(deps, self._forget)
+
+    def _make_agent(self, membership: AgentMembership) -> Agent:
+        rng = random.SystemRandom()
+        return Agent(
+            connect=membership.connect,
+            managers=membership.state.manager_addresses,
+            executor=FakeEngine(rng),
+            files=TaskFiles(),
+            networks=RestlessNetworks(rng),
+            volumes=ClusterVolumes(self.directory / "volumes", CSIPlugins(self.directory / "csi")),
+            task_db=self.directory / "tasks.db",
+            describe=lambda: NodeDescription(
+                hostname=self.directory.name, tls_info=membership.tls_info
+            ),
+            clock=self.clock,
+            rng=rng,
+            on_role=membership.on_role,
+            address=lambda: membership.state.data_address,
+            listener=lambda: membership.state.address,
+            known_managers=lambda: membership.state.manager_addresses,
+            on_twin=membership.on_twin,
+        )
 
     async def _forget(self) -> None:
         self.forgotten += 1
