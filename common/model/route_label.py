@@ -3,10 +3,10 @@
 Hosts and paths end up in HAProxy's files and commands, so only harmless characters are accepted.
 """
 
+import dataclasses
 import functools
 import re
 from collections.abc import Mapping
-from typing import NamedTuple
 
 from common.errors import Invalid
 from common.model.extension_labels import ROUTE
@@ -19,7 +19,8 @@ _DNS_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _SEGMENT = re.compile(r"[A-Za-z0-9._~-]+")
 
 
-class Route(NamedTuple):
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Route:
     """Requests for `host` whose path is `path` or lies below it go to `port` of the tasks."""
 
     host: str  # in lower case; may be a wildcard

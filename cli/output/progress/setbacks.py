@@ -12,7 +12,8 @@ from cli.daemon.errors import CliError
 from cli.flags.service.mode import mode_name
 from cli.output import format as fmt
 from cli.output.views.tasks import slot
-from common.model import port_wait, route_label
+from common.model import port_wait
+from common.model.extension_labels import ROUTE
 from common.patience import (
     ATTEMPTS,
     BLOCKED_S,
@@ -88,7 +89,7 @@ class Setbacks:
         if self._moved_at is None or not is_hopeless:
             self._moved_at = now
         container = service["Spec"]["TaskTemplate"].get("ContainerSpec") or {}
-        periods = 2 if route_label.ports(service["Spec"].get("Labels") or {}) else 1
+        periods = 2 if (service["Spec"].get("Labels") or {}).get(ROUTE) else 1
         limit_s = BLOCKED_S + periods * container.get("StopGracePeriod", _GRACE_NS) / fmt.SECOND_NS
         self.blocked_s = now - self._moved_at
         if self.blocked_s >= limit_s:
