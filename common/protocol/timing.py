@@ -9,6 +9,9 @@ WORK_S = 30.0  # for an answer that takes work, such as a commit or a read from 
 MISSED_BEATS = 3  # a peer counts as lost after this many heartbeat periods without a message
 # Managers end the session of an agent that requests its complete assignments twice in this time.
 RESYNC_S = 1.0
+# On its node and at the leader, a status waits at most this long for the other tasks of its service
+# that are starting or stopping.
+GATHER_S = 0.2
 RETRY_S = 0.1  # the wait after a first failure; it doubles with each further one
 RETRY_MAX_S = 8.0
 

@@ -75,7 +75,7 @@ class Shared:
             volume_reports=self.volume_reports,
         )
         self.intake = StatusIntake(
-            store, self.assignments.node_of, agents.on_stored, lambda: self.assignments.unsettled
+            store, self.assignments.node_of, agents.on_stored, self.assignments.unsettled_beside
         )
         self.attaching = AttachmentIntake(store, agents.queue)
         self.volumes = VolumeAssignments(store)

@@ -4,29 +4,27 @@ While one write is in progress, the next reports are collected. Therefore, many 
 few Raft entries. Only the newest status of each task is kept, which limits the memory.
 
 Each write wakes the control loops and leads to work on all nodes, however few statuses it has. So
-a write waits a moment for the other nodes that are starting or stopping tasks. The slots of an
-update then advance together, and share their writes.
+a write waits a moment for the other nodes that are starting or stopping tasks of the same services.
+The slots of an update then advance together, and share their writes.
 """
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 
 import msgspec
 
 from common import volume_wait
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import StatusReport
+from common.protocol.timing import GATHER_S
+from common.waiting import at_most
 from manager.dispatcher import validate
 from manager.store.store import Store, Tx
 
 STATUSES_MAX = 500  # maximum number of task statuses in one transaction
 # Maximum number of characters of a status message, so that agents cannot fill the Raft log.
 TEXT_MAX = 4096
-# A write waits for at most this many seconds times the square of the number of tasks that are
-# starting or stopping, because the passes of the loops grow with them: 0.2 s for 100 tasks.
-_SQUARE_S = 0.00002
-GATHER_MIN_S, GATHER_MAX_S = 0.1, 0.2
 _UNPLANNED_ENDS = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 
@@ -68,12 +66,13 @@ class StatusIntake:
         store: Store,
         node_of: Callable[[str], str],
         stored: Callable[[str, str, int], None],
-        unsettled: Callable[[], Collection[str]] = tuple,
+        unsettled: Callable[[Iterable[str]], Iterable[str]],
     ) -> None:
         """`node_of` returns the node of a task.
 
         `stored(node_id, session_id, number)` is called when all reports of the session up to
-        `number` have been written. `unsettled` returns the tasks that are starting or stopping.
+        `number` have been written. `unsettled(task_ids)` returns the tasks of the same services
+        that are starting or stopping.
         """
         self._store = store
         self._node_of = node_of
@@ -129,18 +128,16 @@ class StatusIntake:
         return 0 < len(self._pending) < STATUSES_MAX and not self._ended
 
     async def _gather(self) -> None:
-        """Wait a moment for a report of each node that is starting or stopping tasks."""
-        tasks = self._unsettled()
+        """Wait a moment for a report of each node that is starting or stopping related tasks."""
+        tasks = self._unsettled(self._pending)
         self._awaited = set(map(self._node_of, tasks)) - {node_id for node_id, _ in self._numbers}
-        limit_s = min(max(len(tasks) ** 2 * _SQUARE_S, GATHER_MIN_S), GATHER_MAX_S)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit_s):
-                while self._can_wait and self._awaited:
-                    self._news.clear()
-                    await self._news.wait()
+        async with at_most(GATHER_S):
+            while self._can_wait and self._awaited:
+                self._news.clear()
+                await self._news.wait()
 
     async def _write_once(self) -> None:
-        statuses = _taken(self._pending)
+        statuses = {id: self._pending.pop(id) for id in list(islice(self._pending, STATUSES_MAX))}
         nodes = {id: self._nodes.pop(id) for id in statuses}
         numbers, more = dict(self._numbers), bool(self._pending)
         if statuses:
@@ -156,17 +153,6 @@ class StatusIntake:
         }
         for (node_id, session_id), number in numbers.items():
             self._stored(node_id, session_id, number)
-
-
-def _taken(pending: dict[str, TaskStatus]) -> dict[str, TaskStatus]:
-    taken = {id: pending[id] for id in _first(pending, STATUSES_MAX)}
-    for id in taken:
-        del pending[id]
-    return taken
-
-
-def _first(ids: Iterable[str], count: int) -> list[str]:
-    return [id for _, id in zip(range(count), ids, strict=False)]
 
 
 def _bounded(status: TaskStatus) -> TaskStatus:

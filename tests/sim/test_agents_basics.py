@@ -14,6 +14,7 @@ from common.model.cluster import Cluster
 from common.model.node import Node, NodeDescription, NodeState
 from common.model.task import Task, TaskState
 from common.wire.message_stream import Stream
+from manager.dispatcher.assignments import send_pause
 from manager.store.store import Tx
 from tests.support.agents_world import AgentsWorld
 
@@ -228,6 +229,11 @@ async def test_tasks_of_a_lost_node_get_no_new_requests(
         assert other.networks.active(far)
 
 
+def pause_after_each_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"FEW_NODES": 0, "SHARE": 1e-9, "LONGEST_S": 30}.items():
+        monkeypatch.setattr(send_pause, name, value)
+
+
 async def test_the_loss_of_a_node_does_not_wait_for_the_next_batch(
     world: AgentsWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -235,7 +241,7 @@ async def test_the_loss_of_a_node_does_not_wait_for_the_next_batch(
         dead, other = world.machines[:2]
         id, _ = await world.create(dead), await world.create(other)
         await world.until(lambda: other.networks.active(id))
-        monkeypatch.setattr("manager.dispatcher.assignments.send_pause.pause_s", lambda *_: 600)
+        pause_after_each_batch(monkeypatch)
         await world.create(other)
         await asyncio.sleep(1)  # that batch is applied, and the pause has begun
         dead.silence(True)
@@ -762,7 +768,7 @@ async def test_followed_logs_have_a_task_that_waits_for_the_next_batch(
     async with world.running():
         machine = world.machines[0]
         await world.until_state(await world.create(machine), S.RUNNING)
-        monkeypatch.setattr("manager.dispatcher.assignments.send_pause.pause_s", lambda *_: 6)
+        pause_after_each_batch(monkeypatch)
         await world.create(machine)
         await asyncio.sleep(1)  # the pause has begun
         id = await world.create(machine, "late")

@@ -3,7 +3,10 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from common.model.task import TaskState
+from common.protocol.timing import GATHER_S
 from tests.support.agents_world import AgentsWorld
 
 
@@ -20,3 +23,21 @@ async def test_a_slow_node_catches_up_in_few_steps(tmp_path: Path) -> None:
         await world.until(lambda: all(map(slow.networks.active, tasks)))
         assert slow.networks.applied - before < 15
         assert world.dispatcher.sender.mismatches == 0
+
+
+@pytest.mark.parametrize("slow_on", [0, 1])
+@pytest.mark.parametrize("service", ["web", "other"])
+async def test_a_slow_task_delays_only_the_reports_of_its_own_service(
+    tmp_path: Path, slow_on: int, service: str
+) -> None:
+    world = AgentsWorld(tmp_path, seed=3, nodes=2)
+    world.delay_s, machine = 0.001, world.machines[0]
+    async with world.running():
+        world.machines[slow_on].engine.step_s = 10_000
+        await world.create(world.machines[slow_on], service)
+        await asyncio.sleep(3)
+        machine.engine.step_s = 0
+        id = await world.create(machine, "web")
+        await asyncio.sleep(GATHER_S / 2)
+        assert (world.state(id) is TaskState.RUNNING) == (service == "other")
+        await world.until_state(id, TaskState.RUNNING, GATHER_S)

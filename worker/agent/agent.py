@@ -304,7 +304,7 @@ class Agent:
     async def _talk_to(self, address: str, stream: Stream) -> Redirect | Refused | None:
         await self._refresh_description()
         self._described, self._manager = self._describe(), address
-        session = Session(stream, self, self._tasks.reporter, self._tasks.reports, self._rng)
+        session = Session(stream, self, self._tasks.reporter, self._rng)
         local, stack = self._local_volumes, contextlib.ExitStack()
         try:
             self._moved.clear()

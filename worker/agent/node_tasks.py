@@ -17,7 +17,7 @@ from common.protocol.dispatcher import Assign, task_fingerprint
 from common.protocol.endpoint_table import Digest
 from common.protocol.task_usage import TaskUsage
 from worker.agent.executor import Executor
-from worker.agent.reporter import Reporter, delay_s, is_unsettled
+from worker.agent.reporter import Reporter, is_unsettled, may_wait
 from worker.agent.task_db import TaskDatabase
 from worker.agent.task_manager import TURN_S, TaskManager, remove_leftover
 from worker.agent.volume_fence import VolumeFence
@@ -34,10 +34,7 @@ _CLUSTER = "cluster/"
 
 
 class NodeTasks:
-    """The tasks of this node.
-
-    `reports` is set whenever `reporter` may have a new status.
-    """
+    """The tasks of this node."""
 
     def __init__(
         self, executor: Executor, task_db: Path, clock: Clock, boot_id: str, starts: int
@@ -52,8 +49,6 @@ class NodeTasks:
           start takes more than `TURN_S` seconds, it does not count any more.
         """
         self.reporter = Reporter()
-        self.reports = asyncio.Event()
-        self._delayed: asyncio.TimerHandle | None = None  # sends the statuses that wait
         self._executor = executor
         self._database = TaskDatabase(task_db)
         self._clock = clock
@@ -107,7 +102,6 @@ class NodeTasks:
     async def close(self) -> None:
         """Write the last changes to the database. Call this when the group has ended."""
         self._group = None
-        self._cancel_delay()
         await self._database.close()
 
     def apply(self, assign: Assign) -> None:
@@ -180,7 +174,6 @@ class NodeTasks:
                 # The cluster knows an older state of the task, so the last report may be lost. Send
                 # it again.
                 self.reporter.note(task.id, task_manager.status)
-                self.reports.set()
         self._database.put(task_manager.task, task_manager.status)
 
     def _run_task(self, task: Task, status: TaskStatus, *, revive: bool = False) -> TaskManager:
@@ -249,26 +242,11 @@ class NodeTasks:
         if task.id not in self._task_managers:
             return
         self._database.put(task, status)
-        self.reporter.note(task.id, status, waits=True)
-        newest_first = reversed(self._task_managers.values())
-        is_busy = any(is_unsettled(one.task, one.status) for one in newest_first)
-        seconds = delay_s(task, status, is_node_busy=is_busy)
-        loop = asyncio.get_running_loop()
-        if not seconds:
-            self._send_reports()
-        elif self._delayed is None or loop.time() + seconds < self._delayed.when():
-            self._cancel_delay()
-            self._delayed = loop.call_later(seconds, self._send_reports)
-
-    def _send_reports(self) -> None:
-        self._cancel_delay()
-        self.reporter.hurry()
-        self.reports.set()
-
-    def _cancel_delay(self) -> None:
-        if self._delayed is not None:
-            self._delayed.cancel()
-            self._delayed = None
+        waits = may_wait(task, status) and any(
+            one.task.service_id == task.service_id and is_unsettled(one.task, one.status)
+            for one in reversed(self._task_managers.values())
+        )
+        self.reporter.note(task.id, status, waits=waits)
 
 
 async def _after(

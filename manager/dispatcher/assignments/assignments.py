@@ -226,6 +226,11 @@ class Assignments:
         """Return the ids of the tasks that are starting or stopping on nodes that are not down."""
         return self._unsettled
 
+    def unsettled_beside(self, task_ids: Iterable[str]) -> list[str]:
+        """Return the unsettled tasks of the services to which `task_ids` belong."""
+        services = {self._tasks[id].service_id for id in task_ids if id in self._tasks}
+        return [id for id in self._unsettled if self._tasks[id].service_id in services]
+
     def node_of(self, task_id: str) -> str:
         """Return the node id of a task, or "" if it has no node."""
         task = self._tasks.get(task_id)

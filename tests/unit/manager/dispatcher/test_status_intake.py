@@ -10,9 +10,8 @@ from msgspec.structs import replace
 
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import StatusReport, TaskStatusUpdate
+from common.protocol.timing import GATHER_S
 from manager.dispatcher.status_updates import (
-    GATHER_MAX_S,
-    GATHER_MIN_S,
     TEXT_MAX,
     StatusIntake,
     newer,
@@ -34,7 +33,7 @@ class World:
         self.stored: list[tuple[str, str, int]] = []
         self.unsettled: list[str] = []
         self.intake = StatusIntake(
-            self.store, self.node_of, lambda *a: self.stored.append(a), lambda: self.unsettled
+            self.store, self.node_of, lambda *a: self.stored.append(a), lambda _: self.unsettled
         )
 
     def node_of(self, task_id: str) -> str:
@@ -178,10 +177,10 @@ def test_task_states_only_move_forward(old: TaskState, new: TaskState, expect: b
 async def test_nodes_that_start_tasks_share_one_write(world: World) -> None:
     world.unsettled, before = ["one", "other"], world.store.version
     world.report(1, one=S.RUNNING)
-    await asyncio.sleep(GATHER_MIN_S / 4)
+    await asyncio.sleep(GATHER_S / 4)
     assert (world.state("one"), world.stored) == (S.ASSIGNED, [])
     world.report(1, "b", other=S.RUNNING)
-    await asyncio.sleep(GATHER_MIN_S / 4)
+    await asyncio.sleep(GATHER_S / 4)
     assert world.state("one") is world.state("other") is S.RUNNING
     assert world.store.version == before + 1
 
@@ -190,8 +189,8 @@ async def test_nodes_that_start_tasks_share_one_write(world: World) -> None:
     ("unsettled", "state", "waits_s"),
     [
         pytest.param(["one", "two"], S.RUNNING, 0, id="no other node is busy"),
-        pytest.param(["other"], S.RUNNING, GATHER_MIN_S, id="a node is slow"),
-        pytest.param(["other"] * 10_000, S.RUNNING, GATHER_MAX_S, id="many tasks"),
+        pytest.param(["other"], S.RUNNING, GATHER_S, id="a node is slow"),
+        pytest.param(["other"] * 10_000, S.RUNNING, GATHER_S, id="many tasks"),
         pytest.param(["other"] * 10_000, S.FAILED, 0, id="a failed task gets no more requests"),
     ],
 )

@@ -1,8 +1,10 @@
 """Tests which statuses an agent sends, when, and to which manager."""
 
+import asyncio
 import random
 
 from common.model.task import TaskState, TaskStatus
+from common.protocol.timing import GATHER_S
 from worker.agent.remotes import Remotes
 from worker.agent.reporter import UPDATES_MAX, Reporter
 
@@ -36,7 +38,7 @@ def test_statuses_noted_during_a_report_are_sent_in_the_next_report() -> None:
     assert next_statuses(reporter) == {"a": RUNNING, "b": READY}
 
 
-def test_a_status_that_waits_joins_another_report_or_is_hurried() -> None:
+async def test_a_status_that_waits_joins_another_report_or_goes_later() -> None:
     reporter = Reporter()
     reporter.note("a", READY, waits=True)
     assert next_statuses(reporter) is None
@@ -45,7 +47,7 @@ def test_a_status_that_waits_joins_another_report_or_is_hurried() -> None:
     reporter.stored(1)
     reporter.note("c", READY, waits=True)
     assert next_statuses(reporter) is None
-    reporter.hurry()
+    await asyncio.sleep(GATHER_S + 0.001)
     assert next_statuses(reporter) == {"c": READY}
 
 
