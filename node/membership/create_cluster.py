@@ -7,6 +7,7 @@ import socket
 from functools import partial
 
 from common.asyncio_tasks import run_in_thread_shielded
+from common.crypto.tls import MANAGER
 from common.errors import (
     Unavailable,
 )
@@ -69,7 +70,7 @@ async def _create(
     raft_member = RaftMember(state.raft_id, state.node_id, state.address)
     await make_log(files.raft_directory, raft_member, files.keyring)
     member = ClusterMembership(swarm.deps, state, credentials, new=True)
-    await member.listen(bound)
+    await member.listen(MANAGER, bound)
     swarm.run(member)
     cluster = first_cluster(asked, state, root, swarm.deps.config, key)
     node = first_node(asked, state, swarm.deps.clock.now())

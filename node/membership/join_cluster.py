@@ -86,8 +86,8 @@ async def _complete_join(swarm: Swarm, state: NodeIdentity, credentials: Credent
         sealed = member.trust.role == MANAGER
         await run_in_thread_shielded(partial(files.save_credentials, credentials, sealed=sealed))
         if member.trust.role == MANAGER:
-            config = swarm.deps.config
-            await member.listen(await bind_in_thread(partial(bind_asked, state.listen, config)))
+            bound = await bind_in_thread(partial(bind_asked, state.listen, swarm.deps.config))
+            await member.listen(MANAGER, bound)
             await member.join_raft()
         else:
             await run_in_thread_shielded(files.save_state, state)

@@ -13,7 +13,7 @@ import contextlib
 import logging
 import random
 import socket
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Protocol
 
 import msgspec
@@ -34,7 +34,7 @@ from common.protocol.ca import RaftJoin, RaftJoined
 from common.protocol.dispatcher import Revoked, SessionUpdate, Welcome
 from common.protocol.layer_peers import ImagePeer
 from common.protocol.manager_notice import ManagerNotice
-from common.protocol.usage_history import UsageSeries
+from common.protocol.usage_history import RouteTraffic, UsageSeries
 from common.version import VERSION
 from common.wire import rpc
 from common.wire.message_stream import Stream
@@ -47,8 +47,8 @@ from manager.raft.errors import StorageFailed
 from manager.raft.keyring import guard_of
 from node.host.address import local_address
 from node.host.machine_watch import Fact, MachineWatch
-from node.listeners.cluster_server import ClusterServer
 from node.membership.addresses.address_change import host_of, with_own_address
+from node.membership.addresses.asked_addresses import bind_in_thread
 from node.membership.addresses.copied_machine import Copies
 from node.membership.addresses.machine_follower import IsCopy, MachineFollower
 from node.membership.audit_outbox import AuditOutbox
@@ -58,12 +58,10 @@ from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 from node.membership.credentials.security_config import SecurityConfig
 from node.membership.paused_manager import PausedManager
 from node.membership.serving import api_socket_route, volume_route
-from node.membership.serving.cluster_listener import Listener
+from node.membership.serving.callers import Guard
+from node.membership.serving.cluster_listener import Listener, Services
 from node.membership.serving.image_holder import ImageHolder
-from node.membership.serving.layer_route import LayerRoute, Read, ask, serving
-from node.membership.serving.notice_route import NoticeRoute
-from node.membership.serving.usage_route import Traffic, UsageRoute, no_traffic
-from node.membership.serving.volume_route import VolumeRoute
+from node.membership.serving.layer_route import LayerRoute, Read, ask
 
 log = logging.getLogger(__name__)
 
@@ -151,18 +149,18 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     rng: random.Random
     make_agent: Callable[[AgentMembership], Agent]
     make_api: Callable[[], web.Application]
-    serve_api: api_socket_route.ServeApi | None = None
+    serve_api: api_socket_route.ServeApi
     make_parts: MakeComponents
     read_layer: Read
-    make_image_holder: Callable[[rpc.Client, str], ImageHolder] | None = None
-    read_volume: volume_route.ReadVolume = volume_route.refuse
-    usage: UsageHistory | None = None
-    traffic: Traffic = no_traffic
-    machine: MachineWatch = msgspec.field(default_factory=MachineWatch)
+    make_image_holder: Callable[[rpc.Client, str], ImageHolder]
+    read_volume: volume_route.ReadVolume
+    usage: UsageHistory
+    traffic: Callable[[], Awaitable[list[RouteTraffic]]]
+    machine: MachineWatch
     # Sends the cluster's events to the clients that follow `docker events` on this node.
     relay: Callable[[Manager], Coroutine[Any, Any, None]]
     # Serves the certificates of `shoal access`, until cancelled. Gets the listen address.
-    serve_access: Callable[[Manager, str], Coroutine[Any, Any, None]] | None = None
+    serve_access: Callable[[Manager, str], Coroutine[Any, Any, None]]
 
 
 class ClusterMembership:
@@ -224,14 +222,19 @@ class ClusterMembership:
             state=lambda: self.state,
             use=self._use_addresses,
         )
-        self._layers = LayerRoute(deps.read_layer)
-        make_shim = deps.make_image_holder
-        self.images = make_shim(self.trust.client, state.node_id) if make_shim else None
-        self._volumes = VolumeRoute(deps.read_volume, state.cluster_id)
-        self._notices = NoticeRoute(self._take_notice, state.cluster_id)
-        series = deps.usage.series if deps.usage is not None else None
-        self._usage = UsageRoute(series, deps.traffic, state.cluster_id) if series else None
-        self._sockets = api_socket_route.ApiSocketRoute(deps.serve_api) if deps.serve_api else None
+        self.images = deps.make_image_holder(self.trust.client, state.node_id)
+        self._services = Services(
+            root=lambda: self.trust.issuer,
+            api=deps.make_api,
+            layers=LayerRoute(deps.read_layer),
+            read_volume=deps.read_volume,
+            take_notice=self._take_notice,
+            usage=deps.usage.series,
+            traffic=deps.traffic,
+            copies=self._copies,
+            images=self.images,
+            sockets=api_socket_route.ApiSocketRoute(deps.serve_api),
+        )
         self._agent: Agent | None = None
         self._agent_task: asyncio.Task[None] | None = None
         self._is_agent_stopped = False
@@ -282,13 +285,10 @@ class ClusterMembership:
                 self._agent_task = group.create_task(self._run_agent(), name="agent")
                 group.create_task(self._record_usage(), name="usage history")
                 group.create_task(self.audit.run(), name="audit")
-                if self.images is not None:
-                    expiring = self.images.run_as_worker(lambda: self.trust.role == WORKER)
-                    group.create_task(expiring, name="images of a former manager")
+                expiring = self.images.run_as_worker(lambda: self.trust.role == WORKER)
+                group.create_task(expiring, name="images of a former manager")
 
     async def _record_usage(self) -> None:
-        if self._deps.usage is None:
-            return
         try:
             await self._deps.usage.run()
         except Exception:  # the node also works without this record
@@ -353,27 +353,44 @@ class ClusterMembership:
             await self.manager.stop()
 
     async def close(self) -> None:
-        """Close the manager's listener, and the connections to other nodes. Safe to repeat."""
+        """Close the listener, and the connections to other nodes. Safe to repeat."""
         self.manager = None
+        await self._close_listener()
+        await self.trust.close()
+
+    async def listen(self, role: str, bound: socket.socket | None) -> Listener:
+        """Start the listener for `role`. Without the socket `bound`, `follower` opens one later.
+
+        Each role gets a listener of its own, so that no connection outlives this node's manager.
+        """
+        guard = Guard(self.state.cluster_id, self._revoked, lambda: self.manager)
+        self._listener = listener = Listener(role, guard, self.trust.client, self._services)
+        await listener.server.start(bound, self.trust.server_context)
+        self.follower.keep_listening(listener.server)
+        return listener
+
+    async def _close_listener(self) -> None:
         listener, self._listener = self._listener, None
         if listener is not None:
             await listener.close()
-        await self.trust.close()
 
     async def _run_roles(self) -> None:
         while True:
             if self.trust.role == MANAGER:
                 await run_as_task(self._manage_while_manager())
             else:
-                await self._forget_log()
-                async with self._serving_layers() as server:
-                    self.follower.keep_listening(server)
-                    await self._until_role(MANAGER)
+                await self._serve_while_worker()
 
-    def _serving_layers(self) -> contextlib.AbstractAsyncContextManager[ClusterServer]:
-        cluster, context = self.state.cluster_id, self.trust.server_context
-        others = self._volumes, self._notices, self._usage, self._revoked, self._copies
-        return serving(self._layers, cluster, self.follower.bind, context, *others)
+    async def _serve_while_worker(self) -> None:
+        await self._forget_log()
+        bound = None
+        with contextlib.suppress(ShoalError):  # `follower` tries again, and reports the reason
+            bound = await bind_in_thread(self.follower.bind)
+        try:
+            await self.listen(WORKER, bound)
+            await self._until_role(MANAGER)
+        finally:
+            await self._close_listener()
 
     async def _manage_while_manager(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -406,30 +423,6 @@ class ClusterMembership:
 
     # --- start and end of this node's manager
 
-    async def listen(self, bound: socket.socket | None = None) -> None:
-        """Start the cluster listener, on the socket `bound` if given.
-
-        Otherwise, wait until the machine has the address, and the port is free.
-        """
-        listener = Listener(
-            cluster_id=self.state.cluster_id,
-            root=lambda: self.trust.issuer,
-            client=self.trust.client,
-            api=self._deps.make_api,
-            layers=self._layers,
-            volumes=self._volumes,
-            notices=self._notices,
-            usage=self._usage,
-            revoked=self._revoked,
-            copies=self._copies,
-            images=self.images,
-            sockets=self._sockets,
-        )
-        if bound is None:
-            bound = await self.follower.bind_when_possible()
-        self.follower.keep_listening(await listener.start(bound, self.trust.server_context))
-        self._listener = listener
-
     async def _manage(self) -> None:
         """Run this node's manager until it is stopped or demoted.
 
@@ -445,10 +438,9 @@ class ClusterMembership:
 
         While its disk is full, the manager pauses.
         """
-        if self._listener is None:
-            await self.listen()
-        listener = self._listener
-        assert listener is not None
+        listener = self._listener  # `swarm init` and `swarm join` have started it already
+        if listener is None:
+            listener = await self.listen(MANAGER, await self.follower.bind_when_possible())
         try:
             await self._enter_raft()
             if not self.state.raft_id:
@@ -456,18 +448,17 @@ class ClusterMembership:
             await self.trust.seal()
             while True:
                 manager = self._make_manager()
-                if await self._run_until_full(manager, listener):
+                if await self._run_until_full(manager):
                     return not (manager.raft.status.removed or self._new_raft_id)
                 await self._pause(listener)
         finally:
-            self._listener = None
-            await listener.close()
+            await self._close_listener()
 
-    async def _run_until_full(self, manager: Manager, listener: Listener) -> bool:
+    async def _run_until_full(self, manager: Manager) -> bool:
         """Run `manager` until it ends. Return False if it has ended because its disk is full."""
         loop, fits = asyncio.get_running_loop(), True
         started = loop.time()
-        self.manager = listener.manager = manager
+        self.manager = manager
         self.trust.own_authority = manager.authority.renew_own
         self._news.set()
         try:
@@ -477,7 +468,7 @@ class ClusterMembership:
             if not (isinstance(error, StorageFailed) and error.is_full):
                 raise
         finally:
-            self.manager = listener.manager = self.copies = None
+            self.manager = self.copies = None
             self.trust.own_authority = None
         if loop.time() - started > PAUSE_MAX_S:
             self._pauses.reset()
@@ -515,14 +506,10 @@ class ClusterMembership:
                 group.create_task(deps.relay(manager), name="events"),
                 group.create_task(notices.run(), name="notices"),
                 group.create_task(self.copies.run(), name="backups"),
+                group.create_task(deps.serve_access(manager, self.state.listen), name="access"),
+                group.create_task(self.images.run(manager), name="shared images"),
+                group.create_task(self._services.sockets.run(manager.store), name="sockets"),
             ]
-            if deps.serve_access is not None:
-                serving = deps.serve_access(manager, self.state.listen)
-                around.append(group.create_task(serving, name="access"))
-            if self.images is not None:
-                around.append(group.create_task(self.images.run(manager), name="shared images"))
-            if self._sockets is not None:
-                around.append(group.create_task(self._sockets.run(manager.store), name="sockets"))
             await manager.run()
             await cancel_and_wait(*around)
 
@@ -770,7 +757,8 @@ class ClusterMembership:
         The manager may be this node's own. This machine may be unable to reach itself at its
         advertised address, for example if this address belongs to a router.
         """
-        is_own = address == self.state.address and self._listener is not None
+        manages = self._listener is not None and self._listener.role == MANAGER
+        is_own = manages and address == self.state.address
         return local_address(self.state.listen) if is_own else address
 
     def ask_layer(

@@ -709,7 +709,7 @@ async def test_a_join_refused_for_a_slow_clock_leaves_no_node_behind(
         monkeypatch.setattr(manager.clock, "now", lambda: ahead)
         # the manager checks certificates by the system's clock, which is the joiner's here
         monkeypatch.setattr(
-            "node.membership.serving.cluster_listener.outdated_fingerprint", lambda connection: ""
+            "node.membership.serving.callers.outdated_fingerprint", lambda connection: ""
         )
         for token in (cluster(manager).root_ca.join_token_worker,
                       cluster(manager).root_ca.join_token_manager):  # fmt: skip

@@ -15,6 +15,7 @@ from manager.ca import certificates, revocation
 from node.membership.addresses import copied_machine
 from node.membership.serving import image_holder
 from tests.integration.test_cluster_formation import cluster, form_cluster
+from tests.support.format_examples import paths
 from tests.support.formation import Machine, machines, until
 
 MANAGERS = {"manager"}
@@ -112,6 +113,10 @@ async def admitted(
             if not is_refused or any(words in text for words in LATER_REFUSALS):
                 found.setdefault(route, set()).add(name)
     return found
+
+
+def test_no_route_is_left_out() -> None:
+    assert set(paths()) == set(AT_ALL_NODES | AT_MANAGERS)
 
 
 async def test_each_route_admits_only_its_callers(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import asyncio
 import json
 import sqlite3
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -216,11 +216,7 @@ def frame() -> Json:
 
 def paths() -> Json:
     """Return the HTTP methods and paths at which a manager answers other daemons."""
-    listener = Listener(cluster_id="cluster", root=bytes, client=Mock(), api=Mock(), layers=Mock())
-    with patch.object(web.Application, "add_routes", side_effect=InterruptedError) as added:
-        with suppress(InterruptedError):  # raised by `added`, so the listener opens no port
-            asyncio.run(listener.start(Mock(), Mock()))
-        [routes] = added.call_args.args
+    routes = Listener("manager", Mock(), Mock(), Mock(api=web.Application)).routes()
     return {f"{route.method} {route.path}": True for route in routes}
 
 

@@ -139,7 +139,7 @@ class NodeRoutes:
         node = api.nodes.get(asked[0])
         if node.spec.role is Role.MANAGER and spec.role is Role.WORKER:
             member = self._daemon.swarm.member
-            if member is not None and member.images is not None:
+            if member is not None:
                 await member.images.hand_over(manager, node.id)
         await api.nodes.update(*asked)
         return web.Response(status=200)

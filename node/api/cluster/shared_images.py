@@ -43,7 +43,7 @@ class ShareRoutes:
 
         images, manager = self._daemon.images, require_manager(self._daemon)
         member = self._daemon.swarm.member
-        if member is None or member.images is None:
+        if member is None:
             raise Unavailable("this manager is starting or stopping; try again")
         given, path = request.query.getall("image", []), request.query.get("name", "")
         if not given or not (path or (len(given) == 1 and is_shared(given[0]))):

@@ -13,7 +13,7 @@ import ssl
 import msgspec
 from aiohttp import web
 
-from common.crypto.tls import peer_identity
+from common.crypto.tls import Identity
 from common.errors import Forbidden, ShoalError, Unavailable
 from common.model.node import HAS_COPY
 from common.wire import rpc
@@ -64,10 +64,9 @@ class Copies:
         if self.warnings and not before:
             log.warning("%s", *self.warnings)
 
-    async def post(self, request: web.Request) -> web.StreamResponse:
+    async def post(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         """Take a `CopyCall`. Raises Forbidden unless the caller has this node's identity."""
-        peer = peer_identity(request.get_extra_info("ssl_object"))
-        if peer is None or peer.node_id != self._node_id:
+        if caller.node_id != self._node_id:
             raise Forbidden("only a copy of this node may send this request")
         try:
             call = msgspec.json.decode(await request.read(), type=CopyCall)

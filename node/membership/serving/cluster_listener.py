@@ -1,38 +1,33 @@
-"""Serves the requests of other daemons to this manager, and checks who may send them.
+"""Serves the requests of other daemons at the cluster's port, on managers and on workers.
 
-Callers without a certificate can only send the requests that joining needs. A follower forwards
-some requests to the leader, and adds the caller's identity. The leader accepts such an identity
-from managers only.
+`Listener.routes` lists each request, who may send it, and which nodes answer it. A handler runs
+only after `callers.Guard` has admitted the caller.
 """
 
 import asyncio
 import contextlib
-import hashlib
-import socket
-import ssl
+import enum
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from common.crypto.tls import (
     MANAGER,
-    ROLES,
-    WORKER,
     Identity,
-    outdated_fingerprint,
-    peer_identity,
-    require,
     start_of,
 )
-from common.errors import Forbidden, Invalid, NotFound, NotLeader, ShoalError, Unavailable
+from common.errors import Forbidden, Invalid, NotLeader, ShoalError, Unavailable
 from common.log import limited_logger
 from common.model import audit
 from common.protocol import api_socket, manager_notice, usage_history
-from common.protocol.ca import Issued, IssueRequest, Leaving, RaftJoin, RaftJoined, RenewRequest
-from common.protocol.dispatcher import Revoked
+from common.protocol.ca import Issued, IssueRequest, Leaving, RaftJoin, RenewRequest
+from common.protocol.manager_notice import ManagerNotice, NoticeAnswer
+from common.protocol.usage_history import RouteTraffic, UsageSeries
+from common.waiting import at_most
 from common.wire import rpc, socket_relay
 from common.wire.frames import accept_frames
 from common.wire.transports import abort
@@ -42,18 +37,20 @@ from node.host.limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, keep_connection
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
 from node.membership.addresses import copied_machine
-from node.membership.credentials import revoked_certificates
-from node.membership.serving import api_socket_route, image_holder, volume_route
-from node.membership.serving.layer_route import PATH, LayerRoute
-from node.membership.serving.notice_route import NoticeRoute
-from node.membership.serving.usage_route import UsageRoute
-from node.membership.serving.volume_route import VolumeRoute
+from node.membership.serving import (
+    api_socket_route,
+    callers,
+    image_holder,
+    layer_route,
+    volume_route,
+)
+from node.membership.serving.callers import Guard, Who
 
 log = limited_logger(__name__)
 
 T = TypeVar("T")
-R = TypeVar("R")
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+Answer = Callable[[web.Request, Identity], Awaitable[web.StreamResponse]]
+LeaderAction = Callable[[Manager, Identity, T], Awaitable[object]]
 
 # Highest size of a request's body, in bytes. Only requests that managers forward may be larger.
 BODY_LIMIT = 64 * 1024
@@ -62,94 +59,98 @@ BODY_LIMIT = 64 * 1024
 DOUBTFUL_JOINS_MAX = 16
 CLOSE_S = 1.0  # when the listener closes, how long it waits for open requests
 SESSION_LIMIT = 16 * 1024 * 1024  # the longest message of an agent, in bytes
-# Header of a forwarded request, with the node id and role of the original caller. If the caller's
-# certificate has expired or is not valid yet, the header also has the certificate's fingerprint.
-_IDENTITY = "X-Shoal-Identity"
-# Header of a forwarded request, with the fingerprint of the original caller's certificate.
-# Release 0.1.0 does not send it.
-_CERTIFICATE = "X-Shoal-Certificate"
 _FORWARDED = "X-Shoal-Handed-On"
 
 
+class At(enum.Enum):
+    """The nodes that answer a request."""
+
+    NODE = enum.auto()
+    MANAGER = enum.auto()
+    LEADER = enum.auto()  # other managers forward the request, and add the caller's identity
+
+
+class Route(NamedTuple):
+    method: str
+    path: str
+    who: Who
+    at: At
+    answer: Answer
+
+
+class Services(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node offers at its port, apart from its manager."""
+
+    root: Callable[[], bytes]  # the root certificate that signed this node's own
+    api: Callable[[], web.Application]
+    layers: layer_route.LayerRoute
+    read_volume: volume_route.ReadVolume
+    take_notice: Callable[[ManagerNotice], str]  # returns `NoticeAnswer.connected_to`
+    usage: Callable[[str], UsageSeries]  # by service id; "": of the whole machine
+    traffic: Callable[[], Awaitable[list[RouteTraffic]]]
+    copies: copied_machine.Copies
+    images: image_holder.ImageHolder
+    sockets: api_socket_route.ApiSocketRoute
+
+
 class Listener:
-    """Receives the requests of other daemons to this manager, from `start` to `close`."""
+    """Receives the requests to a node with `role`, from `server.start` to `close`."""
 
-    def __init__(
-        self,
-        *,
-        cluster_id: str,
-        root: Callable[[], bytes],
-        client: rpc.Client,
-        api: Callable[[], web.Application],
-        layers: LayerRoute,
-        volumes: VolumeRoute | None = None,
-        notices: NoticeRoute | None = None,
-        usage: UsageRoute | None = None,
-        revoked: Callable[[], Revoked] = Revoked,
-        copies: copied_machine.Copies | None = None,
-        images: image_holder.ImageHolder | None = None,
-        sockets: api_socket_route.ApiSocketRoute | None = None,
-    ) -> None:
-        """Create a listener that is not open yet.
-
-        `root` returns the root certificate that signed this manager's own certificate. `revoked`
-        returns the revoked certificates, as the leader has last sent them to this node.
-        """
-        self._cluster_id = cluster_id
-        self._root = root
+    def __init__(self, role: str, guard: Guard, client: rpc.Client, services: Services) -> None:
+        self.role = role
+        self._guard = guard
         self._client = client
-        self._api = api
-        self._layers = layers
-        self._volumes = volumes
-        self._notices = notices
-        self._usage = usage
-        self._revoked = revoked
-        self._copies = copies
-        self._images = images
-        self._sockets = sockets
-        self._server: ClusterServer | None = None
+        self._services = services
         self._doubtful_joins = 0  # number of open requests with a token that seems to be wrong
         self._closing: asyncio.Task[None] | None = None
         self._streams: dict[asyncio.Transport, asyncio.Event] = {}
-        # None until this manager is a member of the Raft group; the listener starts earlier.
-        self.manager: Manager | None = None
-
-    async def start(self, listening: socket.socket, context: ssl.SSLContext) -> ClusterServer:
-        app = web.Application(middlewares=[self._guard], client_max_size=BODY_LIMIT)
+        app = web.Application(middlewares=[self._receive], client_max_size=BODY_LIMIT)
         app.add_routes(
-            [
-                web.get("/ping", self._ping),
-                web.get("/ca/root", self._ca_root),
-                web.post("/ca/issue", self._issue),
-                web.post("/ca/renew", self._renew),
-                web.post("/ca/confirm", self._confirm),
-                web.post("/ca/abandon", self._abandon),
-                web.post("/raft/join", self._raft_join),
-                web.post("/raft/leave", self._raft_leave),
-                web.post("/node/leave", self._node_leave),
-                web.post("/node/pause", self._node_pause),
-                web.post(audit.PATH, self._audit),
-                web.post("/raft/read-index", self._read_index),
-                web.get("/raft/stream", self._raft_stream),
-                web.get("/session", self._session),
-                web.get(PATH, self._layer),
-                web.get(volume_route.PATH, self._volume),
-                web.post(manager_notice.PATH, self._notice),
-            ]
+            web.route(route.method, route.path, partial(self._answer, route))
+            for route in self.routes()
+            if role == MANAGER or route.at is At.NODE
         )
-        if self._usage is not None:
-            app.add_routes([web.get(usage_history.PATH, self._usage_history)])
-        if self._copies is not None:
-            app.add_routes([web.post(copied_machine.PATH, self._copy)])
-        if self._images is not None:
-            app.add_routes([web.post(image_holder.PATH, self._hold_image)])
-            app.add_routes([web.post(image_holder.NAME_PATH, self._image_name)])
-        if self._sockets is not None:
-            app.add_routes([web.get(api_socket.PATH, self._api_socket)])
-        app.add_subapp("/forward", self._api())
-        self._server = ClusterServer(app, self._role_of, CLOSE_S)
-        await self._server.start(listening, context)
-        return self._server
+        if role == MANAGER:
+            app.add_subapp("/forward", services.api())
+        self.server = ClusterServer(app, guard.role_of, CLOSE_S)
+
+    def routes(self) -> list[Route]:
+        """Return all routes, except the API under /forward, which is for managers only."""
+
+        def lead(kind: type[T], action: LeaderAction[T]) -> Answer:
+            return partial(self._at_leader, kind, action)
+
+        abandon = lead(object, lambda manager, node, _: manager.authority.abandon(node))
+        admit = lead(RaftJoin, lambda manager, node, asked: manager.admit(node, asked))
+        demote = lead(object, lambda manager, node, _: manager.demote_leaving_manager(node))
+        leave = lead(
+            Leaving, lambda manager, node, how: manager.node_left(node, for_good=how.for_good)
+        )
+        pause = lead(object, lambda manager, node, _: manager.node_pauses(node))
+        return [
+            Route("GET", layer_route.PATH, Who.NODE, At.NODE, self._layer),
+            Route("GET", volume_route.PATH, Who.NODE, At.NODE, self._volume),
+            Route("POST", copied_machine.PATH, Who.NODE, At.NODE, self._services.copies.post),
+            Route("POST", manager_notice.PATH, Who.MANAGER, At.NODE, self._notice),
+            Route("GET", usage_history.PATH, Who.MANAGER, At.NODE, self._usage),
+            Route("GET", "/ca/root", Who.ANYBODY, At.MANAGER, self._ca_root),
+            Route("GET", "/session", Who.NODE, At.MANAGER, self._session),
+            Route("GET", api_socket.PATH, Who.NODE, At.MANAGER, self._api_socket),
+            Route("GET", "/raft/stream", Who.MANAGER_EVEN_DEMOTED, At.MANAGER, self._raft_stream),
+            Route("GET", "/ping", Who.MANAGER, At.MANAGER, self._ping),
+            Route("POST", "/raft/read-index", Who.MANAGER, At.MANAGER, self._read_index),
+            Route("POST", image_holder.PATH, Who.MANAGER, At.MANAGER, self._hold_image),
+            Route("POST", image_holder.NAME_PATH, Who.MANAGER, At.MANAGER, self._image_name),
+            Route("POST", "/ca/issue", Who.ANYBODY, At.LEADER, self._issue),
+            Route("POST", "/ca/renew", Who.NODE_EVEN_EXPIRED, At.LEADER, self._renew),
+            Route("POST", "/ca/confirm", Who.NODE, At.LEADER, self._confirm),
+            Route("POST", "/ca/abandon", Who.NODE, At.LEADER, abandon),
+            Route("POST", "/raft/leave", Who.NODE, At.LEADER, demote),
+            Route("POST", "/node/leave", Who.NODE, At.LEADER, leave),
+            Route("POST", "/node/pause", Who.NODE, At.LEADER, pause),
+            Route("POST", audit.PATH, Who.NODE, At.LEADER, lead(list[audit.AuditRecord], _audit)),
+            Route("POST", "/raft/join", Who.MANAGER, At.LEADER, admit),
+        ]
 
     def drop_streams_at(self, host: str) -> None:
         """Break the streams that came to the address `host`, which this node has given up.
@@ -165,20 +166,18 @@ class Listener:
 
         A connection that stays open could still bring requests to a manager that has ended.
         """
-        if self._server is None:
-            return
         if self._closing is None:
-            self._closing = asyncio.get_running_loop().create_task(self._close(self._server))
+            self._closing = asyncio.get_running_loop().create_task(self._close())
         try:
             await asyncio.shield(self._closing)
         finally:
             await asyncio.wait([self._closing])
 
-    async def _close(self, server: ClusterServer) -> None:
-        server.is_closed = True
-        await server.stop_accepting()
+    async def _close(self) -> None:
+        self.server.is_closed = True
+        await self.server.stop_accepting()
         await self.end_streams()
-        await server.close()
+        await self.server.close()
 
     async def end_streams(self) -> None:
         """Break the connections of all open streams at once.
@@ -188,25 +187,20 @@ class Listener:
         streams = dict(self._streams)
         for transport in streams:
             abort(transport)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_S):
-                for ended in streams.values():
-                    await ended.wait()
-
-    # --- checks of the sender of a request
-
-    def _role_of(self, connection: ssl.SSLObject) -> str:
-        """Return the role of the node at the other end of `connection`, or "" for a stranger."""
-        try:
-            return self._node_at(connection, *ROLES).role
-        except Forbidden:
-            return ""
+        async with at_most(CLOSE_S):
+            for ended in streams.values():
+                await ended.wait()
 
     @web.middleware
-    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _receive(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            if request.path.startswith("/forward/") or _IDENTITY in request.headers:
-                await self._check_manager(self._caller(request, MANAGER))
+            if self.role != MANAGER:
+                if request.match_info.http_exception is not None:
+                    raise Unavailable(
+                        "this node is not a manager; use the address of a manager of the cluster"
+                    )
+            elif request.path.startswith("/forward/") or callers.IDENTITY in request.headers:
+                await self._guard.check_forwarder(request)
                 request = request.clone(client_max_size=API_BODY_LIMIT)
             return await handler(request)
         except ShoalError as error:
@@ -215,217 +209,92 @@ class Listener:
             raise
         except Exception:
             log.exception("request of another daemon failed", extra={"path": request.path})
-            return _refusal(ShoalError("internal error; that manager's log says more"))
+            return _refusal(ShoalError("internal error; that node's log says more"))
 
-    async def _check_manager(self, caller: Identity) -> None:
-        """Raise Forbidden if the caller is not a manager any more, even if its certificate says so.
-
-        Only the leader knows the current managers for sure. Any other manager raises NotLeader, and
-        the caller has to ask the leader itself.
-        """
-        manager = self._ready()
-        if not manager.is_leader:
-            await manager.wait_leader(LEADER_WAIT_S)
-        if not manager.is_leader:
-            raise NotLeader("this manager does not lead; ask the one that does")
-        manager.authority.check_manager(caller)
-
-    def _caller(self, request: web.Request, *roles: str, outdated_too: bool = False) -> Identity:
-        connection = request.get_extra_info("ssl_object")
-        return self._node_at(connection, *roles, outdated_too=outdated_too)
-
-    def _node_at(
-        self, connection: ssl.SSLObject | None, *roles: str, outdated_too: bool = False
-    ) -> Identity:
-        identity = require(peer_identity(connection), self._cluster_id, *roles)
-        assert connection is not None
-        if not outdated_too and outdated_fingerprint(connection):
-            raise Forbidden(
-                f"the certificate of node {identity.node_id} has expired, or is not valid yet: "
-                "it gets a new one by itself if the machines' clocks are right"
-            )
-        self._check_revoked(identity, start_of(connection), as_manager=WORKER not in roles)
-        return identity
-
-    def _check_revoked(self, identity: Identity, start: float, *, as_manager: bool) -> None:
-        """Raise Forbidden if the node was removed or, with `as_manager`, demoted.
-
-        A follower does not take demotions from its store: if it had missed the next promotion, it
-        would refuse the very leader from which it has to learn that.
-        """
-        manager = self.manager
-        if manager is not None:
-            manager.authority.check(identity)
-        if manager is not None and manager.is_leader:
-            if as_manager:
-                manager.authority.check_not_demoted(identity)
-        else:
-            revoked_certificates.check(self._revoked(), identity, start, as_manager=as_manager)
-
-    def _original(self, request: web.Request, *roles: str, outdated_too: bool = False) -> Identity:
-        """Return the caller, or the original caller if a follower forwarded the request.
-
-        `_guard` has already checked the follower.
-        """
-        told = request.headers.get(_IDENTITY)
-        if told is None:
-            return self._caller(request, *roles, outdated_too=outdated_too)
-        node_id, role, *_ = f"{told} ".split(" ")
-        identity = require(Identity(node_id, role, self._cluster_id), self._cluster_id, *roles)
-        self._ready().authority.check(identity)
-        return identity
-
-    def _ready(self) -> Manager:
-        if self.manager is None:
-            raise Unavailable(
-                "this manager is still joining the cluster, or waits for space on its disk; try "
-                "again in a moment"
-            )
-        return self.manager
+    async def _answer(self, route: Route, request: web.Request) -> web.StreamResponse:
+        caller = self._guard.admit(request, route.who, forwarded_too=route.at is At.LEADER)
+        return await route.answer(request, caller)
 
     # --- requests that only the leader answers
 
     async def _at_leader(
-        self,
-        request: web.Request,
-        kind: type[T],
-        caller: Identity | None,
-        do: Callable[[Manager, T], Awaitable[R]],
+        self, kind: type[T], action: LeaderAction[T], request: web.Request, caller: Identity
     ) -> web.StreamResponse:
-        manager = self._ready()
+        manager = self._guard.running_manager()
         body = await _body(request, kind)
         if not manager.is_leader:
             await manager.wait_leader(LEADER_WAIT_S)
         if manager.is_leader:
-            return _json(await do(manager, body))
+            return _json(await action(manager, caller, body))
         if _FORWARDED in request.headers:
             raise NotLeader("leadership moved while the request was under way; send it again")
-        return await self._forward(request, manager.leader_address, caller)
-
-    async def _forward(
-        self, request: web.Request, leader: str, caller: Identity | None
-    ) -> web.StreamResponse:
-        headers = {_FORWARDED: "1"}
-        if caller is not None:
-            headers[_IDENTITY] = f"{caller.node_id} {caller.role} {_outdated(request)}".strip()
-            headers[_CERTIFICATE] = _fingerprint(request)
+        leader, headers = (
+            manager.leader_address,
+            {_FORWARDED: "1", **callers.naming(caller, request)},
+        )
         content = await self._client.call(
             leader, "POST", request.path, msgspec.Raw(await request.read()), headers=headers
         )
         return web.Response(body=content, content_type="application/json")
 
-    async def _issue(self, request: web.Request) -> web.StreamResponse:
-        async def do(manager: Manager, asked: IssueRequest) -> Issued:
+    async def _issue(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        async def do(manager: Manager, _: Identity, asked: IssueRequest) -> Issued:
             return await manager.authority.issue(asked)
 
         token = (await _body(request, IssueRequest)).token
-        if self._ready().authority.is_join_token(token):
+        if self._guard.running_manager().authority.is_join_token(token):
             keep_connection(request)
-            return await self._at_leader(request, IssueRequest, None, do)
+            return await self._at_leader(IssueRequest, do, request, caller)
         if self._doubtful_joins >= DOUBTFUL_JOINS_MAX:
             raise Unavailable("too many machines ask to join with an unknown token; try again")
         self._doubtful_joins += 1
         try:
-            return await self._at_leader(request, IssueRequest, None, do)
+            return await self._at_leader(IssueRequest, do, request, caller)
         finally:
             self._doubtful_joins -= 1
 
-    async def _renew(self, request: web.Request) -> web.StreamResponse:
+    async def _renew(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         """Renew the caller's certificate.
 
         `Authority.renew` decides whether an expired certificate is accepted.
         """
-        caller = self._original(request, *ROLES, outdated_too=True)
-        outdated = _outdated_caller(request)
-        held = outdated or _held(request)
+        outdated = callers.outdated_caller(request)
+        held = outdated or callers.held(request)
 
-        async def do(manager: Manager, asked: RenewRequest) -> Issued:
+        async def do(manager: Manager, _: Identity, asked: RenewRequest) -> Issued:
             return await manager.authority.renew(caller, asked, held, outdated=bool(outdated))
 
-        return await self._at_leader(request, RenewRequest, caller, do)
+        return await self._at_leader(RenewRequest, do, request, caller)
 
-    async def _confirm(self, request: web.Request) -> web.StreamResponse:
+    async def _confirm(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         """Record that the caller has stored its new certificate, with which it sends this."""
-        caller, held = self._original(request, *ROLES), _held(request)
-
-        async def do(manager: Manager, _: object) -> None:
-            await manager.authority.confirm(caller, held)
-
-        return await self._at_leader(request, object, caller, do)
-
-    async def _abandon(self, request: web.Request) -> web.StreamResponse:
-        caller = self._original(request, *ROLES)
-
-        async def do(manager: Manager, _: object) -> None:
-            await manager.authority.abandon(caller)
-
-        return await self._at_leader(request, object, caller, do)
-
-    async def _raft_join(self, request: web.Request) -> web.StreamResponse:
-        caller = self._original(request, MANAGER)
-
-        async def do(manager: Manager, asked: RaftJoin) -> RaftJoined:
-            return await manager.admit(caller, asked)
-
-        return await self._at_leader(request, RaftJoin, caller, do)
-
-    async def _raft_leave(self, request: web.Request) -> web.StreamResponse:
-        caller = self._original(request, MANAGER, WORKER)
-
-        async def do(manager: Manager, _: object) -> None:
-            await manager.demote_leaving_manager(caller)
-
-        return await self._at_leader(request, object, caller, do)
-
-    async def _read_index(self, request: web.Request) -> web.StreamResponse:
-        self._caller(request, MANAGER)
-        return _json(await self._ready().read_index())
-
-    async def _node_leave(self, request: web.Request) -> web.StreamResponse:
-        caller = self._original(request, *ROLES)
-
-        async def do(manager: Manager, leaving: Leaving) -> None:
-            await manager.node_left(caller, for_good=leaving.for_good)
-
-        return await self._at_leader(request, Leaving, caller, do)
-
-    async def _node_pause(self, request: web.Request) -> web.StreamResponse:
-        caller = self._original(request, *ROLES)
-
-        async def do(manager: Manager, _: object) -> None:
-            await manager.node_pauses(caller)
-
-        return await self._at_leader(request, object, caller, do)
-
-    async def _audit(self, request: web.Request) -> web.StreamResponse:
-        caller = self._original(request, *ROLES)
-
-        async def do(manager: Manager, records: list[audit.AuditRecord]) -> None:
-            await manager.store.update(lambda tx: append_reported(tx, caller.node_id, records))
-
-        return await self._at_leader(request, list[audit.AuditRecord], caller, do)
+        held = callers.held(request)
+        return await self._at_leader(
+            object, lambda manager, node, _: manager.authority.confirm(node, held), request, caller
+        )
 
     # --- requests that every manager answers
 
-    async def _ping(self, request: web.Request) -> web.StreamResponse:
+    async def _ping(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         """Answer another manager that checks whether this one runs and can be reached."""
-        self._caller(request, MANAGER)
         return web.Response(text="OK")
 
-    async def _ca_root(self, request: web.Request) -> web.StreamResponse:
+    async def _read_index(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        return _json(await self._guard.running_manager().read_index())
+
+    async def _ca_root(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         """Return the root certificate, which a joining node checks with its join token.
 
         Raises Unavailable if the root was just replaced, and this manager still has a certificate
         from the former one.
         """
-        root = self._root()
-        if self.manager is not None and self.manager.authority.root != root:
+        root, manager = self._services.root(), self._guard.manager()
+        if manager is not None and manager.authority.root != root:
             raise Unavailable("the root certificate is being replaced; try again in a moment")
         return web.Response(body=root, content_type="application/x-pem-file")
 
-    async def _raft_stream(self, request: web.Request) -> web.StreamResponse:
-        caller = require(self._caller(request, *ROLES), self._cluster_id, MANAGER)
-        manager = self._ready()
+    async def _raft_stream(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        manager = self._guard.running_manager()
         start = start_of(request.get_extra_info("ssl_object"))
 
         def is_former() -> bool:
@@ -434,7 +303,7 @@ class Listener:
             Raft has to tell it that it was removed, or lost managers would elect their own leader.
             """
             try:
-                self._check_revoked(caller, start, as_manager=True)
+                self._guard.check_revoked(caller, start, as_manager=True)
             except Forbidden:
                 if manager.authority.has_left_raft(caller):
                     raise
@@ -456,62 +325,54 @@ class Listener:
         with self._registered(request):
             return await accept_frames(request, take)
 
-    async def _session(self, request: web.Request) -> web.StreamResponse:
-        caller = self._caller(request, *ROLES)
-        manager = self._ready()
+    async def _session(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        manager = self._guard.running_manager()
         if manager.is_leader:
             # The node may still use its old certificate, for example because its disk was full
-            await manager.authority.confirm(caller, _fingerprint(request))
+            await manager.authority.confirm(caller, callers.fingerprint(request))
         return await self._serve(
             request, lambda stream: manager.serve_agent(caller.node_id, stream), SESSION_LIMIT
         )
 
-    async def _api_socket(self, request: web.Request) -> web.StreamResponse:
-        node_id, task_id = self._caller(request, *ROLES).node_id, request.match_info["task"]
-        manager, sockets = self._ready(), self._sockets
-        assert sockets is not None
+    async def _api_socket(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        node_id, task_id = caller.node_id, request.match_info["task"]
+        manager, sockets = self._guard.running_manager(), self._services.sockets
         await api_socket_route.catch_up(manager, task_id)
         with sockets.admitted(manager.store, node_id, task_id) as connection:
             serve = partial(sockets.serve, connection)
             return await self._serve(request, serve, socket_relay.LIMIT)
 
-    async def _layer(self, request: web.Request) -> web.StreamResponse:
-        self._caller(request, *ROLES)
+    async def _hold_image(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        manager = self._guard.running_manager()
+        return await self._services.images.post(manager, await _body(request, image_holder.Hold))
+
+    async def _image_name(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        return self._services.images.post_name(await _body(request, image_holder.Hold))
+
+    # --- requests that every node answers
+
+    async def _layer(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         with self._registered(request):
-            return await self._layers.get(request)
+            return await self._services.layers.get(request)
 
-    async def _hold_image(self, request: web.Request) -> web.StreamResponse:
-        self._caller(request, MANAGER)
-        assert self._images is not None
-        return await self._images.post(self._ready(), await _body(request, image_holder.Hold))
-
-    async def _image_name(self, request: web.Request) -> web.StreamResponse:
-        self._caller(request, MANAGER)
-        assert self._images is not None
-        return self._images.post_name(await _body(request, image_holder.Hold))
-
-    async def _volume(self, request: web.Request) -> web.StreamResponse:
-        self._caller(request, *ROLES)
-        if self._volumes is None:
-            raise NotFound("this node has no volumes")
+    async def _volume(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         with self._registered(request):
-            return await self._volumes.get(request)
+            return await volume_route.send(self._services.read_volume, request, caller.node_id)
 
-    async def _usage_history(self, request: web.Request) -> web.StreamResponse:
-        self._caller(request, MANAGER)
-        assert self._usage is not None
-        return await self._usage.get(request)
+    async def _usage(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        """Return the CPU and memory use of the service in the query, or the routes' traffic."""
+        if usage_history.OF_ROUTES in request.query:
+            body = msgspec.msgpack.encode(await self._services.traffic())
+        else:
+            body = msgspec.msgpack.encode(self._services.usage(request.query.get("service", "")))
+        return web.Response(body=body, content_type="application/msgpack")
 
-    async def _copy(self, request: web.Request) -> web.StreamResponse:
-        self._caller(request, *ROLES)
-        assert self._copies is not None
-        return await self._copies.post(request)
+    async def _notice(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        """Take the managers' addresses, in case this node has lost contact with all of them."""
+        notice = await _body(request, ManagerNotice)
+        return _json(NoticeAnswer(connected_to=self._services.take_notice(notice)))
 
-    async def _notice(self, request: web.Request) -> web.StreamResponse:
-        self._caller(request, MANAGER)
-        if self._notices is None:
-            raise NotFound("this node does not accept notices about managers")
-        return await self._notices.post(request)
+    # --- streams
 
     async def _serve(
         self,
@@ -545,31 +406,8 @@ class Listener:
             ended.set()
 
 
-def _outdated(request: web.Request) -> str:
-    connection = request.transport and request.transport.get_extra_info("ssl_object")
-    return outdated_fingerprint(connection) if connection else ""
-
-
-def _fingerprint(request: web.Request) -> str:
-    """Return the fingerprint of the certificate at the other end of the connection, or ""."""
-    connection = request.transport and request.transport.get_extra_info("ssl_object")
-    der = connection.getpeercert(binary_form=True) if connection else None
-    return hashlib.sha256(der).hexdigest() if der else ""
-
-
-def _held(request: web.Request) -> str:
-    """Return the fingerprint of the original caller's certificate, or "" if it is unknown."""
-    is_forwarded = _IDENTITY in request.headers
-    return request.headers.get(_CERTIFICATE, "") if is_forwarded else _fingerprint(request)
-
-
-def _outdated_caller(request: web.Request) -> str:
-    """Return the fingerprint of the original caller's certificate if it has expired, or else "".
-
-    A certificate that is not valid yet counts as expired.
-    """
-    told = request.headers.get(_IDENTITY)
-    return _outdated(request) if told is None else told.partition(" ")[2].partition(" ")[2]
+async def _audit(manager: Manager, caller: Identity, records: list[audit.AuditRecord]) -> None:
+    await manager.store.update(lambda tx: append_reported(tx, caller.node_id, records))
 
 
 async def _body(request: web.Request, kind: type[T]) -> T:

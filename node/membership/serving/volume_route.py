@@ -8,8 +8,6 @@ from typing import Protocol
 import aiohttp
 from aiohttp import web
 
-from common.crypto.tls import ROLES, peer_identity, require
-from common.errors import NotFound
 from common.wire import rpc
 from common.wire.transports import abort
 
@@ -23,48 +21,28 @@ class ReadVolume(Protocol):
     def __call__(self, move_id: str, peer: str) -> AsyncGenerator[bytes, None]: ...
 
 
-class VolumeRoute:
-    """Sends a volume of this node to the node to which it moves.
-
-    The cluster listener has already checked the caller's certificate.
-    """
-
-    def __init__(self, read: ReadVolume, cluster_id: str) -> None:
-        self._read = read
-        self._cluster_id = cluster_id
-
-    async def get(self, request: web.Request) -> web.StreamResponse:
-        """Send a volume. Raises NotFound if this node does not offer the volume to the caller."""
-        if request.transport is None:
-            raise ConnectionResetError("the caller has disconnected")
-        peer = peer_identity(request.transport.get_extra_info("ssl_object"))
-        caller = require(peer, self._cluster_id, *ROLES)
-        pieces = self._read(request.match_info["move"], caller.node_id)
-        async with contextlib.aclosing(pieces):
-            first = await anext(pieces, b"")
-            response = web.StreamResponse()
-            await response.prepare(request)
-            try:
-                await _write(response, first)
-                async for piece in pieces:
-                    await _write(response, piece)
-            # The status was sent already, so only a broken connection can show the error.
-            except TimeoutError:
-                abort(request.transport)
-                raise ConnectionResetError(f"the caller read nothing for {IDLE_S:g} s") from None
-        await response.write_eof()
-        return response
+async def send(read: ReadVolume, request: web.Request, node_id: str) -> web.StreamResponse:
+    """Send a volume to the node `node_id`. Raises NotFound unless it is offered to that node."""
+    pieces = read(request.match_info["move"], node_id)
+    async with contextlib.aclosing(pieces):
+        first = await anext(pieces, b"")
+        response = web.StreamResponse()
+        await response.prepare(request)
+        try:
+            await _write(response, first)
+            async for piece in pieces:
+                await _write(response, piece)
+        # The status was sent already, so only a broken connection can show the error.
+        except TimeoutError:
+            abort(request.transport)
+            raise ConnectionResetError(f"the caller read nothing for {IDLE_S:g} s") from None
+    await response.write_eof()
+    return response
 
 
 async def _write(response: web.StreamResponse, piece: bytes) -> None:
     async with asyncio.timeout(IDLE_S):
         await response.write(piece)
-
-
-async def refuse(move_id: str, peer: str) -> AsyncGenerator[bytes, None]:
-    """Raise NotFound. This is the `ReadVolume` of a node that offers no volumes."""
-    raise NotFound("this node has no volumes")
-    yield b""
 
 
 def ask(

@@ -5,6 +5,8 @@ import datetime as dt
 import socket
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -13,12 +15,14 @@ from common.crypto import tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, WORKER, Credentials, Identity
 from common.errors import Forbidden, NodeRemoved, ShoalError
+from common.protocol.dispatcher import Revoked
 from common.wire import rpc
 from common.wire.message_stream import Stream
 from manager.ca import certificates
 from manager.ca.authority import removed
+from node.membership.serving.callers import Guard
 from node.membership.serving.cluster_listener import Listener
-from node.membership.serving.layer_route import LayerRoute, serving
+from node.membership.serving.layer_route import LayerRoute
 
 pytestmark = pytest.mark.real_time
 
@@ -87,15 +91,17 @@ def _api() -> web.Application:
     return app
 
 
+def make_listener(role: str, client: rpc.Client, manager: Any = None) -> Listener:
+    services = Mock(root=lambda: ROOT[0], api=_api, layers=LayerRoute(Mock()))
+    return Listener(role, Guard(CLUSTER, Revoked, lambda: manager), client, services)
+
+
 @contextlib.asynccontextmanager
-async def listening() -> AsyncIterator[tuple[str, Managers]]:
+async def listening(role: str = MANAGER) -> AsyncIterator[tuple[str, Managers]]:
     client, managers = rpc.Client(tls.client_context(ROOT[0])), Managers()
-    listener = Listener(
-        cluster_id=CLUSTER, root=lambda: ROOT[0], client=client, api=_api, layers=LayerRoute(None)
-    )  # type: ignore[arg-type]
-    listener.manager = managers  # type: ignore[assignment]
+    listener = make_listener(role, client, managers if role == MANAGER else None)
     bound = socket.create_server(("127.0.0.1", 0))
-    await listener.start(bound, tls.server_context(credentials("server", MANAGER)))
+    await listener.server.start(bound, tls.server_context(credentials("server", role)))
     try:
         yield f"127.0.0.1:{bound.getsockname()[1]}", managers
     finally:
@@ -103,12 +109,8 @@ async def listening() -> AsyncIterator[tuple[str, Managers]]:
         await client.close()
 
 
-@contextlib.asynccontextmanager
-async def worker_listening() -> AsyncIterator[tuple[str, None]]:
-    bound = socket.create_server(("127.0.0.1", 0))
-    context = tls.server_context(credentials("server", WORKER))
-    async with serving(LayerRoute(None), CLUSTER, lambda: bound, context):  # type: ignore[arg-type]
-        yield f"127.0.0.1:{bound.getsockname()[1]}", None
+def worker_listening() -> contextlib.AbstractAsyncContextManager[tuple[str, Managers]]:
+    return listening(WORKER)
 
 
 @pytest.mark.parametrize(

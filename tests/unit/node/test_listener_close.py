@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import datetime as dt
 import socket
 from collections.abc import AsyncIterator
 
@@ -11,34 +10,21 @@ from aiohttp import web
 
 from common.asyncio_tasks import cancel_and_wait
 from common.crypto import tls
-from common.crypto.csr import new_csr
-from common.crypto.tls import MANAGER, Credentials, Identity
+from common.crypto.tls import MANAGER
 from common.wire import rpc
-from manager.ca import certificates
 from node.membership.serving.cluster_listener import Listener
+from tests.unit.node.test_listener_callers import ROOT, credentials, make_listener
 
 pytestmark = pytest.mark.real_time
-
-CLUSTER = "c" * 25
-NOW = dt.datetime.now(dt.UTC)
-ROOT = certificates.new_root(CLUSTER, NOW)
-
-
-def credentials() -> Credentials:
-    key, request = new_csr()
-    certificate = certificates.sign(*ROOT, request, Identity("server", MANAGER, CLUSTER), NOW)
-    return Credentials(root=ROOT[0], certificate=certificate, key=key)
 
 
 @contextlib.asynccontextmanager
 async def open_connection() -> AsyncIterator[tuple[Listener, asyncio.StreamReader]]:
     """Open a listener, and a connection on which one request was answered."""
     client = rpc.Client(tls.client_context(ROOT[0]))
-    listener = Listener(
-        cluster_id=CLUSTER, root=lambda: ROOT[0], client=client, api=web.Application, layers=None
-    )  # type: ignore[arg-type]
+    listener = make_listener(MANAGER, client)
     bound = socket.create_server(("127.0.0.1", 0))
-    await listener.start(bound, tls.server_context(credentials()))
+    await listener.server.start(bound, tls.server_context(credentials("server", MANAGER)))
     reader, writer = await asyncio.open_connection(
         *bound.getsockname(), ssl=tls.client_context(ROOT[0]), server_hostname=MANAGER
     )
@@ -86,12 +72,10 @@ async def test_idle_connections_are_closed_even_if_closing_is_cancelled(steps: i
 async def test_requests_after_the_listener_was_closed_get_no_answer() -> None:
     """The connection was accepted before, but its TLS handshake begins later."""
     client = rpc.Client(tls.client_context(ROOT[0]))
-    listener = Listener(
-        cluster_id=CLUSTER, root=lambda: ROOT[0], client=client, api=web.Application, layers=None
-    )  # type: ignore[arg-type]
+    listener = make_listener(MANAGER, client)
     bound = socket.create_server(("127.0.0.1", 0))
     address = bound.getsockname()
-    await listener.start(bound, tls.server_context(credentials()))
+    await listener.server.start(bound, tls.server_context(credentials("server", MANAGER)))
     reader, writer = await asyncio.open_connection(*address)
     for _ in range(9):
         await asyncio.sleep(0)  # the connection is accepted, but the client has sent nothing yet

@@ -6,6 +6,7 @@ import socket
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -45,11 +46,12 @@ async def no_work(*_: object) -> None: ...
 @pytest.fixture(name="deps")
 def _deps(tmp_path: Path) -> MembershipDeps:
     rng = random.Random(1)
-    unused: Any = None
+    unused = Mock()
     return MembershipDeps(
         config=DaemonConfig(state_dir=tmp_path), files=IdentityFiles(tmp_path), clock=LoopClock(),
         ids=Ids(rng), rng=rng, make_agent=unused, make_api=unused, make_parts=unused,
-        read_layer=unused, relay=unused,
+        read_layer=unused, relay=unused, serve_api=unused, make_image_holder=unused,
+        read_volume=unused, usage=unused, traffic=unused, machine=unused, serve_access=unused,
     )  # fmt: skip
 
 
@@ -152,7 +154,7 @@ async def test_a_manager_behind_a_router_renews_its_certificate_at_its_local_add
         raise Unavailable("no answer")
 
     monkeypatch.setattr(member.trust.client, "ask", ask)
-    monkeypatch.setattr(member, "_listener", SimpleNamespace(close=no_work))
+    monkeypatch.setattr(member, "_listener", SimpleNamespace(role=MANAGER, close=no_work))
     with pytest.raises(Unavailable):
         await member.trust.ask(object, "/ca/renew", {})
     await member.close()
