@@ -1,22 +1,18 @@
 """Carries out `swarm init`. If it fails, the node deletes its new files."""
 
 import asyncio
-import contextlib
 import logging
 import socket
 from functools import partial
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.crypto.tls import MANAGER
-from common.errors import (
-    Unavailable,
-)
+from common.errors import Unavailable
+from common.waiting import at_most
 from manager.manager import make_log
 from manager.raft.keyring import guard_of
 from manager.raft.message import Member as RaftMember
-from node.host.address import (
-    machine_interfaces,
-)
+from node.host.address import machine_interfaces
 from node.membership.addresses.asked_addresses import bind_asked, bind_in_thread, check_data_port
 from node.membership.addresses.requests import InitRequest
 from node.membership.credentials.identity import NodeIdentity
@@ -84,7 +80,6 @@ async def _create(
     await run_in_thread_shielded(files.save_state, state)
     member.start_agent()
     # The cluster exists, even if the agent of this node has no session yet.
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(WELCOME_S):
-            await swarm.while_running(member.welcomed.wait())
+    async with at_most(WELCOME_S):
+        await swarm.while_running(member.welcomed.wait())
     log.info("created a cluster", extra={"cluster": state.cluster_id, "node": state.node_id})

@@ -13,14 +13,11 @@ from common.asyncio_tasks import run_in_thread_shielded
 from common.crypto import tls
 from common.crypto.csr import new_csr
 from common.crypto.tls import MANAGER, Credentials
-from common.errors import (
-    Invalid,
-    ShoalError,
-    Unavailable,
-)
+from common.errors import Invalid, ShoalError, Unavailable
 from common.protocol.ca import IssueRequest
 from common.protocol.dispatcher import Manager as ManagerAddress
 from common.to_process import run_in_process
+from common.waiting import at_most
 from common.wire import rpc
 from manager.ca import join_tokens
 from node.host.address import (
@@ -32,9 +29,7 @@ from node.host.address import (
 from node.membership.addresses.asked_addresses import addresses, bind_asked, bind_in_thread
 from node.membership.addresses.requests import JoinRequest
 from node.membership.credentials.identity import NodeIdentity
-from node.membership.init import (
-    availability,
-)
+from node.membership.init import availability
 from node.membership.join import request_certificate
 from node.membership.member import ClusterMembership
 from node.membership.swarm import WELCOME_S, Swarm
@@ -59,8 +54,7 @@ async def join_cluster(swarm: Swarm, asked: JoinRequest) -> None:
             request=request.decode(),
             availability=availability(asked.availability),
         )
-        swarm.joining = True
-        try:
+        with swarm.joining():
             remote, root, issued = await request_certificate(remotes, token, body)
             state = NodeIdentity(
                 node_id=issued.node_id,
@@ -74,8 +68,6 @@ async def join_cluster(swarm: Swarm, asked: JoinRequest) -> None:
                 key=key,
             )
             await _complete_join(swarm, state, credentials)
-        finally:
-            swarm.joining = False
 
 
 async def _complete_join(swarm: Swarm, state: NodeIdentity, credentials: Credentials) -> None:
@@ -88,7 +80,7 @@ async def _complete_join(swarm: Swarm, state: NodeIdentity, credentials: Credent
         if member.trust.role == MANAGER:
             bound = await bind_in_thread(partial(bind_asked, state.listen, swarm.deps.config))
             await member.listen(MANAGER, bound)
-            await member.join_raft()
+            await member.raft.join()
         else:
             await run_in_thread_shielded(files.save_state, state)
     except BaseException:
@@ -120,9 +112,8 @@ async def _wait_joined(swarm: Swarm, member: ClusterMembership) -> None:
     # Wait until this manager has a vote in the Raft group. Before that, the loss of another
     # manager may stop the cluster.
     if member.trust.role == MANAGER:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(WELCOME_S / 2):
-                await swarm.while_running(member.wait_until_voter())
+        async with at_most(WELCOME_S / 2):
+            await swarm.while_running(member.wait_until_voter())
 
 
 def _remotes(given: tuple[str, ...], default_port: int) -> list[str]:

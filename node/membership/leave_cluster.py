@@ -3,10 +3,8 @@
 import asyncio
 import logging
 
-from common.errors import (
-    ShoalError,
-    Unavailable,
-)
+from common.errors import ShoalError, Unavailable
+from node.membership.local_state import AwaitsKey
 from node.membership.member import ClusterMembership
 from node.membership.swarm import WELCOME_S, Swarm
 from node.membership.tell_managers import announce_leaving, tell_others
@@ -59,7 +57,7 @@ def _other_managers(swarm: Swarm) -> list[str]:
 async def _check_leave(swarm: Swarm, other_managers: int) -> None:
     """Raise Unavailable if this node can leave only with --force. Say what would be lost."""
     files = swarm.deps.files
-    if swarm.locked:
+    if isinstance(swarm.phase, AwaitsKey):
         raise Unavailable(
             "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore "
             "this message."

@@ -2,12 +2,42 @@
 
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from common.crypto.tls import MANAGER
 from common.errors import Locked
 
 if TYPE_CHECKING:
+    from manager.raft.errors import LogCorrupted
     from node.membership.member import ClusterMembership
     from node.membership.paused_manager import PausedManager
+
+
+class Inactive(msgspec.Struct, frozen=True):
+    """The node is in no cluster."""
+
+
+class AwaitsKey(msgspec.Struct, frozen=True):
+    """A manager with autolock has restarted, and needs `swarm unlock`."""
+
+
+class Joining(msgspec.Struct, frozen=True):
+    member: "ClusterMembership | None"  # None until the managers have admitted the node
+
+
+class Active(msgspec.Struct, frozen=True):
+    member: "ClusterMembership"
+
+
+class Failed(msgspec.Struct, frozen=True):
+    """The node is in a cluster, but its membership has ended, or could not start."""
+
+    reason: str
+    member: "ClusterMembership | None"
+    damage: "LogCorrupted | None" = None  # if a corrupt Raft log has ended `member`
+
+
+Phase = Inactive | AwaitsKey | Joining | Active | Failed
 
 
 class LocalNodeState:
@@ -18,61 +48,63 @@ class LocalNodeState:
     """
 
     def __init__(self) -> None:
-        self._member: ClusterMembership | None = None
-        self.joining = False
-        self.locked = False
-        self._error = ""
+        self.phase: Phase = Inactive()
 
     @property
     def error(self) -> str:
         """Why this node cannot take part in its cluster, permanently or for now; "" if it can."""
-        return self._error or (self._member.obstacle if self._member else "")
+        if isinstance(self.phase, Failed):
+            return self.phase.reason
+        return self.member.obstacle if self.member else ""
 
-    @error.setter
-    def error(self, text: str) -> None:
-        self._error = text
+    @property
+    def damage(self) -> "LogCorrupted | None":
+        return self.phase.damage if isinstance(self.phase, Failed) else None
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        return self._member.warnings if self._member else ()
+        return self.member.warnings if self.member else ()
 
     @property
     def state(self) -> str:
         """The state in Docker's terms: inactive, pending, active, locked or error."""
-        if self.error:
-            return "error"
-        if self.locked:
-            return "locked"
-        if self._member is None or (self.joining and not self._member.welcomed.is_set()):
-            return "pending" if self.joining else "inactive"
+        match self.phase:
+            case Inactive():
+                return "inactive"
+            case AwaitsKey():
+                return "locked"
+            case _ if self.error:
+                return "error"
+            case Joining(member) if member is None or not member.welcomed.is_set():
+                return "pending"
         return "active"
 
     @property
     def member(self) -> "ClusterMembership | None":
-        return self._member
+        return None if isinstance(self.phase, Inactive | AwaitsKey) else self.phase.member
 
     @property
     def node_id(self) -> str:
-        return self._member.state.node_id if self._member else ""
+        return self.member.state.node_id if self.member else ""
 
     @property
     def address(self) -> str:
         """This node's own address, without a port."""
-        return self._member.state.address.rpartition(":")[0] if self._member else ""
+        return self.member.state.address.rpartition(":")[0] if self.member else ""
 
     @property
     def is_manager(self) -> bool:
-        return self._member is not None and self._member.manager is not None
+        return self.member is not None and self.member.manager is not None
 
     @property
     def paused(self) -> "PausedManager | None":
         """This node's manager while it waits for space on its disk."""
-        return self._member.paused if self._member else None
+        return self.member.paused if self.member else None
 
     @property
     def is_manager_starting_or_stopping(self) -> bool:
         """Whether this node has a manager's certificate, but its manager is starting or ending."""
-        member = self._member
+        member = self.member
         if member is None or member.manager is not None or member.paused or self.error:
             return False
         return member.trust.role == MANAGER
@@ -80,10 +112,10 @@ class LocalNodeState:
     @property
     def managers(self) -> list[tuple[str, str]]:
         """The managers that this node knows, as (node id, HOST:PORT)."""
-        found = self._member.state.managers if self._member else ()
+        found = self.member.state.managers if self.member else ()
         return [(manager.node_id, manager.address) for manager in found]
 
     def check_unlocked(self) -> None:
         """Raise Locked if this manager needs the unlock key before it can do anything."""
-        if self.locked:
+        if isinstance(self.phase, AwaitsKey):
             raise Locked

@@ -18,24 +18,24 @@ from typing import Any, Protocol
 
 import msgspec
 from aiohttp import ClientResponse, web
+from msgspec.structs import replace
 
 from common.asyncio_tasks import cancel_and_wait, first_error, run_as_task
 from common.backoff import Backoff
 from common.clock import Clock
 from common.config import BACKUPS_DIRECTORY, DaemonConfig
 from common.crypto.tls import MANAGER, WORKER, Credentials
-from common.errors import Forbidden, ShoalError, Unavailable
+from common.errors import ShoalError
 from common.ids import Ids
 from common.model import audit
 from common.model.cluster import Cluster
 from common.model.network import INGRESS
 from common.model.node import Node, TLSInfo
-from common.protocol.ca import RaftJoin, RaftJoined
 from common.protocol.dispatcher import Revoked, SessionUpdate, Welcome
 from common.protocol.layer_peers import ImagePeer
 from common.protocol.manager_notice import ManagerNotice
+from common.protocol.timing import retries
 from common.protocol.usage_history import RouteTraffic, UsageSeries
-from common.version import VERSION
 from common.wire import rpc
 from common.wire.message_stream import Stream
 from manager.backup.automatic_backups import AutomaticBackups
@@ -44,7 +44,6 @@ from manager.component_types import MakeComponents
 from manager.dispatcher.liveness.manager_notices import ManagerNotices
 from manager.manager import Manager
 from manager.raft.errors import StorageFailed
-from manager.raft.keyring import guard_of
 from node.host.address import local_address
 from node.host.machine_watch import Fact, MachineWatch
 from node.membership.addresses.address_change import host_of, with_own_address
@@ -54,9 +53,10 @@ from node.membership.addresses.machine_follower import IsCopy, MachineFollower
 from node.membership.audit_outbox import AuditOutbox
 from node.membership.credentials import revoked_certificates
 from node.membership.credentials.autolock import LockFollower
-from node.membership.credentials.identity import IdentityFiles, NodeIdentity
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity, StoredIdentity
 from node.membership.credentials.security_config import SecurityConfig
 from node.membership.paused_manager import PausedManager
+from node.membership.raft_membership import RaftMembership
 from node.membership.serving import api_socket_route, volume_route
 from node.membership.serving.callers import Guard
 from node.membership.serving.cluster_listener import Listener, Services
@@ -65,16 +65,10 @@ from node.membership.serving.layer_route import LayerRoute, Read, ask
 
 log = logging.getLogger(__name__)
 
-# Shortest and longest wait before the node repeats a request or a check
-RETRY_MIN_S = 0.1
-RETRY_MAX_S = 5.0
 # Shortest and longest pause of a manager whose disk was full. It grows if the room was not enough.
 PAUSE_MIN_S = 1.0
 PAUSE_MAX_S = 30.0
 MANAGER_WAIT_S = 15.0  # how long to wait for this node's manager to start, and for a leader
-# If a manager without a vote has heard of no leader for this long, it asks the other managers
-# whether it is still in the Raft group.
-NO_LEADER_S = 5.0
 # A cluster that was restored from a backup skips at least twice this many entries of the Raft log.
 # So if the index in a `ManagerNotice` is this much higher than this manager's own, the notice
 # probably comes from a restored cluster.
@@ -184,7 +178,7 @@ class ClusterMembership:
         certificate has expired.
         """
         self._deps = deps
-        self.state = state
+        self._identity = StoredIdentity(state, deps.files)
         self.trust = SecurityConfig(
             credentials=credentials,
             files=deps.files,
@@ -193,8 +187,9 @@ class ClusterMembership:
             rng=deps.rng,
             revoked=self._revoked,
         )
-        self.manager: Manager | None = None
-        self.paused: PausedManager | None = None  # takes its place while the disk is full
+        self.raft = RaftMembership(self._identity, deps.files, self.trust)
+        self._manager: Manager | PausedManager | None = None
+        self._manager_started = asyncio.Event()
         self._pauses = Backoff(PAUSE_MIN_S, PAUSE_MAX_S)
         self.audit = AuditOutbox(lambda records: self.trust.ask(object, audit.PATH, records))
         self.lock = LockFollower()
@@ -203,15 +198,10 @@ class ClusterMembership:
         self.welcomed = asyncio.Event()
         self.twin_reason = ""  # see `on_twin`
         self._role_wanted = self.trust.role
-        self._news = asyncio.Event()  # set when this node's manager starts
         self._role_news = asyncio.Event()
-        # Set when the Raft members or this machine's addresses change.
-        self._membership_news = asyncio.Event()
-        self._unsaved = asyncio.Event()
-        self._saving = asyncio.Lock()
-        self._cluster_exists = asyncio.Event()
+        self._agent_may_start = asyncio.Event()
         if not new:
-            self._cluster_exists.set()
+            self.start_agent()
         self._listener: Listener | None = None
         self._copies = Copies(state.node_id, deps.ids.new())
         self.follower = MachineFollower(
@@ -237,11 +227,20 @@ class ClusterMembership:
         )
         self._agent: Agent | None = None
         self._agent_task: asyncio.Task[None] | None = None
-        self._is_agent_stopped = False
         self._recovered = recovered
-        # The Raft id with which this manager has to start again, because the one in `state` was
-        # removed; "": the one in `state` is valid
-        self._new_raft_id = ""
+
+    @property
+    def state(self) -> NodeIdentity:
+        return self._identity.state
+
+    @property
+    def manager(self) -> Manager | None:
+        return self._manager if isinstance(self._manager, Manager) else None
+
+    @property
+    def paused(self) -> PausedManager | None:
+        """Takes the place of `manager` while the disk is full."""
+        return self._manager if isinstance(self._manager, PausedManager) else None
 
     @property
     def tls_info(self) -> TLSInfo:
@@ -281,7 +280,7 @@ class ClusterMembership:
                 group.create_task(self.follower.run(machine), name="addresses")
                 group.create_task(self.trust.renew_in_time(), name="renewal")
                 group.create_task(self.trust.apply_roots(), name="trust")
-                group.create_task(self._save_news(), name="save")
+                group.create_task(self._identity.run(), name="save")
                 self._agent_task = group.create_task(self._run_agent(), name="agent")
                 group.create_task(self._record_usage(), name="usage history")
                 group.create_task(self.audit.run(), name="audit")
@@ -295,9 +294,7 @@ class ClusterMembership:
             log.exception("the CPU and memory use of this node is not recorded any more")
 
     async def _run_agent(self) -> None:
-        await self._cluster_exists.wait()
-        if self._is_agent_stopped:
-            return
+        await self._agent_may_start.wait()
         self._agent = self._deps.make_agent(self)
         await self._agent.run()
         raise removed(self.state.node_id)
@@ -316,8 +313,8 @@ class ClusterMembership:
         """
         async with asyncio.timeout(MANAGER_WAIT_S):
             while self.manager is None:
-                self._news.clear()
-                await self._news.wait()
+                self._manager_started.clear()
+                await self._manager_started.wait()
         return self.manager
 
     async def wait_until_voter(self) -> None:
@@ -336,11 +333,11 @@ class ClusterMembership:
 
     def start_agent(self) -> None:
         """Start the agent, now that the new cluster is stored on disk."""
-        self._cluster_exists.set()
+        self._agent_may_start.set()
 
     async def stop_agent(self) -> None:
         """End the agent's session for good. Its containers, and this node's manager, continue."""
-        self._is_agent_stopped = True  # keeps `_run_agent` from starting the agent later
+        self._agent_may_start.clear()  # `run` may not have created the asyncio task yet
         if self._agent_task is not None:
             await cancel_and_wait(self._agent_task)
 
@@ -354,7 +351,7 @@ class ClusterMembership:
 
     async def close(self) -> None:
         """Close the listener, and the connections to other nodes. Safe to repeat."""
-        self.manager = None
+        self._manager = None
         await self._close_listener()
         await self.trust.close()
 
@@ -382,7 +379,7 @@ class ClusterMembership:
                 await self._serve_while_worker()
 
     async def _serve_while_worker(self) -> None:
-        await self._forget_log()
+        await self.raft.forget_log()
         bound = None
         with contextlib.suppress(ShoalError):  # `follower` tries again, and reports the reason
             bound = await bind_in_thread(self.follower.bind)
@@ -401,26 +398,6 @@ class ClusterMembership:
                 await managing
             await cancel_and_wait(managing)
 
-    async def _forget_log(self) -> None:
-        """Delete the Raft log and the Raft id, which are not valid any more.
-
-        On a worker, this also deletes the keyring. If the disk is full or read-only, this waits
-        until it is not.
-        """
-        files, had_id = self._deps.files, bool(self.state.raft_id)
-        while True:
-            try:
-                await asyncio.to_thread(files.wipe_raft)
-                if self.trust.role == WORKER:
-                    await asyncio.to_thread(files.wipe_keyring)
-                if had_id:
-                    await self._save_identity(msgspec.structs.replace(self.state, raft_id=""))
-            except OSError as error:
-                log.warning("cannot delete the old Raft log yet", extra={"reason": str(error)})
-                await asyncio.sleep(RETRY_MAX_S)
-            else:
-                return
-
     # --- start and end of this node's manager
 
     async def _manage(self) -> None:
@@ -430,7 +407,7 @@ class ClusterMembership:
         node may have been demoted and promoted again.
         """
         while self.trust.role == MANAGER and not await run_as_task(self._manage_once()):
-            await self._forget_log()
+            await self.raft.forget_log()
             self.trust.renew_soon()
 
     async def _manage_once(self) -> bool:
@@ -442,14 +419,14 @@ class ClusterMembership:
         if listener is None:
             listener = await self.listen(MANAGER, await self.follower.bind_when_possible())
         try:
-            await self._enter_raft()
+            await self.raft.enter()
             if not self.state.raft_id:
                 return True
             await self.trust.seal()
             while True:
                 manager = self._make_manager()
                 if await self._run_until_full(manager):
-                    return not (manager.raft.status.removed or self._new_raft_id)
+                    return not (manager.raft.status.removed or self.raft.next_id)
                 await self._pause(listener)
         finally:
             await self._close_listener()
@@ -458,9 +435,9 @@ class ClusterMembership:
         """Run `manager` until it ends. Return False if it has ended because its disk is full."""
         loop, fits = asyncio.get_running_loop(), True
         started = loop.time()
-        self.manager = manager
+        self._manager = manager
         self.trust.own_authority = manager.authority.renew_own
-        self._news.set()
+        self._manager_started.set()
         try:
             await run_as_task(self._run_manager(manager))
         except* StorageFailed as errors:
@@ -468,7 +445,7 @@ class ClusterMembership:
             if not (isinstance(error, StorageFailed) and error.is_full):
                 raise
         finally:
-            self.manager = self.copies = None
+            self._manager = self.copies = None
             self.trust.own_authority = None
         if loop.time() - started > PAUSE_MAX_S:
             self._pauses.reset()
@@ -476,16 +453,16 @@ class ClusterMembership:
 
     async def _pause(self, listener: Listener) -> None:
         """Wait until the Raft log has room again. Meanwhile, `listener` serves what workers do."""
-        self.paused = PausedManager(
+        self._manager = paused = PausedManager(
             self._deps.files.raft_directory, lambda: self._agent.leader if self._agent else ""
         )
-        log.error("%s", self.paused.warning)
+        log.error("%s", paused.warning)
         try:
             await listener.end_streams()  # they would still lead to the manager that has ended
             await asyncio.sleep(self._pauses.next_s())
-            await self.paused.wait_for_room()
+            await paused.wait_for_room()
         finally:
-            self.paused = None
+            self._manager = None
         log.info("the disk has room for the Raft log; this manager starts again")
 
     async def _run_manager(self, manager: Manager) -> None:
@@ -498,8 +475,8 @@ class ClusterMembership:
         self.copies = AutomaticBackups(manager, directory, deps.clock)
         async with asyncio.TaskGroup() as group:
             around = [
-                group.create_task(self._watch_own_membership(manager), name="place"),
-                group.create_task(self._watch_members(manager), name="members"),
+                group.create_task(self.raft.watch_own_entry(manager), name="place"),
+                group.create_task(self.raft.watch_members(manager), name="members"),
                 group.create_task(
                     self.lock.run(manager, deps.files.keyring, self.trust.renew), name="autolock"
                 ),
@@ -530,47 +507,12 @@ class ClusterMembership:
             recovered=self._recovered,
         )
 
-    async def _enter_raft(self) -> None:
-        """Join the Raft group if this manager is not a member yet, for example after a promotion.
-
-        Tries again until it succeeds, or until the node is demoted.
-        """
-        backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
-        while not self.state.raft_id and self.trust.role == MANAGER:
-            try:
-                if self._new_raft_id:
-                    new, self._new_raft_id = self._new_raft_id, ""
-                    await self._save_identity(msgspec.structs.replace(self.state, raft_id=new))
-                else:
-                    await self.join_raft()
-            except (ShoalError, OSError) as error:
-                log.warning("cannot join the managers yet", extra={"reason": str(error)})
-                self._unsaved.set()  # perhaps only the last step failed, which saves the Raft id
-                await asyncio.sleep(backoff.next_s())
-
-    async def join_raft(self) -> None:
-        """Ask the leader to add this manager to the Raft group. Does not try again after an error.
-
-        The listener must be running, because the leader connects to it first.
-        """
-        asked = RaftJoin(address=self.state.address, release=VERSION)
-        async with self.trust.keep_certificate():
-            joined = await self.trust.ask(RaftJoined, "/raft/join", asked)
-        files = self._deps.files
-        await asyncio.to_thread(files.wipe_raft)
-        # Store the version of the autolock setting even if autolock is off. The Raft log may
-        # contain older versions of the setting, which the keyring then ignores.
-        if joined.lock_version:
-            guard = guard_of(joined.unlock_key)
-            await asyncio.to_thread(files.keyring.set_guard, guard, joined.lock_version)
-        await self._save_identity(msgspec.structs.replace(self.state, raft_id=joined.raft_id))
-
     # --- changes of this node's addresses
 
     def _use_addresses(self, found: NodeIdentity) -> None:
         """Take the addresses of `found`, and let the manager and the agent follow."""
-        before, self.state = self.state, _with_addresses(self.state, found)
-        self._unsaved.set()
+        before = self.state
+        self._identity.save_soon(_with_addresses(before, found))
         if (found.address, found.data_address) == (before.address, before.data_address):
             return
         log.warning(
@@ -583,62 +525,7 @@ class ClusterMembership:
             self._listener.drop_streams_at(host_of(before.address))
         if self._agent is not None:
             self._agent.reconnect()
-        self._membership_news.set()
-
-    async def _watch_own_membership(self, manager: Manager) -> None:
-        """Keep this manager's address in the Raft log up to date.
-
-        Also find out whether this manager was removed from the Raft group. A manager without a vote
-        starts no elections, so it does not learn about its removal from the other managers. It asks
-        them when it has heard of no leader for `NO_LEADER_S` seconds. If it was removed, this
-        method stops `manager`, which then joins again under a new Raft id.
-        """
-        while True:
-            self._membership_news.clear()
-            members = manager.raft.status.members
-            own = next((one for one in members if one.id == self.state.raft_id), None)
-            stranded = (own is None or own.learner) and not manager.patience_s(NO_LEADER_S)
-            if stranded or (own is not None and own.address != self.state.address):
-                with contextlib.suppress(ShoalError):
-                    self._new_raft_id = await self._tell_managers(manager)
-                if self._new_raft_id:
-                    log.info(
-                        "this manager was removed from the Raft group; it joins again as a new "
-                        "member"
-                    )
-                    await manager.raft.stop()
-                    return
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(RETRY_MAX_S):
-                    await self._membership_news.wait()
-
-    async def _watch_members(self, manager: Manager) -> None:
-        status = manager.raft.status
-        while True:
-            status = await manager.raft.wait_change(status)
-            self._membership_news.set()
-
-    async def _tell_managers(self, manager: Manager) -> str:
-        """Send this node's address to the managers, because the leader may still use the old one.
-
-        Any manager forwards the request to the leader. Returns a new Raft id if this node's old one
-        was removed from the Raft group, or else "".
-        """
-        asked = RaftJoin(address=self.state.address, raft_id=self.state.raft_id, release=VERSION)
-        # Unlike `manager.is_leader`, this is already true while the leader's control loops are
-        # starting.
-        if manager.raft.status.is_leader:
-            await manager.raft.update_address(self.state.address)
-            return ""
-        for one in self.state.managers:
-            if one.node_id != self.state.node_id:
-                # Forbidden: another machine may have the address of this manager now
-                with contextlib.suppress(Unavailable, Forbidden):
-                    path = "/raft/join"
-                    async with self.trust.keep_certificate():
-                        found = await self.trust.client.ask(RaftJoined, one.address, path, asked)
-                    return "" if found.raft_id == asked.raft_id else found.raft_id
-        return ""
+        self.raft.news.set()
 
     # --- changes of this node's role and of the list of managers
 
@@ -647,7 +534,7 @@ class ClusterMembership:
 
         When the managers want another role for this node, the certificate is renewed.
         """
-        backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
+        backoff = retries()
         while self.trust.role != role:
             if self._role_wanted == self.trust.role:
                 self._role_news.clear()
@@ -681,8 +568,7 @@ class ClusterMembership:
         )
         revoked = revoked_certificates.updated(self.state.revoked, update, self.state.node_id)
         if (managers, revoked) != (self.state.managers, self.state.revoked):
-            self.state = msgspec.structs.replace(self.state, managers=managers, revoked=revoked)
-            self._unsaved.set()
+            self._identity.save_soon(replace(self.state, managers=managers, revoked=revoked))
 
     def on_twin(self, reason: str) -> None:
         """Remember that the leader refuses this machine, because another has the node's session."""
@@ -713,25 +599,6 @@ class ClusterMembership:
         is_succeeded = notice.index > own + SUCCESSOR_ENTRIES
         addresses = [manager.address for manager in notice.managers]
         return self._agent.try_managers(addresses, leave=is_succeeded)
-
-    async def _save_news(self) -> None:
-        while True:
-            await self._unsaved.wait()
-            self._unsaved.clear()
-            try:
-                await self._save_identity(self.state)
-            except OSError as error:
-                log.warning(
-                    "cannot save the addresses of the managers; trying again",
-                    extra={"reason": str(error)},
-                )
-                await asyncio.sleep(RETRY_MAX_S)
-                self._unsaved.set()
-
-    async def _save_identity(self, state: NodeIdentity) -> None:
-        self.state = state
-        async with self._saving:  # two simultaneous saves would use the same temporary file
-            await asyncio.to_thread(self._deps.files.save_state, self.state)
 
     async def connect(self, address: str) -> Stream:
         """Open a session with the manager at `address`. Raises ShoalError."""
@@ -776,7 +643,7 @@ class ClusterMembership:
 
 def _with_addresses(state: NodeIdentity, found: NodeIdentity) -> NodeIdentity:
     """Return `state` with the addresses of `found`. Other fields of `found` may be outdated."""
-    return msgspec.structs.replace(
+    return replace(
         state,
         address=found.address,
         data_address=found.data_address,

@@ -10,18 +10,12 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from common.errors import (
-    Conflict,
-    ShoalError,
-    Unavailable,
-)
+from common.errors import Conflict, ShoalError, Unavailable
 from manager.backup.restore import Backup
 from manager.force_new_cluster import Prospect, check_lost, prospect, wait_until_leader_lost
 from manager.manager import Manager
 from manager.raft.errors import LogCorrupted
-from node.host.address import (
-    machine_interfaces,
-)
+from node.host.address import machine_interfaces
 from node.membership.addresses.requests import IN_A_CLUSTER, InitRequest
 from node.membership.force_new_cluster import (
     check_force,
@@ -29,6 +23,7 @@ from node.membership.force_new_cluster import (
     continue_with_rest,
     readdressed,
 )
+from node.membership.local_state import Inactive
 from node.membership.member import ClusterMembership
 from node.membership.restore import RestorePlan, prepare, write_files
 from node.membership.swarm import Swarm
@@ -40,7 +35,7 @@ async def restore_plan(swarm: Swarm, backup: Backup, asked: InitRequest) -> Rest
     """Return the effects that `restore_cluster` would have, and the reasons against it."""
     deps = swarm.deps
     found = await prepare(backup, asked, deps.config, deps.clock, deps.ids)
-    if swarm.state == "inactive":
+    if isinstance(swarm.phase, Inactive):
         return found.plan
     return msgspec.structs.replace(found.plan, against=(IN_A_CLUSTER,))
 
@@ -149,7 +144,7 @@ async def _continue_with_rest(swarm: Swarm, asked: InitRequest, damage: LogCorru
 
 def _running_manager(swarm: Swarm) -> Manager:
     swarm.check_unlocked()
-    if swarm.member is None and not swarm.error:
+    if isinstance(swarm.phase, Inactive):
         raise Unavailable(
             "This node is not part of a swarm, so there is no cluster to continue; leave out "
             "--force-new-cluster"

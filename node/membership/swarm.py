@@ -1,9 +1,8 @@
 """Starts, watches and ends this node's membership in a cluster.
 
-  inactive ──init──────────► active ──leave──► inactive
-    └─────join──► pending ──┘
-  error: the node is in a cluster but cannot take part; `error` holds the reason
-  locked: a manager with autolock after a restart; unlock makes it active
+  Inactive ──init, restore──► Active ──► Failed      leave: any phase ──► Inactive
+    └──join──► Joining ───────┘  ▲
+  AwaitsKey ──unlock─────────────┘
 
 A membership can fail at any time: the disk is full, the clock is wrong, the Raft log is corrupt.
 The containers and the API must go on, and a command that waits for the membership must not hang. So
@@ -15,7 +14,7 @@ one command at a time change it. The commands are in `create_cluster`, `join_clu
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any
 
 import msgspec
@@ -32,6 +31,7 @@ from common.errors import (
     Unavailable,
     describe,
 )
+from common.waiting import wait_set
 from manager.raft.errors import LogCorrupted
 from manager.raft.keyring import KeyGuard, LockedGuard
 from node.host.machine_watch import Fact
@@ -42,7 +42,7 @@ from node.membership.credentials.expired_certificate import (
 )
 from node.membership.credentials.identity import NoCredentials, NodeIdentity, NoState
 from node.membership.identity_from_log import rebuild_identity
-from node.membership.local_state import LocalNodeState
+from node.membership.local_state import Active, AwaitsKey, Failed, Inactive, Joining, LocalNodeState
 from node.membership.member import ClusterMembership, MembershipDeps
 from node.membership.tell_managers import announce_leaving, tell_others
 
@@ -73,9 +73,6 @@ class Swarm(LocalNodeState):
         self._busy = asyncio.Lock()
         self._retrying: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
-        self._is_early = False  # whether the last start found a certificate that is not valid yet
-        # Set if this node's cluster membership ended because its Raft log is corrupt.
-        self.damage: LogCorrupted | None = None
 
     # --- start and end of the daemon
 
@@ -85,12 +82,12 @@ class Swarm(LocalNodeState):
         Errors are stored in `error`. After one that may pass, such as a clock that is not set yet,
         the node tries again by itself. If the manager is locked, it starts only after `unlock`.
         """
-        if await self._start_once():
+        if error := await self._start_once():
             loop = asyncio.get_running_loop()
-            self._retrying = loop.create_task(self._start_again(), name="start again")
+            self._retrying = loop.create_task(self._start_again(error), name="start again")
 
-    async def _start_once(self, *, trust_clock: bool = False) -> bool:
-        """Try to continue the membership. Return whether another attempt may do better.
+    async def _start_once(self, *, trust_clock: bool = False) -> ShoalError | None:
+        """Try to continue the membership. Return the error if another attempt may do better.
 
         With `trust_clock`, a manager replaces a certificate that is not valid yet.
         """
@@ -98,44 +95,40 @@ class Swarm(LocalNodeState):
         try:
             found = await self._load()
             if found is None:
-                self.error = ""
+                self.phase = Inactive()
                 # Files may remain from an interrupted join or leave. If the disk refuses to delete
                 # them, the next start tries again.
                 with contextlib.suppress(OSError):
                     await asyncio.to_thread(files.wipe)
-                return False
+                return None
             state, credentials = found
             if trust_clock:
                 with contextlib.suppress(ShoalError):
                     credentials = await create_credentials(files, state, self.deps.clock)
             await self._resume(state, credentials)
         except Locked as error:
-            self.locked, self.error = True, ""
+            self.phase = AwaitsKey()
             log.warning("this manager is locked", extra={"reason": str(error)})
         except ShoalError as error:
-            self._set_error(error)
-            self._is_early = is_early(error)
-            return self._is_early or isinstance(error, Expired | Unavailable)
+            self._fail(error)
+            return error if is_early(error) or isinstance(error, Expired | Unavailable) else None
         except OSError as error:  # the API must start anyway, because it manages the containers
-            self._set_error(self._unavailable(error, "restart shoald"))
-            return True
-        return False
+            self._fail(unavailable := self._unavailable(error, "restart shoald"))
+            return unavailable
+        return None
 
-    async def _start_again(self) -> None:
+    async def _start_again(self, error: ShoalError | None) -> None:
         loop, clock_set = asyncio.get_running_loop(), asyncio.Event()
         backoff, trust_at = Backoff(AGAIN_MIN_S, AGAIN_MAX_S), loop.time() + CLOCK_WAIT_S
         with self.deps.machine.subscribe(clock_set.set, Fact.CLOCK):
-            while True:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(backoff.next_s()):
-                        await clock_set.wait()
+            while error is not None:
+                await wait_set(clock_set, backoff.next_s())
                 clock_set.clear()
-                trust_clock = self._is_early and loop.time() >= trust_at
+                trust_clock = is_early(error) and loop.time() >= trust_at
                 if trust_clock:
                     trust_at = loop.time() + CLOCK_WAIT_S
                 async with self._starting:
-                    if not await self._start_once(trust_clock=trust_clock):
-                        return
+                    error = await self._start_once(trust_clock=trust_clock)
 
     async def _stop_retrying(self) -> None:
         retrying, self._retrying = self._retrying, None
@@ -143,10 +136,11 @@ class Swarm(LocalNodeState):
             async with self._starting:  # an attempt may be writing files
                 await cancel_and_wait(retrying)
 
-    def _set_error(self, error: BaseException) -> None:
+    def _fail(self, error: BaseException) -> None:
         if str(error) != self.error:
             log.error("cannot take part in the cluster", extra={"reason": str(error)})
-        self.error = str(error)
+        damage = error if self.member and isinstance(error, LogCorrupted) else None
+        self.phase = Failed(str(error), self.member, damage)
 
     def _unavailable(self, error: OSError, then: str) -> Unavailable:
         """Return the error to show to users for `error`. Its text ends with the advice `then`."""
@@ -206,9 +200,9 @@ class Swarm(LocalNodeState):
         and in new sessions, and would still send requests to the containers when these stop.
         """
         await self._stop_retrying()
-        if self._member is not None:
-            await self._member.stop_agent()
-            await announce_leaving(self._member)
+        if self.member is not None:
+            await self.member.stop_agent()
+            await announce_leaving(self.member)
         await self.close()
 
     async def pause(self) -> None:
@@ -217,8 +211,8 @@ class Swarm(LocalNodeState):
         The containers keep running, and the managers wait a while for the next daemon.
         """
         await self.close()
-        if self._member is not None:
-            await tell_others(self._member, "/node/pause")
+        if self.member is not None:
+            await tell_others(self.member, "/node/pause")
 
     async def close(self) -> None:
         """Hand over leadership, and end the membership's asyncio tasks.
@@ -226,7 +220,7 @@ class Swarm(LocalNodeState):
         The node stays in the cluster.
         """
         await self._stop_retrying()
-        member, running = self._member, self._running
+        member, running = self.member, self._running
         self._running = None
         if member is not None and running is not None and not running.done():
             with contextlib.suppress(TimeoutError, ShoalError):
@@ -238,9 +232,7 @@ class Swarm(LocalNodeState):
             await member.close()  # if the asyncio task has not started yet, nothing else does this
 
     def run(self, member: ClusterMembership) -> None:
-        self._member = member
-        self.error = ""
-        self.damage = None
+        self.phase = Joining(member) if isinstance(self.phase, Joining) else Active(member)
         loop = asyncio.get_running_loop()
         self._running = loop.create_task(self._watch_over(member), name="membership")
 
@@ -248,14 +240,23 @@ class Swarm(LocalNodeState):
         try:
             await member.run()
         except* ShoalError as errors:
-            error = first_error(errors)
-            self._set_error(error)
-            self.damage = error if isinstance(error, LogCorrupted) else None
+            self._fail(first_error(errors))
         except* Exception as errors:  # the containers and the API continue without the cluster
-            self.error = f"internal error: {first_error(errors)!r}; the daemon's log says more"
+            reason = f"internal error: {first_error(errors)!r}; the daemon's log says more"
+            self.phase = Failed(reason, member)
             log.exception("this node cannot take part in the cluster: internal error")
 
     # --- for the swarm commands
+
+    @contextlib.contextmanager
+    def joining(self) -> Iterator[None]:
+        """Report the node as pending within this context, until its agent has a session."""
+        self.phase = Joining(None)
+        try:
+            yield
+        finally:
+            if isinstance(self.phase, Joining):
+                self.phase = Active(self.member) if self.member else Inactive()
 
     async def wait_leader(self, member: ClusterMembership) -> None:
         """Wait until the cluster of `member` has a leader. Raises Unavailable."""
@@ -281,26 +282,22 @@ class Swarm(LocalNodeState):
         Raises Conflict if the manager is not locked, and Invalid or Unauthorized for a wrong key.
         """
         async with self.exclusively(member=True):
-            if not self.locked:
+            if not isinstance(self.phase, AwaitsKey):
                 raise Conflict("swarm is not locked")
             found = await self._load(LockedGuard(key))
             if found is None:
                 raise Unavailable("This node is not part of a swarm")
             await self._resume(*found)
-            self.locked = False
-            assert self._member is not None
+            assert self.member is not None
             # After a timeout, the manager continues to start in the background.
             with contextlib.suppress(TimeoutError):
-                await self.while_running(self._member.wait_manager())
+                await self.while_running(self.member.wait_manager())
             log.info("this manager was unlocked")
 
     async def end_membership(self) -> None:
         """End the membership, and delete its files. The cluster's containers and networks stay."""
         await self.close()
-        self._member = None
-        self.locked = False
-        self.error = ""
-        self.damage = None
+        self.phase = Inactive()
         await asyncio.to_thread(self.deps.files.wipe)
 
     @contextlib.asynccontextmanager
@@ -313,7 +310,7 @@ class Swarm(LocalNodeState):
         if self._busy.locked():
             raise Conflict("another swarm command is under way on this node; wait for it")
         async with self._busy:
-            inside = self._member is not None or self.locked or bool(self.error)
+            inside = not isinstance(self.phase, Inactive)
             if member and not inside:
                 raise Unavailable("This node is not part of a swarm")
             if inside and not member:

@@ -4,12 +4,7 @@ import asyncio
 import contextlib
 import logging
 
-from common.errors import (
-    Forbidden,
-    ShoalError,
-    Unavailable,
-    describe,
-)
+from common.errors import Forbidden, ShoalError, Unavailable, describe
 from common.protocol.ca import Leaving
 from common.wire.rpc import CALL_S
 from manager.dispatcher.liveness.node_listener import takes_connections

@@ -39,6 +39,7 @@ from node.membership.create_cluster import create_cluster
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.join_cluster import join_cluster
 from node.membership.leave_cluster import leave_cluster
+from node.membership.local_state import Inactive
 from node.membership.recover_cluster import force_new_cluster, force_prospect
 from node.membership.serving.layer_route import ask
 from node.membership.swarm import WELCOME_S
@@ -421,7 +422,7 @@ async def test_one_of_three_managers_can_force_a_new_cluster(tmp_path: Path) -> 
             await force_prospect(survivor.swarm)
         for machine in lost:
             await machine.crash()
-            machine.swarm._member = None
+            machine.swarm.phase = Inactive()
         found = await force_prospect(survivor.swarm)
         assert {one.addr for one in found.dropped_managers} == {one.address for one in lost}
         assert found.committed_index <= found.last_index
@@ -510,7 +511,7 @@ async def test_a_node_with_a_full_disk_stays_in_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A worker learns of a new manager while its disk is full, and saves the address later."""
-    monkeypatch.setattr("node.membership.member.RETRY_MAX_S", 0.1)
+    monkeypatch.setattr("node.membership.credentials.identity.RETRY_MAX_S", 0.1)
     async with machines(tmp_path, 3) as (first, worker, second):
         await first.init()
         await worker.join(cluster(first).root_ca.join_token_worker, first)
@@ -615,7 +616,7 @@ async def test_a_running_manager_logs_its_new_address_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # the node must report its new address without waiting for its regular check
-    monkeypatch.setattr("node.membership.member.RETRY_MAX_S", 3600)
+    monkeypatch.setattr("node.membership.raft_membership.NO_LEADER_S", 3600)
     async with machines(tmp_path, 1) as (only,):
         await only.init()
         elsewhere = f"127.0.0.22:{only.port}"

@@ -120,7 +120,7 @@ async def test_workers_follow_a_demoted_manager_that_forces_a_new_cluster(tmp_pa
         await worker.join(cluster.root_ca.join_token_worker, manager)
         start, member = manager.swarm.member.trust.certificate.not_before, worker.swarm.member
         revoked = Revoked(demoted=(manager.swarm.node_id,), newest_start=start.timestamp())
-        member.state = replace(member.state, revoked=revoked)
+        member._identity.state = replace(member.state, revoked=revoked)
         with pytest.raises(Forbidden, match="revoked certificate"):
             await member.connect(manager.address)
         # Certificates count whole seconds.

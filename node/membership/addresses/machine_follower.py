@@ -12,6 +12,7 @@ from common.backoff import Backoff
 from common.config import DaemonConfig
 from common.disk import files
 from common.errors import Invalid, ShoalError
+from common.waiting import wait_set
 from node.host.address import Interface, advertised, machine_interfaces, source_address
 from node.host.machine_watch import Fact, MachineWatch
 from node.listeners.cluster_server import ClusterServer
@@ -85,9 +86,7 @@ class MachineFollower:
                 await self.follow_address()
                 await self._move_listener()
                 unsettled = self._waits or self._not_listening or self._expects_original
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(backoff.next_s() if unsettled else None):
-                        await self._news.wait()
+                if await wait_set(self._news, backoff.next_s() if unsettled else None):
                     backoff.reset()
 
     # --- addresses

@@ -6,15 +6,14 @@ Then the manager changes to the new one.
 """
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 
 from common.errors import ShoalError
 from common.model.cluster import Cluster
+from common.waiting import at_most
 from manager.manager import Manager
 from manager.raft.keyring import Keyring, guard_of
-from manager.store.watch import WatchLagged
 from node.membership.credentials.identity import CREDENTIALS
 
 log = logging.getLogger(__name__)
@@ -36,10 +35,9 @@ class LockFollower:
         Once it matches, a user who has changed the unlock key can safely restart this manager.
         Waits at most `PATIENCE_S` seconds.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PATIENCE_S):
-                while self._applied < version:
-                    await self._news.wait()
+        async with at_most(PATIENCE_S):
+            while self._applied < version:
+                await self._news.wait()
 
     async def run(
         self, manager: Manager, keyring: Keyring, renew: Callable[[], Awaitable[None]]
@@ -55,8 +53,7 @@ class LockFollower:
         with manager.store.watch(kinds=frozenset({Cluster})) as watcher:
             while True:
                 await self._apply_with_retries(manager, keyring, renew)
-                with contextlib.suppress(WatchLagged):
-                    await watcher.next()
+                await watcher.wait()
 
     async def _apply_with_retries(
         self, manager: Manager, keyring: Keyring, renew: Callable[[], Awaitable[None]]

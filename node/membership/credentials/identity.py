@@ -14,6 +14,7 @@ STATE_DIR/swarm/            0700
                             are deleted at the next start
 """
 
+import asyncio
 import base64
 import binascii
 import logging
@@ -31,6 +32,7 @@ from common.crypto.tls import Credentials
 from common.disk import files, stored
 from common.errors import Invalid, Unavailable
 from common.protocol.dispatcher import Manager, Revoked
+from common.protocol.timing import RETRY_MAX_S
 from manager.raft import key_files
 from manager.raft.errors import AuthenticationFailed, KeyMissing, LogCorrupted
 from manager.raft.keyring import KeyGuard, Keyring
@@ -327,3 +329,37 @@ def _remove(path: Path) -> None:
             path.unlink(missing_ok=True)
     except OSError as error:
         log.warning("cannot remove %s, a file of the cluster that this node left: %s", path, error)
+
+
+class StoredIdentity:
+    """The identity of a running node. A change counts at once, even if it cannot be saved yet."""
+
+    def __init__(self, state: NodeIdentity, identity_files: IdentityFiles) -> None:
+        self.state = state
+        self._files = identity_files
+        self._unsaved = asyncio.Event()
+        self._saving = asyncio.Lock()
+
+    async def save(self, state: NodeIdentity) -> None:
+        self.state = state
+        async with self._saving:  # two simultaneous saves would use the same temporary file
+            await asyncio.to_thread(self._files.save_state, self.state)
+
+    def save_soon(self, state: NodeIdentity) -> None:
+        self.state = state
+        self._unsaved.set()
+
+    async def run(self) -> None:
+        """Save the changes of `save_soon`, until cancelled."""
+        while True:
+            await self._unsaved.wait()
+            self._unsaved.clear()
+            try:
+                await self.save(self.state)
+            except OSError as error:
+                log.warning(
+                    "cannot save the addresses of the managers; trying again",
+                    extra={"reason": str(error)},
+                )
+                await asyncio.sleep(RETRY_MAX_S)
+                self._unsaved.set()

@@ -22,6 +22,7 @@ from common.errors import Forbidden, Invalid, NodeRemoved, ShoalError, Unavailab
 from common.protocol.ca import Issued, RenewRequest
 from common.protocol.dispatcher import Revoked, TrustUpdate
 from common.to_process import run_in_process
+from common.waiting import at_most, wait_set
 from common.wire import rpc
 from node.host.node_description import tls_info
 from node.membership.credentials.identity import IdentityFiles
@@ -249,10 +250,9 @@ class SecurityConfig:
 
         The time is at most `seconds`. If a manager sends new roots meanwhile, there is no renewal.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._rng.uniform(0, seconds)):
-                await self._news.wait()
-                return
+        async with at_most(self._rng.uniform(0, seconds)):
+            await self._news.wait()
+            return
         await self.renew()
 
     async def seal(self) -> None:
@@ -296,9 +296,7 @@ class SecurityConfig:
         self._clock_set.set()
 
     async def _sleep(self, seconds: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._clock_set.wait()
+        await wait_set(self._clock_set, seconds)
         self._clock_set.clear()
 
     async def _renew_or_wait(self) -> None:

@@ -15,11 +15,7 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from common.crypto.tls import (
-    MANAGER,
-    Identity,
-    start_of,
-)
+from common.crypto.tls import MANAGER, Identity, start_of
 from common.errors import Forbidden, Invalid, NotLeader, ShoalError, Unavailable
 from common.log import limited_logger
 from common.model import audit

@@ -27,6 +27,7 @@ from common.log import limited_logger
 from common.model.node import Node, NodeState, Role
 from common.model.service import Service
 from common.protocol.layer_peers import ImagePeer
+from common.waiting import wait_set
 from common.wire import rpc
 from manager.api.manager_status import managers_of
 from manager.manager import Manager
@@ -250,9 +251,7 @@ class ImageHolder:
                 except Exception:  # the manager also works without this
                     log.exception("cannot look after the shared images")
                     wait_s = RETRY_MAX_S
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(wait_s):
-                        await news.wait()
+                await wait_set(news, wait_s)
 
     async def run_as_worker(self, is_worker: Callable[[], bool]) -> None:
         """Remove the copies of a former manager, but not at once: new managers may need them."""

@@ -21,7 +21,7 @@ class Watcher:
 
     def __exit__(self, *_: object) -> None: ...
 
-    async def next(self) -> list[Any]:
+    async def wait(self) -> list[Any]:
         await asyncio.Event().wait()
         raise AssertionError
 

@@ -27,6 +27,7 @@ from node.membership.addresses.requests import InitRequest
 from node.membership.create_cluster import create_cluster
 from node.membership.credentials.identity import IdentityFiles, NodeIdentity
 from node.membership.leave_cluster import leave_cluster
+from node.membership.local_state import Failed
 from node.membership.member import ClusterMembership, MembershipDeps
 from node.membership.recover_cluster import force_new_cluster
 from node.membership.swarm import Swarm
@@ -71,7 +72,7 @@ async def test_a_promoted_node_joins_the_managers_after_its_disk_was_full(
 
     monkeypatch.setattr(member.trust, "ask", ask)
     monkeypatch.setattr(Keyring, "set_guard", refuse_once)
-    await member._enter_raft()
+    await member.raft.enter()
     await member.close()
     assert asked == ["/raft/join", "/raft/join"]
     assert member.state.raft_id == "r2"
@@ -91,7 +92,7 @@ async def test_only_disk_errors_of_swarm_commands_are_blamed_on_the_disk(
         raise error
 
     swarm = Swarm(deps, forget)
-    swarm.error = "this node cannot take part in its cluster"
+    swarm.phase = Failed("this node cannot take part in its cluster", None)
     with pytest.raises(Unavailable, match=says):
         await leave_cluster(swarm, force=True)
 
@@ -106,8 +107,8 @@ async def test_a_manager_that_continues_with_a_part_of_its_log_counts_as_recover
     monkeypatch.setattr(recovery, "continue_with_rest", no_work)
     swarm = Swarm(deps, no_work)
     state = replace(STATE, managers=(Manager(node_id=STATE.node_id, address=STATE.address),))
-    swarm._member = before = ClusterMembership(deps, state, CREDENTIALS)
-    swarm.damage = LogCorrupted(deps.files.raft_directory, 0, "damaged")
+    before = ClusterMembership(deps, state, CREDENTIALS)
+    swarm.phase = Failed("damaged", before, LogCorrupted(deps.files.raft_directory, 0, "damaged"))
     monkeypatch.setattr(swarm, "run", started.append)
     monkeypatch.setattr(swarm, "wait_leader", no_work)
     await force_new_cluster(swarm, InitRequest())
@@ -241,9 +242,22 @@ async def test_a_demoted_node_forgets_its_raft_id_when_its_disk_has_space_again(
         save(state)
 
     monkeypatch.setattr(deps.files, "save_state", refuse_once)
-    await member._forget_log()
+    await member.raft.forget_log()
     await member.close()
     assert tries == 2
     found = IdentityFiles(deps.config.state_dir).load()
     assert found is not None
     assert found[0].raft_id == ""
+
+
+@pytest.mark.parametrize(("is_admitted", "then"), [(False, "inactive"), (True, "active")])
+async def test_a_node_is_pending_only_while_it_joins(
+    deps: MembershipDeps, is_admitted: bool, then: str
+) -> None:
+    swarm = Swarm(deps, no_work)
+    with swarm.joining():
+        if is_admitted:
+            swarm.run(ClusterMembership(deps, STATE, HELD))
+        assert swarm.state == "pending"
+    assert swarm.state == then
+    await swarm.close()
