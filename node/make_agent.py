@@ -10,14 +10,15 @@ import msgspec
 from common.clock import Clock
 from common.config import DaemonConfig
 from common.csi.client import CSIPlugins
-from common.model.node import NodeDescription
+from common.model.node import NodeDescription, TLSInfo
 from common.model.task import Task
-from common.protocol.backups import BackupResult, BackupTask
 from common.protocol.layer_peers import ImagePeer
 from node.host.node_description import describe
-from node.membership.member import AgentMembership
+from node.membership.credentials.identity import NodeIdentity
+from node.membership.member import ClusterMembership
+from node.membership.serving import layer_route, volume_route
 from node.worker import Worker
-from worker.agent.agent import Agent
+from worker.agent.agent import Agent, Handlers, Host
 from worker.agent.api_sockets import ApiSockets
 from worker.agent.executor import EngineExecutor, has_path
 from worker.agent.image_peers import ImagePeerDirectory
@@ -39,45 +40,71 @@ def make_agent(
     version: str,
     clock: Clock,
     rng: random.Random,
-    membership: AgentMembership,
+    membership: ClusterMembership,
 ) -> Agent:
     """Return a new agent for this node. It connects to the managers through `membership`."""
+    handlers = _handlers(worker, config, clock, membership)
+    description = _Description(
+        worker, partial(describe, config, version), membership, handlers.volumes
+    )
+    ask_layer = partial(layer_route.ask, membership.trust.client)
+
+    async def peers(task: Task) -> Peers:
+        return Peers(membership.state.node_id, await handlers.holders.of(task.id), ask_layer)
+
+    executor = EngineExecutor(
+        worker.engine,
+        worker.images,
+        description.now,
+        handlers.files,
+        handlers.volumes,
+        stop_grace_s=config.stop_grace_s,
+        access=config.resource_access,
+        peers=peers,
+        proxy=handlers.proxy,
+        sockets=handlers.sockets,
+        is_backend=worker.networks.is_backend,
+    )
+    task_db, boot_id = worker.agent_directory / "journal.db", worker.boot_id
+    host = Host(describe=description.fresh, task_db=task_db, boot_id=boot_id, clock=clock, rng=rng)
+    agent = Agent(membership, host, executor, handlers)
+    worker.images.managers = lambda: _other_managers(membership.state, rng), ask_layer
+    worker.task_needs = lambda: needs_of(agent.unfinished_tasks(), description.now())
+    worker.route_counters = handlers.proxy.counters
+    return agent
+
+
+class _Description(msgspec.Struct):
+    """Describes this node. Only `fresh` asks the plugins for their volume drivers."""
+
+    worker: Worker
+    of_machine: Callable[[TLSInfo, tuple[str, ...]], NodeDescription]
+    membership: ClusterMembership
+    volumes: ClusterVolumes
     drivers: tuple[str, ...] = ("local",)
 
-    async def update_drivers() -> None:
-        nonlocal drivers
-        drivers = await worker.engine.volumes.drivers()
+    async def fresh(self) -> NodeDescription:
+        self.drivers = await self.worker.engine.volumes.drivers()
+        return self.now()
 
-    def description() -> NodeDescription:
+    def now(self) -> NodeDescription:
+        worker = self.worker
         networks, routes, addresses6 = worker.networks.around
         return msgspec.structs.replace(
-            describe(config, version, membership.tls_info, drivers),
+            self.of_machine(self.membership.trust.tls_info, self.drivers),
             networks=networks,
             routes=routes,
             addresses6=addresses6,
-            warnings=(*membership.warnings, *worker.networks.warnings, *worker.disk.warnings),
+            warnings=(*self.membership.warnings, *worker.networks.warnings, *worker.disk.warnings),
             network_configs=tuple(found.spec.name for found in worker.networks.configs.all()),
             tunnel_key=worker.networks.tunnel_key,
-            csi_info=volumes.info,
+            csi_info=self.volumes.info,
         )
 
-    files, holders = TaskFiles(), ImagePeerDirectory()
-    volumes = ClusterVolumes(
-        worker.cluster_volumes, CSIPlugins(config.csi_directory), partial(has_path, worker.engine)
-    )
 
-    async def peers(task: Task) -> Peers:
-        return Peers(membership.state.node_id, await holders.of(task.id), membership.ask_layer)
-
-    proxy = NodeProxy(config.run_dir / "proxy")
-
-    def managers() -> list[ImagePeer]:
-        others = [
-            one for one in membership.state.managers if one.node_id != membership.state.node_id
-        ]
-        rng.shuffle(others)
-        return [ImagePeer(node_id=one.node_id, address=one.address, has=True) for one in others]
-
+def _handlers(
+    worker: Worker, config: DaemonConfig, clock: Clock, membership: ClusterMembership
+) -> Handlers:
     @cache
     def backup_tasks() -> "BackupTasks":
         # Imported here, because only clusters with backups need it.
@@ -88,57 +115,27 @@ def make_agent(
         cluster = ClusterFiles(lambda: membership.manager, worker.images.shared, clock)
         return BackupTasks(ResticHost(worker.engine, worker.images, config), cluster)
 
-    async def do_backup_task(task: BackupTask, progress: Callable[[int], None]) -> BackupResult:
-        return await backup_tasks().do(task, progress)
-
-    worker.images.managers = managers, membership.ask_layer
-    sockets: ApiSockets = ApiSockets(
-        config.run_dir / "api", lambda task_id: membership.connect_task(task_id, agent.leader)
-    )
-    agent: Agent = Agent(
-        connect=membership.connect,
-        managers=membership.state.manager_addresses,
-        executor=EngineExecutor(
-            worker.engine,
-            worker.images,
-            description,
-            files,
-            volumes,
-            stop_grace_s=config.stop_grace_s,
-            access=config.resource_access,
-            peers=peers,
-            proxy=proxy,
-            sockets=sockets,
-            is_backend=worker.networks.is_backend,
-        ),
-        files=files,
+    plugins = CSIPlugins(config.csi_directory)
+    return Handlers(
         networks=worker.networks,
-        volumes=volumes,
-        task_db=worker.agent_directory / "journal.db",
-        describe=description,
-        clock=clock,
-        rng=rng,
-        on_role=membership.on_role,
-        address=lambda: membership.state.data_address,
-        behind_nat=lambda: membership.state.behind_nat,
-        listener=lambda: membership.state.address,
-        known_managers=lambda: membership.state.manager_addresses,
-        on_twin=membership.on_twin,
-        holders=holders,
+        paths=worker.networks.check_paths,
+        files=TaskFiles(),
+        volumes=ClusterVolumes(worker.cluster_volumes, plugins, partial(has_path, worker.engine)),
         local_volumes=VolumeRequestHandler(
             worker.engine.volumes,
             worker.engine.references.containers_with_volume,
             worker.volume_offers,
-            membership.ask_volume,
+            partial(volume_route.ask, membership.trust.client),
             partial(release_volume, worker.engine, lambda: worker.task_needs()),
-            do_backup_task,
+            lambda task, progress: backup_tasks().do(task, progress),
         ),
-        boot_id=worker.boot_id,
-        refresh_description=update_drivers,
-        paths=worker.networks.check_paths,
-        proxy=proxy,
-        sockets=sockets,
+        holders=ImagePeerDirectory(),
+        proxy=NodeProxy(config.run_dir / "proxy"),
+        sockets=ApiSockets(config.run_dir / "api", membership.connect_task),
     )
-    worker.task_needs = lambda: needs_of(agent.unfinished_tasks(), description())
-    worker.route_counters = proxy.counters
-    return agent
+
+
+def _other_managers(state: NodeIdentity, rng: random.Random) -> list[ImagePeer]:
+    others = [one for one in state.managers if one.node_id != state.node_id]
+    rng.shuffle(others)
+    return [ImagePeer(node_id=one.node_id, address=one.address, has=True) for one in others]

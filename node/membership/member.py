@@ -13,11 +13,11 @@ import contextlib
 import logging
 import random
 import socket
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
 
 import msgspec
-from aiohttp import ClientResponse, web
+from aiohttp import web
 from msgspec.structs import replace
 
 from common.asyncio_tasks import cancel_and_wait, first_error, run_as_task
@@ -30,12 +30,11 @@ from common.ids import Ids
 from common.model import audit
 from common.model.cluster import Cluster
 from common.model.network import INGRESS
-from common.model.node import Node, TLSInfo
+from common.model.node import Node
 from common.protocol.dispatcher import Revoked, SessionUpdate, Welcome
-from common.protocol.layer_peers import ImagePeer
 from common.protocol.manager_notice import ManagerNotice
 from common.protocol.timing import retries
-from common.protocol.usage_history import RouteTraffic, UsageSeries
+from common.protocol.usage_history import RouteTraffic
 from common.wire import rpc
 from common.wire.message_stream import Stream
 from manager.backup.automatic_backups import AutomaticBackups
@@ -61,7 +60,9 @@ from node.membership.serving import api_socket_route, volume_route
 from node.membership.serving.callers import Guard
 from node.membership.serving.cluster_listener import Listener, Services
 from node.membership.serving.image_holder import ImageHolder
-from node.membership.serving.layer_route import LayerRoute, Read, ask
+from node.membership.serving.layer_route import LayerRoute, Read
+from worker.agent.agent import Agent
+from worker.agent.usage_history import UsageHistory
 
 log = logging.getLogger(__name__)
 
@@ -78,61 +79,6 @@ SUCCESSOR_ENTRIES = 500_000
 ASSIGN_LIMIT = 256 * 1024 * 1024
 
 
-class UsageHistory(Protocol):
-    """Records the CPU and memory use of this node and its services.
-
-    The implementation is in `worker/agent/usage_history.py`.
-    """
-
-    async def run(self) -> None: ...
-    def series(self, service_id: str) -> UsageSeries: ...
-
-
-class Agent(Protocol):
-    """Runs the tasks that the managers assign to this node (`worker/agent/agent.py`)."""
-
-    async def run(self) -> None: ...
-    @property
-    def leader(self) -> str:
-        """The address of the manager with which the agent has a session now, or ""."""
-        ...
-
-    def reconnect(self) -> None:
-        """Make the agent open a new session at once, because this node's address has changed."""
-        ...
-
-    def try_managers(self, addresses: Iterable[str], *, leave: bool = False) -> str:
-        """Make the agent try the managers at `addresses` next, unless it has a session.
-
-        With `leave`, the agent ends an existing session first. This method does not wait for that.
-        It returns the address of the manager with which the agent has a session now, or "".
-        """
-        ...
-
-
-class AgentMembership(Protocol):
-    """The functions and data of a cluster membership that its agent uses."""
-
-    @property
-    def state(self) -> NodeIdentity: ...
-    @property
-    def tls_info(self) -> TLSInfo: ...
-    @property
-    def warnings(self) -> tuple[str, ...]: ...
-    @property
-    def manager(self) -> Manager | None: ...
-    async def connect(self, address: str) -> Stream: ...
-    async def connect_task(self, task_id: str, leader: str) -> Stream: ...
-    def ask_layer(
-        self, node: ImagePeer, digest: str, offset: int, whole: bool
-    ) -> contextlib.AbstractAsyncContextManager[ClientResponse]: ...
-    def ask_volume(
-        self, node_id: str, address: str, move_id: str
-    ) -> contextlib.AbstractAsyncContextManager[ClientResponse]: ...
-    def on_role(self, update: "SessionUpdate | Welcome") -> None: ...
-    def on_twin(self, reason: str) -> None: ...
-
-
 class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     """Functions and objects of the daemon that a cluster membership uses."""
 
@@ -141,7 +87,7 @@ class MembershipDeps(msgspec.Struct, frozen=True, kw_only=True):
     clock: Clock
     ids: Ids
     rng: random.Random
-    make_agent: Callable[[AgentMembership], Agent]
+    make_agent: Callable[["ClusterMembership"], Agent]
     make_api: Callable[[], web.Application]
     serve_api: api_socket_route.ServeApi
     make_parts: MakeComponents
@@ -243,12 +189,11 @@ class ClusterMembership:
         return self._manager if isinstance(self._manager, PausedManager) else None
 
     @property
-    def tls_info(self) -> TLSInfo:
-        return self.trust.tls_info
-
-    @property
     def warnings(self) -> tuple[str, ...]:
         return (*self.follower.warnings, *([self.paused.warning] if self.paused else []))
+
+    def _leader(self) -> str:
+        return self._agent.leader if self._agent else ""
 
     def _revoked(self) -> Revoked:
         return self.state.revoked
@@ -453,9 +398,7 @@ class ClusterMembership:
 
     async def _pause(self, listener: Listener) -> None:
         """Wait until the Raft log has room again. Meanwhile, `listener` serves what workers do."""
-        self._manager = paused = PausedManager(
-            self._deps.files.raft_directory, lambda: self._agent.leader if self._agent else ""
-        )
+        self._manager = paused = PausedManager(self._deps.files.raft_directory, self._leader)
         log.error("%s", paused.warning)
         try:
             await listener.end_streams()  # they would still lead to the manager that has ended
@@ -548,7 +491,7 @@ class ClusterMembership:
             if self.trust.role != role:
                 await asyncio.sleep(backoff.next_s())
 
-    def on_role(self, update: "SessionUpdate | Welcome") -> None:
+    def on_role(self, update: SessionUpdate | Welcome) -> None:
         """Store the data in `update`, which the dispatcher sent.
 
         These are this node's role, the managers, the trusted roots, the revoked certificates and
@@ -609,12 +552,12 @@ class ClusterMembership:
         address = self._reachable(address)
         return await self.trust.client.stream(address, "/session", limit=ASSIGN_LIMIT)
 
-    async def connect_task(self, task_id: str, leader: str) -> Stream:
+    async def connect_task(self, task_id: str) -> Stream:
         """Open a stream for one connection of a task to the API. Raises ShoalError.
 
-        The `leader`, if known, is tried first: other managers would forward to it.
+        The leader, if known, is tried first: other managers would forward to it.
         """
-        managers = dict.fromkeys(filter(None, (leader, *self.state.manager_addresses)))
+        managers = dict.fromkeys(filter(None, (self._leader(), *self.state.manager_addresses)))
         addresses = map(self._reachable, managers)
         return await api_socket_route.connect(self.trust.client, addresses, task_id)
 
@@ -627,18 +570,6 @@ class ClusterMembership:
         manages = self._listener is not None and self._listener.role == MANAGER
         is_own = manages and address == self.state.address
         return local_address(self.state.listen) if is_own else address
-
-    def ask_layer(
-        self, node: ImagePeer, digest: str, offset: int, whole: bool
-    ) -> contextlib.AbstractAsyncContextManager[ClientResponse]:
-        """Request a layer from another node, for `worker.images.registry.layer_fetcher`."""
-        return ask(self.trust.client, node, digest, offset, whole)
-
-    def ask_volume(
-        self, node_id: str, address: str, move_id: str
-    ) -> contextlib.AbstractAsyncContextManager[ClientResponse]:
-        """Open a volume that another node offers to this one. Raises ShoalError."""
-        return volume_route.ask(self.trust.client, node_id, address, move_id)
 
 
 def _with_addresses(state: NodeIdentity, found: NodeIdentity) -> NodeIdentity:

@@ -142,7 +142,7 @@ async def test_nodes_send_image_layers_only_to_other_nodes(tmp_path: Path) -> No
             member = asking.swarm.member
             assert member is not None
             node = ImagePeer(node_id=asked.swarm.node_id, address=asked.address, has=True)
-            async with member.ask_layer(node, digest, 7, True) as answer:
+            async with ask(member.trust.client, node, digest, 7, True) as answer:
                 assert await answer.read() == digest.encode()[7:]
             stranger = rpc.Client(tls.client_context(member.trust.root))
             with pytest.raises(Forbidden, match="needs a certificate of the cluster"):

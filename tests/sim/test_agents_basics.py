@@ -485,13 +485,13 @@ async def test_a_node_that_is_slow_to_connect_gets_its_session(
         machine = world.machines[0]
         await world.until(lambda: node_state(world, 0) is NodeState.READY)
         await machine.stop()
-        connect = machine._connect
+        connect = machine.connect
 
         async def slowly(address: str) -> Stream:
             await asyncio.sleep(15)
             return await connect(address)
 
-        monkeypatch.setattr(machine, "_connect", slowly)
+        monkeypatch.setattr(machine, "connect", slowly)
         await world.until(lambda: node_state(world, 0) is NodeState.DOWN)
         machine.start()
         await world.until(lambda: node_state(world, 0) is NodeState.READY, 300)

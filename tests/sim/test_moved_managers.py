@@ -16,10 +16,10 @@ class Seeker(Machine):
 
     leader = MANAGER
 
-    async def _connect(self, address: str) -> Stream:
+    async def connect(self, address: str) -> Stream:
         if address != self.leader:
             raise Unavailable("nobody is there")
-        return await super()._connect(address)
+        return await super().connect(address)
 
 
 async def test_an_agent_tries_a_new_manager_address_at_once(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ import contextlib
 import random
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from msgspec.structs import replace
@@ -14,16 +15,17 @@ from common.errors import Unavailable
 from common.model.cluster import Cluster
 from common.model.node import NodeDescription
 from common.model.task import NetworkAttachment, Task, TaskState
+from common.protocol.dispatcher import SessionUpdate, Welcome
 from common.wire.message_stream import Stream
 from manager.ca.authority import removed
 from manager.dispatcher.assignments.secret_fetcher import Ask
 from manager.dispatcher.dispatcher import Dispatcher, _no_drivers
 from manager.store.store import Store
 from tests.support import build
-from tests.support.fake_engine import FakeEngine, FakeNetworks
+from tests.support.fake_engine import FakeEngine, FakeNetworks, NoLocalVolumes, handlers_of
 from tests.support.memory_proposer import LoopClock, memory_store
 from tests.support.memory_stream import Wire
-from worker.agent.agent import Agent
+from worker.agent.agent import Agent, Host
 from worker.agent.task_secrets import TaskFiles
 from worker.volumes.cluster_volumes import ClusterVolumes
 
@@ -40,7 +42,7 @@ class Machine:
         self.networks: Any = FakeNetworks(world.rng)
         self.description = NodeDescription(hostname=self.id)
         self.storage: Any = CSIPlugins(world.directory / "csi")
-        self.local_volumes: Any = None
+        self.local_volumes: Any = NoLocalVolumes()
         self.boot_id = "first"
         self.wires: list[Wire] = []
         self.unreachable = False
@@ -53,23 +55,16 @@ class Machine:
     def start(self) -> None:
         self.engine.files = TaskFiles()  # these files exist only in the daemon's memory
         self.engine.volumes = ClusterVolumes(self.world.directory / self.id, self.storage)
-        self.agent = Agent(
-            connect=self._connect,
-            managers=[MANAGER],
-            executor=self.engine,
-            files=self.engine.files,
-            networks=self.networks,
-            volumes=self.engine.volumes,
+        self._managers = [MANAGER]
+        host = Host(
+            describe=self._describe,
             task_db=self.world.directory / f"{self.id}.sqlite",
-            describe=lambda: self.description,
+            boot_id=self.boot_id,
             clock=LoopClock(),
             rng=self.world.rng,
-            on_role=self.roles.append,
-            address=lambda: f"192.0.2.{self.number}",
-            listener=lambda: self.listener,
-            local_volumes=self.local_volumes,
-            boot_id=self.boot_id,
         )
+        handlers = handlers_of(self.engine, self.networks, self.local_volumes)
+        self.agent = Agent(self, host, self.engine, handlers)
         self._running = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:
@@ -110,7 +105,27 @@ class Machine:
     def in_session(self) -> bool:
         return bool(self.wires) and not self.wires[-1].closed
 
-    async def _connect(self, address: str) -> Stream:
+    async def _describe(self) -> NodeDescription:
+        return self.description
+
+    # The agent's `Membership`
+
+    @property
+    def state(self) -> Any:
+        return SimpleNamespace(
+            address=self.listener,
+            data_address=f"192.0.2.{self.number}",
+            behind_nat=False,
+            manager_addresses=self._managers,
+        )
+
+    def on_role(self, update: SessionUpdate | Welcome) -> None:
+        self._managers = [one.address for one in update.managers] or self._managers
+        self.roles.append(update)
+
+    def on_twin(self, reason: str) -> None: ...
+
+    async def connect(self, address: str) -> Stream:
         task = asyncio.current_task()
         assert task is not None
         assert not task.cancelling(), "on Python 3.11.2 a timeout would end the agent"

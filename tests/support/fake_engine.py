@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import AsyncIterator, Callable
+from typing import Any
 
 import msgspec
 
@@ -18,13 +19,17 @@ from common.model.task_template import context, expand
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.endpoint_table import NetworkChange, NetworkItem, digest, key
 from common.protocol.exec import ExecRequest
+from common.protocol.local_volumes import VolumeReply, VolumeRequest
 from common.protocol.task_usage import TaskUsage
+from worker.agent.agent import Handlers
 from worker.agent.exec_runner import NotStarted, Process
+from worker.agent.image_peers import ImagePeerDirectory
 from worker.agent.task_secrets import TaskFiles, wanted
 from worker.agent.task_states import ObservedContainer, VolumeUser
 from worker.network.controller.attachable import Attachments
 from worker.network.endpoint_table import Table
 from worker.volumes.cluster_volumes import ClusterVolumes
+from worker.volumes.volume_requests import Send
 
 
 class FakeEngine:
@@ -310,3 +315,44 @@ class FakeNetworks:
             getattr(item, "active", False) and getattr(item, "task_id", "") == task_id
             for item in self.items.values()
         )
+
+
+class NoLocalVolumes:
+    """Reports no volumes, and refuses all requests about them."""
+
+    reporting = contextlib.nullcontext
+
+    def inventory(self) -> None: ...
+
+    async def report(self, *_: object) -> None: ...
+
+    async def serve(self, request: VolumeRequest, send: Send) -> None:
+        await send(
+            VolumeReply(request_id=request.request_id, error="this node has no local volumes")
+        )
+
+
+class _Unused:
+    """Takes the place of the proxy, and of the tasks' API sockets."""
+
+    lags = False
+
+    async def run(self, *_: object) -> None: ...
+
+    async def take(self, change: object) -> None: ...
+
+
+def handlers_of(engine: FakeEngine, networks: Any, local_volumes: Any) -> Handlers:
+    """Return the handlers of an agent that runs its tasks on `engine`."""
+    assert engine.volumes is not None
+    unused: Any = _Unused()
+    return Handlers(
+        networks=networks,
+        paths=None,
+        files=engine.files,
+        volumes=engine.volumes,
+        local_volumes=local_volumes,
+        holders=ImagePeerDirectory(),
+        proxy=unused,
+        sockets=unused,
+    )

@@ -39,13 +39,12 @@ from node.membership.addresses.requests import InitRequest, JoinRequest
 from node.membership.create_cluster import create_cluster
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.join_cluster import join_cluster
-from node.membership.member import AgentMembership, MembershipDeps
+from node.membership.member import ClusterMembership, MembershipDeps
 from node.membership.swarm import Swarm
-from tests.support.fake_engine import FakeEngine, FakeNetworks
+from tests.support.fake_engine import FakeEngine, FakeNetworks, NoLocalVolumes, handlers_of
 from tests.support.inline import run_inline
 from tests.support.ports import free_port
-from worker.agent.agent import Agent
-from worker.agent.task_secrets import TaskFiles
+from worker.agent.agent import Agent, Host
 from worker.engine.events import EventBus
 from worker.volumes.cluster_volumes import ClusterVolumes
 
@@ -164,27 +163,16 @@ class Machine:
         )
         return Swarm(deps, self._forget)
 
-    def _make_agent(self, membership: AgentMembership) -> Agent:
-        rng = random.SystemRandom()
-        return Agent(
-            connect=membership.connect,
-            managers=membership.state.manager_addresses,
-            executor=FakeEngine(rng),
-            files=TaskFiles(),
-            networks=RestlessNetworks(rng),
-            volumes=ClusterVolumes(self.directory / "volumes", CSIPlugins(self.directory / "csi")),
-            task_db=self.directory / "tasks.db",
-            describe=lambda: NodeDescription(
-                hostname=self.directory.name, tls_info=membership.tls_info
-            ),
-            clock=self.clock,
-            rng=rng,
-            on_role=membership.on_role,
-            address=lambda: membership.state.data_address,
-            listener=lambda: membership.state.address,
-            known_managers=lambda: membership.state.manager_addresses,
-            on_twin=membership.on_twin,
-        )
+    def _make_agent(self, membership: ClusterMembership) -> Agent:
+        async def describe() -> NodeDescription:
+            return NodeDescription(hostname=self.directory.name, tls_info=membership.trust.tls_info)
+
+        rng, task_db = random.SystemRandom(), self.directory / "tasks.db"
+        engine, plugins = FakeEngine(rng), CSIPlugins(self.directory / "csi")
+        engine.volumes = ClusterVolumes(self.directory / "volumes", plugins)
+        host = Host(describe=describe, task_db=task_db, boot_id="", clock=self.clock, rng=rng)
+        handlers = handlers_of(engine, RestlessNetworks(rng), NoLocalVolumes())
+        return Agent(membership, host, engine, handlers)
 
     async def _forget(self) -> None:
         self.forgotten += 1

@@ -16,7 +16,6 @@ from typing import Protocol
 import msgspec
 
 from common.asyncio_tasks import run_as_task
-from common.backoff import Backoff
 from common.clock import Clock
 from common.errors import NodeRemoved, ShoalError, describe
 from common.model.node import NodeDescription
@@ -37,6 +36,8 @@ from common.protocol.exec import ExecRequest, FromAgentExec
 from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesChanged
 from common.protocol.path_checks import PathCheck, PathReport
 from common.protocol.task_usage import UsageReport
+from common.protocol.timing import WORK_S, retries
+from common.waiting import wait_set
 from common.wire.message_stream import Stream
 from worker.agent.api_sockets import ApiSockets
 from worker.agent.exec_runner import ExecRunner
@@ -57,12 +58,8 @@ log = logging.getLogger(__name__)
 # timeout for connecting to a manager; short, because another manager may answer at once
 CONNECT_S = 2.0
 # After this many timeouts without a connection, each further attempt gets twice as much time as the
-# one before, because this machine may be slow.
+# one before, up to `WORK_S`, because this machine may be slow.
 TIMEOUTS_MAX = 4
-PATIENT_CONNECT_S = 60.0  # longest timeout for a connection
-# seconds before the next attempt to reach a manager; doubled after each failure
-BACKOFF_MIN_S = 0.1
-BACKOFF_MAX_S = 8.0
 ELECTION_S = 1.0  # longest wait before the next connection while the managers elect a leader
 DESCRIBE_S = 5.0  # at most twice this time passes between two checks of the node's description
 # A changed node description needs a new session. This waits while clients use the present session,
@@ -99,7 +96,53 @@ class Networks(Protocol):
     async def moved(self, timeout_s: float) -> None: ...
 
 
-async def _nothing() -> None: ...
+class Addresses(Protocol):
+    """Where this node and its managers are. Other nodes connect to `address` (HOST:PORT).
+
+    `data_address` is for overlay traffic. With `behind_nat`, it belongs to a router.
+    """
+
+    @property
+    def address(self) -> str: ...
+    @property
+    def data_address(self) -> str: ...
+    @property
+    def behind_nat(self) -> bool: ...
+    @property
+    def manager_addresses(self) -> list[str]: ...
+
+
+class Membership(Protocol):
+    """The agent's link to its cluster (`node/membership/member.py`)."""
+
+    @property
+    def state(self) -> Addresses: ...
+    async def connect(self, address: str) -> Stream: ...
+    def on_role(self, update: SessionUpdate | Welcome) -> None: ...
+    def on_twin(self, reason: str) -> None: ...
+
+
+class Host(msgspec.Struct, frozen=True, kw_only=True):
+    """The machine on which the agent runs. For `task_db` and `boot_id`, see `NodeTasks`."""
+
+    describe: Callable[[], Awaitable[NodeDescription]]
+    task_db: Path
+    boot_id: str
+    clock: Clock
+    rng: random.Random
+
+
+class Handlers(msgspec.Struct, frozen=True, kw_only=True):
+    """The parts of the node that the agent runs, or to which it passes the leader's messages."""
+
+    networks: Networks
+    paths: Callable[[PathCheck], Awaitable[PathReport]] | None  # checks the overlay's data path
+    files: TaskFiles
+    volumes: ClusterVolumes
+    local_volumes: VolumeRequestHandler
+    holders: ImagePeerDirectory  # finds nodes from which this one can get image layers
+    proxy: NodeProxy
+    sockets: ApiSockets
 
 
 class _NewSessionNeeded(Exception):
@@ -113,76 +156,20 @@ class Agent:
     """Runs the tasks that managers assign to this node."""
 
     def __init__(
-        self,
-        *,
-        connect: Callable[[str], Awaitable[Stream]],
-        managers: list[str],
-        executor: Executor,
-        files: TaskFiles,
-        networks: Networks,
-        volumes: ClusterVolumes,
-        task_db: Path,
-        describe: Callable[[], NodeDescription],
-        clock: Clock,
-        rng: random.Random,
-        on_role: Callable[[SessionUpdate | Welcome], object],
-        address: Callable[[], str],
-        behind_nat: Callable[[], bool] = bool,
-        listener: Callable[[], str] = lambda: "",
-        known_managers: Callable[[], Iterable[str]] = tuple,
-        on_twin: Callable[[str], object] = lambda _: None,
-        holders: ImagePeerDirectory | None = None,
-        local_volumes: VolumeRequestHandler | None = None,
-        boot_id: str = "",
-        starts: int = 0,
-        refresh_description: Callable[[], Awaitable[None]] = _nothing,
-        paths: Callable[[PathCheck], Awaitable[PathReport]] | None = None,
-        proxy: NodeProxy | None = None,
-        sockets: ApiSockets | None = None,
+        self, membership: Membership, host: Host, executor: Executor, handlers: Handlers
     ) -> None:
-        """Create an agent. `run` starts it.
-
-        For `task_db`, `boot_id` and `starts`, see `NodeTasks`.
-
-        - `connect` opens a stream to the manager at HOST:PORT.
-        - `address` returns the node's address for overlay traffic.
-        - `behind_nat` returns whether that address belongs to a router in front of the machine.
-        - `listener` returns the address at which other nodes get image layers from this one.
-        - `known_managers` returns the managers' addresses if they can change between sessions.
-        - `on_twin` gets the leader's reason if another machine has this node's session.
-        - `holders` finds nodes from which this one can get image layers.
-        - `local_volumes` answers the leader's requests about this node's volumes. None: this node
-          has no local volumes.
-        - `refresh_description` updates the data that `describe` returns.
-        - `paths` answers the leader's checks of the overlay data path.
-        - `proxy` gets the route table.
-        - `sockets` are those that `executor` gives to containers.
-        """
-        self._connect = connect
-        self._remotes = Remotes(managers, rng)
-        self._timeouts = 0  # attempts that timed out since the last successful connection
+        self._membership = membership
+        self._host = host
         self._executor = executor
-        self._files = files
-        self._networks = networks
-        self.volumes = volumes
-        self._describe = describe
-        self._rng = rng
-        self._on_role = on_role
-        self._address = address
-        self._behind_nat = behind_nat
-        self._listener = listener
-        self._known_managers = known_managers
-        self._on_twin = on_twin
+        self._networks, self._paths = handlers.networks, handlers.paths
+        self.volumes, self._local_volumes = handlers.volumes, handlers.local_volumes
+        self._files, self.holders = handlers.files, handlers.holders
+        self._proxy, self._sockets = handlers.proxy, handlers.sockets
+        self._remotes = Remotes(membership.state.manager_addresses, host.rng)
+        self._timeouts = 0  # attempts that timed out since the last successful connection
         self._moved = asyncio.Event()  # set if this node's address has changed since the last hello
-        self.holders = holders or ImagePeerDirectory()
-        self._local_volumes = local_volumes
-        self._paths = paths
-        self._proxy = proxy
-        self._sockets = sockets
-        self._boot_id = boot_id
-        self._refresh_description = refresh_description
-        self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S, rng)
-        self._tasks = NodeTasks(executor, task_db, clock, boot_id, starts)
+        self._backoff = retries(host.rng)
+        self._tasks = NodeTasks(executor, host.task_db, host.clock, host.boot_id, starts=0)
         self.unfinished_tasks = self._tasks.unfinished
         self._described: NodeDescription | None = None
         self._manager = ""
@@ -200,12 +187,11 @@ class Agent:
             async with asyncio.TaskGroup() as group:
                 await self._networks.open_tunnel()
                 await self._tasks.begin(group)
-                others = [group.create_task(self.volumes.run(), name="cluster volumes")]
-                if self._proxy is not None:
-                    others.append(group.create_task(self._proxy.run(), name="proxy"))
-                if self._sockets is not None:
-                    serving = self._sockets.run(self._executor.tasks)
-                    others.append(group.create_task(serving, name="API sockets"))
+                others = [
+                    group.create_task(self.volumes.run(), name="cluster volumes"),
+                    group.create_task(self._proxy.run(), name="proxy"),
+                    group.create_task(self._sockets.run(self._executor.tasks), name="API sockets"),
+                ]
                 await self.volumes.wait_for_plugins()
                 await self._sessions()
                 await self._tasks.remove_all()
@@ -221,7 +207,7 @@ class Agent:
         # number of redirects in a row, and the leader to connect to next
         redirects, leader = 0, None
         while True:
-            self._remotes.update(self._known_managers())
+            self._remotes.update(self._membership.state.manager_addresses)
             hint = self._hints.pop() if self._hints else None
             address = hint or leader or self._remotes.pick(_now())
             answer = None if address is None else await run_as_task(self._one_session(address))
@@ -229,7 +215,7 @@ class Agent:
                 log.error("this node is no longer in the cluster: %s", answer.reason)
                 return
             if isinstance(answer, Refused) and answer.is_twin:
-                self._on_twin(answer.reason)
+                self._membership.on_twin(answer.reason)
             leader = self._leader(answer)
             redirects = redirects + 1 if leader else 0
             if leader is None or redirects > REDIRECTS_MAX:
@@ -237,14 +223,8 @@ class Agent:
                 # way, the managers are probably electing one, which does not take long.
                 electing = isinstance(answer, Redirect)
                 most_s = ELECTION_S if electing else None
-                await self._pause(self._backoff.next_s(most_s))
-
-    async def _pause(self, seconds: float) -> None:
-        """Wait before the next session. Return early if there is another manager to try."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._hinted.wait()
-        self._hinted.clear()
+                await wait_set(self._hinted, self._backoff.next_s(most_s))
+                self._hinted.clear()
 
     @property
     def leader(self) -> str:
@@ -286,8 +266,8 @@ class Agent:
         """
         try:
             longer = 2 ** max(self._timeouts - TIMEOUTS_MAX + 1, 0)
-            async with asyncio.timeout(min(CONNECT_S * longer, PATIENT_CONNECT_S)):
-                stream = await self._connect(address)
+            async with asyncio.timeout(min(CONNECT_S * longer, WORK_S)):
+                stream = await self._membership.connect(address)
             self._timeouts = 0
         except NodeRemoved as error:  # the node was removed while it was offline
             return Refused(reason=str(error), removed=True)
@@ -302,20 +282,19 @@ class Agent:
             await stream.close()
 
     async def _talk_to(self, address: str, stream: Stream) -> Redirect | Refused | None:
-        await self._refresh_description()
-        self._described, self._manager = self._describe(), address
-        session = Session(stream, self, self._tasks.reporter, self._rng)
+        self._described, self._manager = await self._host.describe(), address
+        session = Session(stream, self, self._tasks.reporter, self._host.rng)
         local, stack = self._local_volumes, contextlib.ExitStack()
         try:
             self._moved.clear()
             hello = Hello(
                 description=self._described,
-                address=self._address(),
-                boot_id=self._boot_id,
-                listener=self._listener(),
+                address=self._membership.state.data_address,
+                boot_id=self._host.boot_id,
+                listener=self._membership.state.address,
                 digest=self._networks.digest(),
-                volumes=local.inventory() if local else None,
-                volume_report=stack.enter_context(local.reporting()) if local else None,
+                volumes=local.inventory(),
+                volume_report=stack.enter_context(local.reporting()),
                 checks_paths=self._paths is not None,
                 drains=self._executor.drains,
             )
@@ -345,14 +324,14 @@ class Agent:
                 welcome.node_id,
                 welcome.node_index,
                 welcome.node_pool,
-                self._address(),
+                self._membership.state.data_address,
                 welcome.data_path_port,
-                behind_nat=self._behind_nat(),
+                behind_nat=self._membership.state.behind_nat,
             )
         finally:
             # Report the welcome only now, because the code that waits for it uses the cluster's
             # networks at once.
-            self._update_managers(welcome)
+            self.session_update(welcome)
 
     async def attach(self, send: Callable[[FromAgentAttach], Awaitable[None]]) -> None:
         await self._networks.attachments.run(send)
@@ -360,20 +339,17 @@ class Agent:
     def attach_failed(self, message: AttachFailed) -> None:
         self._networks.attachments.failed(message)
 
-    def session_update(self, update: SessionUpdate) -> None:
-        self._update_managers(update)
-
-    def _update_managers(self, update: SessionUpdate | Welcome) -> None:
+    def session_update(self, update: SessionUpdate | Welcome) -> None:
         self._heartbeat_s = update.heartbeat_s
         self._remotes.update(manager.address for manager in update.managers)
-        self._on_role(update)
+        self._membership.on_role(update)
 
     async def apply(self, assign: Assign) -> None:
         await self._networks.apply(assign.network)
         self._networks.attachments.applied()
         self._tasks.apply(assign)
         self._files.take(assign, self._tasks.all())
-        if assign.routes and self._proxy is not None:
+        if assign.routes:
             await self._proxy.take(assign.routes)
         self._backoff.reset()
 
@@ -389,9 +365,8 @@ class Agent:
             # Managers refuse a node that opens sessions too often (`RATE_COUNT` in `liveness.py`).
             await asyncio.sleep(min(self._heartbeat_s, DESCRIBE_S))
             await self._networks.moved(DESCRIBE_S)
-            await self._refresh_description()
-            now = _now()
-            if self._describe() == self._described:
+            described, now = await self._host.describe(), _now()
+            if described == self._described:
                 told_at = now
             waits = is_in_use() and now - told_at < HOLD_S
             if self._hints or (told_at < now and not waits):
@@ -408,7 +383,7 @@ class Agent:
         return self._networks.listed()
 
     def proxy_lags(self) -> bool:
-        return self._proxy is not None and self._proxy.lags
+        return self._proxy.lags
 
     def log_sender(
         self, request: LogRequest, send: Callable[[LogChunk | LogEnd], Awaitable[None]]
@@ -433,17 +408,12 @@ class Agent:
     async def report_volumes(
         self, hello: Hello, welcome: Welcome, send: Callable[[VolumesChanged], Awaitable[None]]
     ) -> None:
-        if self._local_volumes is not None:
-            await self._local_volumes.report(hello.volumes, send, welcome.takes_volume_reports)
+        await self._local_volumes.report(hello.volumes, send, welcome.takes_volume_reports)
 
     async def volume_request(
         self, request: VolumeRequest, send: Callable[[VolumeReply], Awaitable[None]]
     ) -> None:
-        if self._local_volumes is not None:
-            await self._local_volumes.serve(request, send)
-        else:
-            error = "this node has no local volumes"
-            await send(VolumeReply(request_id=request.request_id, error=error))
+        await self._local_volumes.serve(request, send)
 
 
 def _now() -> float:
