@@ -158,9 +158,14 @@ def inspect(credentials: Credentials, *, timeless: bool = False) -> Certificate:
         raise Invalid(f"this node's certificate or key is damaged: {error}") from error
 
 
-def _handshake(credentials: Credentials, *, timeless: bool) -> dict[str, Any]:
+def try_both_ends(credentials: Credentials) -> None:
+    """Raise SSLError unless two nodes with `credentials` accept each other. Ignores the time."""
+    _handshake(credentials, timeless=True, mutual=True)
+
+
+def _handshake(credentials: Credentials, *, timeless: bool, mutual: bool = False) -> dict[str, Any]:
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    verifying = client_context(credentials.root)
+    verifying = client_context(credentials.root, credentials if mutual else None)
     # Accept any node id. The caller reads it from the certificate after the handshake.
     verifying.check_hostname = False
     if timeless:

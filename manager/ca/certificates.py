@@ -4,11 +4,14 @@ Does no I/O. The rules are SwarmKit's: P-256 keys, and a root certificate that i
 years. Certificates are valid from one hour before their creation, because clocks may differ.
 """
 
+import contextlib
 import datetime as dt
+import ssl
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from common.crypto.csr import new_csr
-from common.crypto.tls import Identity
+from common.crypto.tls import ROLES, Credentials, Identity, try_both_ends
 from common.errors import Invalid
 
 # The functions below import `cryptography` when they are called, because most daemons sign no
@@ -16,6 +19,8 @@ from common.errors import Invalid
 if TYPE_CHECKING:
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+    _Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 ROOT_LIFE = dt.timedelta(days=20 * 365)
 MIN_ROOT_LIFE = dt.timedelta(days=365)
@@ -46,11 +51,7 @@ def new_root(cluster_id: str, now: dt.datetime) -> tuple[bytes, bytes]:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    pem = serialization.Encoding.PEM
-    key_pem = key.private_bytes(
-        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    return certificate.public_bytes(pem), key_pem
+    return certificate.public_bytes(serialization.Encoding.PEM), _pem(key)
 
 
 def root_of(cluster_id: str, now: dt.datetime, given: bytes, key: bytes) -> tuple[bytes, bytes]:
@@ -69,15 +70,61 @@ def root_of(cluster_id: str, now: dt.datetime, given: bytes, key: bytes) -> tupl
             f"the root certificate is valid from {root.not_valid_before_utc} to "
             f"{root.not_valid_after_utc}; give one that is valid now and lasts for another year"
         )
-    pem = serialization.Encoding.PEM
-    form = serialization.PrivateFormat.PKCS8
-    plain = serialization.NoEncryption()
-    return root.public_bytes(pem), private.private_bytes(pem, form, plain) if private else b""
+    given = root.public_bytes(serialization.Encoding.PEM)
+    with _trial("this root certificate", "a strong key, keyCertSign and no name constraints"):
+        issuer, signer = (given, private) if private else _stand_in(root)
+        own, request = new_csr()
+        for role in ROLES:
+            made = sign(issuer, _pem(signer), request, Identity("trial", role, cluster_id), now)
+            try_both_ends(Credentials(root=issuer, certificate=made, key=own))
+    return given, _pem(private) if private else b""
 
 
-def _load_root(
-    given: bytes, key: bytes
-) -> "tuple[x509.Certificate, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | None]":
+@contextlib.contextmanager
+def _trial(what: str, needs: str) -> Iterator[None]:
+    """Raise Invalid if a trial handshake fails. TLS has more rules than we could check here."""
+    try:
+        yield
+    except (ssl.SSLError, ValueError) as error:
+        raise Invalid(
+            f"nodes could not connect with {what}: {getattr(error, 'verify_message', error)}. "
+            f"It must allow both serverAuth and clientAuth, and have {needs}"
+        ) from error
+
+
+def _stand_in(root: "x509.Certificate") -> "tuple[bytes, _Key]":
+    """Return a copy of `root` and its new key, for a trial without an external authority's key."""
+    from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+    key: _Key
+    if isinstance(public := root.public_key(), rsa.RSAPublicKey):
+        # Longer keys take seconds to create, and only short ones are refused.
+        key = rsa.generate_private_key(65537, min(public.key_size, 2048))
+    else:
+        curve = public.curve if isinstance(public, ec.EllipticCurvePublicKey) else ec.SECP256R1()
+        key = ec.generate_private_key(curve)
+    return _copy(root, key, key), key
+
+
+def _copy(of: "x509.Certificate", key: "_Key", signer: "_Key") -> bytes:
+    """Return a certificate (PEM) for `key` with the names and extensions of another one."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+
+    copy = x509.CertificateBuilder(of.issuer, of.subject, key.public_key(), of.serial_number)
+    copy = copy.not_valid_before(of.not_valid_before_utc).not_valid_after(of.not_valid_after_utc)
+    for extension in of.extensions:
+        copy = copy.add_extension(extension.value, extension.critical)
+    return copy.sign(signer, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def _pem(key: "_Key") -> bytes:
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def _load_root(given: bytes, key: bytes) -> "tuple[x509.Certificate, _Key | None]":
     """Return the root certificate `given` and its key, or None if `key` is empty.
 
     Raises Invalid if this is not a root certificate, or if the key belongs to another one.
@@ -172,12 +219,13 @@ def first(
 def check_issued(root: bytes, certificate: bytes, request: bytes, identity: Identity) -> bytes:
     """Check and return `certificate`, which an external authority has issued.
 
-    It must be signed by `root`, and belong to `identity` and to the key in `request`. Raises
-    Invalid.
+    It must be signed by `root`, belong to `identity` and to the key in `request`, and work at both
+    ends of a connection. Raises Invalid.
     """
     from cryptography import x509
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
 
     try:
         made = x509.load_pem_x509_certificates(certificate)[0]
@@ -192,6 +240,10 @@ def check_issued(root: bytes, certificate: bytes, request: bytes, identity: Iden
     hosts = {identity.node_id, identity.role} <= _host_names(made)
     if made.public_key() != _requested_key(request) or wanted != found or not hosts:
         raise Invalid("the external authority's certificate does not match the request")
+    with _trial("the external authority's certificate", "no unknown critical extension"):
+        issuer, signer = _stand_in(x509.load_pem_x509_certificate(root))
+        key = ec.generate_private_key(ec.SECP256R1())  # only the node has the real one
+        try_both_ends(Credentials(root=issuer, certificate=_copy(made, key, signer), key=_pem(key)))
     return made.public_bytes(serialization.Encoding.PEM)
 
 
