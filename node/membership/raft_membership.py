@@ -6,6 +6,7 @@ import logging
 
 from msgspec.structs import replace
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.crypto.tls import MANAGER, WORKER
 from common.errors import Forbidden, ShoalError, Unavailable
 from common.protocol.ca import RaftJoin, RaftJoined
@@ -71,12 +72,12 @@ class RaftMembership:
         async with self._trust.keep_certificate():
             joined = await self._trust.ask(RaftJoined, "/raft/join", asked)
         files = self._files
-        await asyncio.to_thread(files.wipe_raft)
+        await run_in_thread_shielded(files.wipe_raft)
         # Store the version of the autolock setting even if autolock is off. The Raft log may
         # contain older versions of the setting, which the keyring then ignores.
         if joined.lock_version:
             guard = guard_of(joined.unlock_key)
-            await asyncio.to_thread(files.keyring.set_guard, guard, joined.lock_version)
+            await run_in_thread_shielded(files.keyring.set_guard, guard, joined.lock_version)
         await self._save_id(joined.raft_id)
 
     async def forget_log(self) -> None:
@@ -88,9 +89,9 @@ class RaftMembership:
         files, had_id = self._files, bool(self._state.raft_id)
         while True:
             try:
-                await asyncio.to_thread(files.wipe_raft)
+                await run_in_thread_shielded(files.wipe_raft)
                 if self._trust.role == WORKER:
-                    await asyncio.to_thread(files.wipe_keyring)
+                    await run_in_thread_shielded(files.wipe_keyring)
                 if had_id:
                     await self._save_id("")
             except OSError as error:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import ShoalError
 from common.model.cluster import Cluster
 from common.waiting import at_most
@@ -80,7 +81,7 @@ class LockFollower:
             return
         guard, version = guard_of(cluster.unlock_key), cluster.version.index
         if keyring.would_change(guard, version):
-            await asyncio.to_thread(keyring.set_guard, guard, version)
+            await run_in_thread_shielded(keyring.set_guard, guard, version)
             log.info("applied the autolock setting", extra={"locked": keyring.is_locked})
         self._applied = version
         news, self._news = self._news, asyncio.Event()

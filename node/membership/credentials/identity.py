@@ -27,6 +27,7 @@ from typing import TypeVar
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.config import SWARM_DIRECTORY
 from common.crypto.tls import Credentials
 from common.disk import files, stored
@@ -343,7 +344,7 @@ class StoredIdentity:
     async def save(self, state: NodeIdentity) -> None:
         self.state = state
         async with self._saving:  # two simultaneous saves would use the same temporary file
-            await asyncio.to_thread(self._files.save_state, self.state)
+            await run_in_thread_shielded(self._files.save_state, self.state)
 
     def save_soon(self, state: NodeIdentity) -> None:
         self.state = state

@@ -10,10 +10,12 @@ import logging
 import random
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 import msgspec
 
+from common.asyncio_tasks import run_in_thread_shielded
 from common.clock import Clock
 from common.crypto import tls
 from common.crypto.csr import new_csr
@@ -264,7 +266,9 @@ class SecurityConfig:
         """Save the certificate and key. Raises Unavailable, for example if the disk is full."""
         sealed = certificate.identity.role == tls.MANAGER
         try:
-            await asyncio.to_thread(self._files.save_credentials, credentials, sealed=sealed)
+            await run_in_thread_shielded(
+                partial(self._files.save_credentials, credentials, sealed=sealed)
+            )
         except OSError as error:
             raise Unavailable(f"cannot save the certificate: {error}") from error
 

@@ -1,8 +1,10 @@
 """Tests how a node starts its manager, and how it continues after errors."""
 
+import asyncio
 import errno
 import random
 import socket
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,7 +27,7 @@ from node.membership import create_cluster as creation
 from node.membership import recover_cluster as recovery
 from node.membership.addresses.requests import InitRequest
 from node.membership.create_cluster import create_cluster
-from node.membership.credentials.identity import IdentityFiles, NodeIdentity
+from node.membership.credentials.identity import IdentityFiles, NodeIdentity, StoredIdentity
 from node.membership.leave_cluster import leave_cluster
 from node.membership.local_state import Failed
 from node.membership.member import ClusterMembership, MembershipDeps
@@ -261,3 +263,17 @@ async def test_a_node_is_pending_only_while_it_joins(
         assert swarm.state == "pending"
     assert swarm.state == then
     await swarm.close()
+
+
+@pytest.mark.real_time
+async def test_no_write_of_the_identity_outlives_the_membership() -> None:
+    """It would bring back state.json after `swarm leave` has deleted the other files."""
+    began, may_end = threading.Event(), threading.Event()
+    files = Mock(save_state=lambda _: (began.set(), may_end.wait()))
+    saving = asyncio.get_running_loop().create_task(StoredIdentity(STATE, files).save(STATE))
+    await asyncio.to_thread(began.wait)
+    saving.cancel()
+    ended, _ = await asyncio.wait([saving], timeout=0.05)
+    may_end.set()
+    await asyncio.wait([saving])
+    assert not ended
