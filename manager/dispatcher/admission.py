@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 from common.errors import Invalid, ShoalError
 from common.ids import Ids
@@ -14,24 +14,20 @@ from common.protocol.dispatcher import (
     PROTOCOL_VERSION,
     FromAgent,
     Hello,
-    Manager,
     Redirect,
     Refused,
     UnknownMessage,
     Welcome,
 )
+from common.protocol.timing import ANSWER_S
 from manager.ca import revocation, root_rotation
 from manager.ca.authority import removed
-from manager.dispatcher import node_status, validate
-from manager.dispatcher.liveness.liveness import RATE_PERIODS, RateLimit
+from manager.dispatcher import node_status, twins, validate
+from manager.dispatcher.nodes import Nodes, loop_time
 from manager.dispatcher.volume_reports import VolumeReports
 from manager.store.store import Store
 
 log = logging.getLogger(__name__)
-
-# Maximum number of seconds that a new node waits for its index, the number of its subnet. The
-# allocator assigns the index.
-INDEX_S = 10.0
 
 
 class Admission:
@@ -43,33 +39,17 @@ class Admission:
         store: Store,
         ids: Ids,
         heard: Callable[[str], None],
-        managers: Callable[[], tuple[Manager, ...]],
+        nodes: Nodes,
         now: Callable[[], dt.datetime],
-        twin_refusal: Callable[[str, Hello], Awaitable[Refused | None]],
         volume_reports: VolumeReports,
     ) -> None:
-        """`heard(node_id)` is called when a node of the cluster registers.
-
-        `managers` returns the addresses of all managers. It must be fast, because many nodes may
-        register at the same time.
-        """
-        self._managers = managers
+        """`heard(node_id)` is called when a node of the cluster registers."""
+        self._nodes = nodes
         self._store = store
         self._ids = ids
         self._heard = heard
         self._now = now
-        self._twin_refusal = twin_refusal
         self._volume_reports = volume_reports
-        self._rate = RateLimit(period_s=RATE_PERIODS)
-        self._period_s = 1.0
-
-    def set_period(self, period_s: float) -> None:
-        """Set the time between heartbeats."""
-        self._period_s = period_s
-        self._rate.period_s = RATE_PERIODS * period_s
-
-    def forget(self, node_id: str) -> None:
-        self._rate.forget(node_id)
 
     async def admit(
         self, node_id: str, hello: FromAgent | UnknownMessage
@@ -91,9 +71,10 @@ class Admission:
         except Invalid as error:
             return Refused(reason=str(error))
         # Before the rate limit, of which a copy must not use up the original's share
-        if refused := await self._twin_refusal(node_id, hello):
+        if refused := await twins.refusal(self._nodes, node_id, hello):
             return refused
-        if not self._rate.admit(node_id, asyncio.get_running_loop().time()):
+        rate = self._nodes.records[node_id].registrations
+        if not rate.admit(loop_time(), self._nodes.liveness.period_s):
             return Refused(reason="too many registrations; slow down")
         try:
             node = await self._register(node_id, hello)
@@ -134,14 +115,14 @@ class Admission:
     async def _wait_for_index(self, node_id: str, hello: Hello) -> bool:
         """Wait until the allocator has assigned the node's index, the number of its subnet.
 
-        Return False if the node was removed. Raises TimeoutError after INDEX_S, and the errors of
+        Return False if the node was removed. Raises TimeoutError after ANSWER_S, and the errors of
         Store.update.
         """
         node = self._store.view().get(Node, node_id)
         if node is not None and not node.index:
             # The allocator gives an index only to nodes that have described their networks.
             await self._store.update(lambda tx: node_status.set_ready(tx, node_id, hello))
-        async with asyncio.timeout(INDEX_S):
+        async with asyncio.timeout(ANSWER_S):
             with self._store.watch() as watcher:
                 while (node := self._store.view().get(Node, node_id)) and not node.index:
                     await watcher.wait()
@@ -165,9 +146,9 @@ class Admission:
         return Welcome(
             session_id=self._ids.new(),
             node_id=node.id,
-            heartbeat_s=self._period_s,
+            heartbeat_s=self._nodes.liveness.period_s,
             role=node.spec.role.value,
-            managers=self._managers(),
+            managers=self._nodes.managers,
             node_index=node.index,
             node_pool="" if cluster is None else cluster.node_pool,
             data_path_port=0 if cluster is None else cluster.data_path_port,

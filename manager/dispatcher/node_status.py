@@ -1,21 +1,15 @@
 """Reads and writes the stored state of nodes for the dispatcher."""
 
 import datetime as dt
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from common.model.attachment import ContainerAttachment
-from common.model.base import Object
-from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
-from common.model.network import INGRESS, Network
+from common.model.network import INGRESS
 from common.model.node import GONE, Node, NodeState, NodeStatus, Role
-from common.model.secret import Config, Secret
-from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Hello, Manager
-from manager.control.chunked import for_each_in_chunks, sorted_by_age
 from manager.dispatcher.requests import attachments
 from manager.orchestrator.node_return import keep_tasks
 from manager.store.store import Tx, View
@@ -123,32 +117,6 @@ def orphan(tx: Tx, node_id: str, now: dt.datetime) -> bool:
             )
             tx.put(replace(task, status=status))
     return False
-
-
-def assigned(
-    view: View,
-) -> tuple[
-    list[Network], list[Service], list[Task], list[Secret | Config], list[ContainerAttachment]
-]:
-    """Return the objects, apart from nodes, from which assignments are calculated."""
-    tasks = [task for task in view.find(Task) if task.node_id]
-    files: list[Secret | Config] = [*view.find(Secret), *view.find(Config)]
-    attachments = view.find(ContainerAttachment)
-    return view.find(Network), view.find(Service), tasks, files, attachments
-
-
-def known(view: View, observe: Callable[[Object], None]) -> Iterator[None]:
-    """Call `observe` for all objects that the nodes' assignments depend on, in small steps.
-
-    Each object comes after the objects to which it refers.
-    """
-    for kind in (Node, Network, Secret, Config, Certificate, AcmeAccount, Service):
-        yield from for_each_in_chunks((yield from sorted_by_age(view.all(kind))), observe)
-    tasks = yield from sorted_by_age(view.all(Task), lambda task: task.node_id)
-    yield from for_each_in_chunks(tasks, observe)
-    yield from for_each_in_chunks(
-        (yield from sorted_by_age(view.all(ContainerAttachment))), observe
-    )
 
 
 def manager_of(node: Node) -> Manager | None:

@@ -14,6 +14,7 @@ from common.protocol.attachments import AttachFailed
 from common.protocol.dispatcher import (
     EncodedAssign,
     HeartbeatAck,
+    Hello,
     LogCancel,
     LogCredit,
     LogRequest,
@@ -27,12 +28,12 @@ from common.protocol.layer_peers import ImagePeers
 from common.protocol.local_volumes import VolumeRequest
 from common.protocol.path_checks import PathCheck
 from common.protocol.task_usage import UsageRequest
+from common.protocol.timing import ANSWER_S
 from common.protocol.volumes import NodeVolumes
 from common.wire.message_stream import Stream, StreamClosed
 
 ASSIGNS_MAX = 64
 QUEUE_MAX = 4096
-SEND_S = 10.0
 
 QueuedMessage = (
     LogRequest
@@ -59,29 +60,21 @@ class Connection:
         stream: Stream,
         complete: Callable[[str], EncodedAssign],
         ask: Callable[["Connection"], None],
-        listener: str = "",
-        digest: str = "",
-        boot_id: str = "",
-        address: str = "",
-        drains: bool = False,
+        hello: Hello,
     ) -> None:
         """`complete` returns the complete assignments.
 
         Its argument is the digest of the agent's endpoint table.
 
         Before the connection calls `complete`, it calls `ask` and waits for `grant`, so that not
-        all agents get their assignments at the same time. The last five arguments come from the
-        agent's hello.
+        all agents get their assignments at the same time.
         """
         self._ask = ask
         self._asked = self._granted = self._over = False
         self._turn: asyncio.Future[None] | None = None
-        self._digest = digest
+        self._digest = hello.digest
         self.node_id = node_id
-        self.listener = listener
-        self.boot_id = boot_id
-        self.address = address
-        self.drains = drains
+        self.hello = hello
         self.stirred = asyncio.Event()  # set when a message arrives, and when the session ends
         self.session_id = session_id
         self._stream = stream
@@ -180,10 +173,12 @@ class Connection:
 
     async def _send(self, message: ToAgent | EncodedAssign) -> None:
         try:
-            async with asyncio.timeout(SEND_S):
+            async with asyncio.timeout(ANSWER_S):
                 await self._stream.send(encode(message))
         except TimeoutError as error:
-            raise StreamClosed(f"node {self.node_id} accepted no data for {SEND_S:g} s") from error
+            raise StreamClosed(
+                f"node {self.node_id} accepted no data for {ANSWER_S:g} s"
+            ) from error
 
     def _completed(self) -> EncodedAssign | None:
         """Return the complete assignments, if `grant` has allowed it.

@@ -8,7 +8,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from common.backoff import Backoff
 from common.errors import ShoalError, Unavailable
 from common.model.cluster import Cluster
 from common.model.node import Node, VolumeInventory
@@ -22,6 +21,7 @@ from common.protocol.local_volumes import (
     VolumeReport,
     VolumeRequest,
 )
+from common.protocol.timing import retries
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.specs import local_volumes
 from manager.store.store import Event, Store, Tx, View, WatchLagged
@@ -31,7 +31,6 @@ from manager.volume_rules import earlier_homes, records, reports
 log = logging.getLogger(__name__)
 
 PER_TX = 100  # volumes in one transaction, so that the event loop stays responsive
-RETRY_MIN_S, RETRY_MAX_S = 0.1, 60.0
 
 
 class _Disk:
@@ -227,7 +226,7 @@ class VolumeReports:
 
     async def _mark(self, node_id: str, disk: _Disk) -> None:
         """Send the node the marks that differ from its own, until none is left to check."""
-        backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
+        backoff = retries()
         try:
             while disk.unmarked and self._disks.get(node_id) is disk:
                 marks = self._differing(node_id, disk, _take(disk.unmarked, MARKS_MAX))

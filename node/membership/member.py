@@ -40,7 +40,7 @@ from common.wire.message_stream import Stream
 from manager.backup.automatic_backups import AutomaticBackups
 from manager.ca.authority import removed
 from manager.component_types import MakeComponents
-from manager.dispatcher.liveness.manager_notices import ManagerNotices
+from manager.dispatcher.manager_notices import ManagerNotices
 from manager.manager import Manager
 from manager.raft.errors import StorageFailed
 from node.host.address import local_address

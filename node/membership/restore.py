@@ -24,7 +24,7 @@ from manager.backup.restore import Backup, make_log
 from manager.backup.restored_state import next_index
 from manager.ca.authority import sign
 from manager.ca.external import make_post
-from manager.dispatcher.liveness.manager_notices import send
+from manager.dispatcher.manager_notices import send
 from manager.force_new_cluster import LostManager
 from manager.raft.keyring import guard_of
 from manager.raft.message import Member

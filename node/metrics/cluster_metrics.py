@@ -159,5 +159,5 @@ def _dispatcher(manager: Manager) -> Iterable[Metric]:
     yield counter(
         "shoal_dispatcher_stops_unanswered_total",
         "How often a node did not confirm in time that it sends a stopping task no requests.",
-        dispatcher.deadlines.unanswered,
+        dispatcher.stops.unanswered,
     )

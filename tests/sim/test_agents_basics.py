@@ -211,7 +211,7 @@ async def test_a_node_that_never_confirms_delays_a_stop_until_the_time_limit(
         await world.want(a, S.SHUTDOWN)
         await world.until_state(a, S.SHUTDOWN)
         assert 10.2 <= asyncio.get_running_loop().time() - begin < 10.5
-        assert world.dispatcher.deadlines.unanswered == 1
+        assert world.dispatcher.stops.unanswered == 1
 
 
 async def test_tasks_of_a_lost_node_get_no_new_requests(
@@ -230,7 +230,7 @@ async def test_tasks_of_a_lost_node_get_no_new_requests(
 
 
 def pause_after_each_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {"FEW_NODES": 0, "SHARE": 1e-9, "LONGEST_S": 30}.items():
+    for name, value in {"FEW_NODES": 0, "MANY_NODES": 1, "SHARE": 1e-9, "LONGEST_S": 30}.items():
         monkeypatch.setattr(send_pause, name, value)
 
 
@@ -539,7 +539,7 @@ async def test_a_shutdown_waits_for_nodes_without_assignments(
         await world.until(lambda: node_state(world, 0) is NodeState.READY)
         await world.end_term()
         # the new leader sends no assignments
-        monkeypatch.setattr("manager.dispatcher.assignments.sender.SETS_MAX", 0)
+        monkeypatch.setattr("manager.dispatcher.sender.SETS_MAX", 0)
         world.lead()
         connected = world.dispatcher.listener_of
         await world.until(lambda: all(connected(machine.id) for machine in world.machines))

@@ -1,12 +1,15 @@
 """Tests that a stream of changes reaches the nodes in batches."""
 
 import asyncio
+import contextlib
 from pathlib import Path
 
 import pytest
 
+from common.model.node import Node
 from common.model.task import TaskState
 from common.protocol.timing import GATHER_S
+from manager.store.watch import Ring
 from tests.support.agents_world import AgentsWorld
 
 
@@ -41,3 +44,27 @@ async def test_a_slow_task_delays_only_the_reports_of_its_own_service(
         await asyncio.sleep(GATHER_S / 2)
         assert (world.state(id) is TaskState.RUNNING) == (service == "other")
         await world.until_state(id, TaskState.RUNNING, GATHER_S)
+
+
+async def test_a_leader_that_has_missed_events_catches_up(tmp_path: Path) -> None:
+    world = AgentsWorld(tmp_path, seed=3, nodes=3)
+    first, second, removed = world.machines
+    async with world.running():
+        old, _, lost = [await world.create(machine) for machine in world.machines]
+        await world.until(lambda: all(map(second.networks.active, (old, lost))))
+        await removed.stop()
+        lines = world.dispatcher.logs(service_id="late", follow=True)
+        async with contextlib.aclosing(lines), asyncio.timeout(2), asyncio.TaskGroup() as group:
+            line = group.create_task(anext(lines))
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(Ring, "push", lambda ring, *_: ring.restart())
+                await world.delete(old)
+                await world.store.update(lambda tx: tx.delete(Node, removed.id))
+                new = await world.create(first, "late")
+                first.engine.lines[new] = [b"first\n"]
+                await world.until(lambda: second.networks.active(new))
+        assert line.result().data == b"first\n"
+        assert not any(map(second.networks.active, (old, lost)))
+        await world.until(lambda: first.engine.observe(old) is None)
+        await world.want(new, TaskState.SHUTDOWN)
+        await world.until_state(new, TaskState.SHUTDOWN, 1)  # no wait for the removed node

@@ -146,7 +146,7 @@ class Chaos:
             node = world.store.view().get(Node, machine.id)
             if node is None or node.status.state is not NodeState.READY:
                 found.append(f"{machine.id} is not ready")
-            if machine.networks.digest() != world.dispatcher._shared.assignments.digest(machine.id):
+            if machine.networks.digest() != world.dispatcher._assignments.feed.digest(machine.id):
                 found.append(f"{machine.id} has another table")
         return found
 

@@ -15,7 +15,7 @@ from common.model.node import Node, NodeState
 from common.model.task import TaskState
 from common.protocol.dispatcher import EncodedAssign
 from common.protocol.endpoint_table import EncodedChange
-from manager.dispatcher.assignments.sender import AssignmentSender
+from manager.dispatcher.sender import AssignmentSender
 from tests.support.agents_world import AgentsWorld
 
 HOUR_S = 3600.0

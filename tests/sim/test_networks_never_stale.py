@@ -155,7 +155,7 @@ class Chaos:
             node = world.store.view().get(Node, item.id)
             if node is None or node.status.state is not NodeState.READY:
                 found.append(f"{item.id} is not ready")
-            elif item.networks.digest() != world.dispatcher._shared.assignments.digest(item.id):
+            elif item.networks.digest() != world.dispatcher._assignments.feed.digest(item.id):
                 found.append(f"{item.id} has another table")
             else:
                 assert isinstance(item, NetMachine)

@@ -91,7 +91,7 @@ def manager_on(store: Any, ids: Ids) -> Any:
             local_volumes=asks,
             logs=_nothing,
             sender=SimpleNamespace(mismatches=0),
-            deadlines=SimpleNamespace(unanswered=0),
+            stops=SimpleNamespace(unanswered=0),
         ),
         term=SimpleNamespace(
             volume_moves=SimpleNamespace(

@@ -1,1 +1,1 @@
-"""Works out what each node needs, and sends it. Start with `assignments.py`."""
+"""Works out what each node needs. Start with `assignments.py`."""

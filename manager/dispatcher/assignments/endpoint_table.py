@@ -183,14 +183,6 @@ class Table:
                 del self._by_topic[topic]
 
 
-class Group:
-    """The nodes that need the same part of the endpoint table, and the digest of this part."""
-
-    def __init__(self, digest: str) -> None:
-        self.members: dict[str, None] = {}
-        self.digest = digest
-
-
 def delta_topics(deltas: Deltas) -> Topics:
     """Return all topics of the entries in `deltas`."""
     found: set[str] = set()

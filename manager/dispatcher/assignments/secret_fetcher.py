@@ -13,15 +13,13 @@ from functools import partial
 
 import msgspec
 
-from common.backoff import Backoff
 from common.docker.docker_plugins import PluginError
 from common.errors import ShoalError, Unavailable
 from common.model.secret import SECRET_BYTES_MAX
+from common.protocol.timing import retries
 from manager.dispatcher.assignments.secret_values import SecretRequest
 
 PATIENCE_S = 60.0  # for this many seconds, a driver that does not answer is asked again
-RETRY_S = 1.0  # seconds before the second attempt; this time doubles after each further attempt
-RETRY_MAX_S = 8.0
 CALLS_MAX = 16  # maximum number of simultaneous requests to one driver
 
 log = logging.getLogger(__name__)
@@ -91,7 +89,7 @@ class Providers:
     async def _value(self, want: SecretRequest) -> tuple[bytes | str, bool]:
         """Return the value or an error text, and whether this result is only for `want.task`."""
         name = want.secret.spec.name
-        backoff, now = Backoff(RETRY_S, RETRY_MAX_S), asyncio.get_running_loop().time
+        backoff, now = retries(), asyncio.get_running_loop().time
         give_up_at = now() + PATIENCE_S
         while True:
             try:

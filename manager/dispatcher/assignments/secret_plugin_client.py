@@ -6,11 +6,11 @@ import msgspec
 
 from common.docker.docker_plugins import SECRET_PROVIDER, DockerPlugins
 from common.model.service import Service
+from common.protocol.timing import ANSWER_S
 from manager.dispatcher.assignments.secret_fetcher import Ask, Value
 from manager.dispatcher.assignments.secret_values import SecretRequest
 from manager.store.store import Store
 
-_ASK_S = 10.0
 # SwarmKit's numbers for modes and protocols. Other values, such as "vip" and "tcp", have number 0,
 # which is left out.
 _NUMBERS = {"dnsrr": 1, "udp": 1, "sctp": 2, "host": 1}
@@ -30,7 +30,7 @@ def asking(plugins: DockerPlugins, store: Store) -> Ask:
         method = "SecretProvider.GetSecret"
         # The caller tries again, so a missing plugin is not waited for here.
         answer = await plugins.call(
-            driver, SECRET_PROVIDER, method, asked, _Answer, _ASK_S, wait=False
+            driver, SECRET_PROVIDER, method, asked, _Answer, ANSWER_S, wait=False
         )
         return Value(answer.value or b"", bool(answer.do_not_reuse))
 

@@ -9,7 +9,8 @@ from collections.abc import Collection
 
 FEW_NODES = 30  # after a batch for at most this many nodes, a pause would cost more than it saves
 SHARE = 0.2  # largest fraction of an agent's time for applying batches
-LONGEST_S = 6.0
+LONGEST_S = 6.0  # for MANY_NODES or more; shorter in proportion for fewer
+MANY_NODES = 100
 
 
 class Pace:
@@ -23,7 +24,8 @@ class Pace:
 
     def sent(self, nodes: Collection[str], now: float) -> None:
         self._busy, self._half, self._sent_at = set(nodes), len(nodes) // 2, now
-        self.due_at = now + LONGEST_S if len(nodes) > FEW_NODES else now
+        longest_s = LONGEST_S * min(len(nodes) / MANY_NODES, 1)
+        self.due_at = now + longest_s if len(nodes) > FEW_NODES else now
 
     def applied(self, node_id: str, now: float) -> bool:
         """Record that a node has applied the batch. Return whether `due_at` has become earlier."""

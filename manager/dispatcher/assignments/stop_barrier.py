@@ -23,10 +23,8 @@ import heapq
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 
-# Maximum number of seconds to wait until a node confirms that it sends a task no more requests.
-# While a node's daemon is blocked, its kernel may continue to send requests. The confirmation of a
-# node that is down is not needed.
-DEADLINE_S = 10.0
+from common.protocol.timing import ANSWER_S
+
 # In seconds. Replaces `DRAIN_S` if proxies choose tasks themselves, from DNS or the API's list of
 # tasks (`task_lists.py`). Many proxies update their list once a second. Docker waits as long.
 NOTICE_S = 2.0
@@ -52,7 +50,8 @@ class _Batch:
 class StopBarrier:
     """Tracks the tasks whose stop is delayed, and the nodes whose confirmation is missing."""
 
-    def __init__(self, deadline_s: float = DEADLINE_S) -> None:
+    def __init__(self, deadline_s: float = ANSWER_S) -> None:
+        """`deadline_s` is long, as the kernel of a blocked daemon continues to send requests."""
         self._deadline_s = deadline_s
         # Node id -> (number of the assignment to confirm, batch), ordered by this number.
         self._waiting: dict[str, deque[tuple[int, _Batch]]] = {}

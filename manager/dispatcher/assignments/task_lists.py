@@ -8,7 +8,7 @@ a stop only when DNS lists the task no more, so the confirmation covers every qu
 task's address. A new leader therefore needs nothing from the old one.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from common.model import extension_labels, routes
@@ -18,29 +18,11 @@ from common.protocol.dispatcher import LISTED_MAX
 _ID_MAX = 64  # characters
 
 
-class ListedByDns:
-    """What the nodes have said in their last confirmations."""
-
-    def __init__(self) -> None:
-        self._by_node: dict[str, frozenset[str]] = {}
-
-    def take(self, node_id: str, service_ids: tuple[str, ...] | None) -> None:
-        """Record `Applied.listed`. A value that no agent would send counts as None."""
-        if (
-            service_ids is None
-            or len(service_ids) > LISTED_MAX
-            or any(len(id) > _ID_MAX for id in service_ids)
-        ):
-            self.forget(node_id)
-        else:
-            self._by_node[node_id] = frozenset(service_ids)
-
-    def forget(self, node_id: str) -> None:
-        self._by_node.pop(node_id, None)
-
-    def on_any(self, node_ids: Iterable[str], service_id: str) -> bool:
-        """Whether one of these nodes has listed the service's tasks, or cannot rule it out."""
-        return any(id not in self._by_node or service_id in self._by_node[id] for id in node_ids)
+def checked(listed: tuple[str, ...] | None) -> tuple[str, ...] | None:
+    """Return `Applied.listed`, or None (the node cannot say) if no agent would send that value."""
+    if listed is None or len(listed) > LISTED_MAX or any(len(id) > _ID_MAX for id in listed):
+        return None
+    return listed
 
 
 class Proxies(NamedTuple):

@@ -12,7 +12,7 @@ from common.model.task import Task
 from common.model.volume import ClusterVolume, PublishState, PublishStatus
 from common.protocol.volumes import NodeVolume, NodeVolumes
 from manager.specs.cluster_volumes import secrets_of
-from manager.store.store import Store, Tx
+from manager.store.store import Store, Tx, View
 from manager.volumes.publish_steps import gather_s, unmounted
 
 _SAID = (PublishState.PUBLISHED, PublishState.PENDING_NODE_UNPUBLISH)
@@ -34,13 +34,10 @@ class VolumeAssignments:
         self._unmounted: dict[str, dict[str, None]] = {}
         self._news = asyncio.Event()
 
-    def load(self, volumes: Iterable[ClusterVolume]) -> None:
-        """Replace the whole state by these volumes."""
-        found = {volume.id: volume for volume in volumes}
-        for id in [id for id in self._volumes if id not in found]:
+    def forget_removed(self, view: View) -> None:
+        """Forget the volumes that `view` does not have."""
+        for id in [id for id in self._volumes if view.get(ClusterVolume, id) is None]:
             self.observe(self._volumes[id], removed=True)
-        for volume in found.values():
-            self.observe(volume, removed=False)
 
     def observe(self, volume: ClusterVolume, *, removed: bool) -> None:
         """Update the state after a change of one volume in the store."""

@@ -31,13 +31,12 @@ most nodes are silent, they are declared lost in groups (`loss_limit.py`).
 """
 
 import heapq
-from collections import deque
 from collections.abc import Callable
 
+from common.protocol.timing import MISSED_BEATS
 from manager.dispatcher.liveness.loss_limit import LossLimit
 from manager.dispatcher.liveness.start_patience import StartingNodes
 
-MISSED_BEATS = 3
 SILENT_BEATS = 1.5  # a node counts as silent after this many heartbeat periods without a message
 BUSY_S = 60.0  # for this many seconds, a silent node gets more time if it accepts connections
 TURN_S = 0.01  # to start all sessions, a new leader may need this many seconds per node
@@ -209,23 +208,16 @@ class RateLimit:
     An agent that registers in an endless loop would overload the leader.
     """
 
-    def __init__(self, period_s: float, count: int = RATE_COUNT) -> None:
-        self.period_s = period_s
-        self._count = count
-        self._recent: dict[str, deque[float]] = {}
+    def __init__(self) -> None:
+        self._recent: list[float] = []
 
-    def admit(self, node_id: str, now: float) -> bool:
+    def admit(self, now: float, heartbeat_s: float) -> bool:
         """Whether the node may register now. If so, the registration is counted."""
-        recent = self._recent.setdefault(node_id, deque())
-        while recent and recent[0] <= now - self.period_s:
-            recent.popleft()
-        if len(recent) >= self._count:
+        self._recent = [at for at in self._recent if at > now - RATE_PERIODS * heartbeat_s]
+        if len(self._recent) >= RATE_COUNT:
             return False
-        recent.append(now)
+        self._recent.append(now)
         return True
-
-    def forget(self, node_id: str) -> None:
-        self._recent.pop(node_id, None)
 
 
 class MessageLimit:

@@ -91,7 +91,7 @@ class RecoveryRoutes:
     async def _answers(self, node: Node) -> bool:
         """Whether `node` itself answers. A new machine may have its address."""
         from common.protocol.manager_notice import ManagerNotice
-        from manager.dispatcher.liveness.manager_notices import send
+        from manager.dispatcher.manager_notices import send
 
         if (member := self._daemon.swarm.member) is None or not node.listener:
             return False

@@ -62,7 +62,7 @@ class TaskRoutes:
             # Traefik asks for the tasks of all services, but can use only those with its labels.
             service = here.store.view().get(Service, id)
             if service and any(name.startswith("traefik.") for name in service.spec.labels):
-                here.dispatcher.sender.polled(id, proxy)
+                here.dispatcher.stops.polled(id, proxy)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         task = leading_manager(self._daemon).api.tasks.get(request.match_info["id"])

@@ -5,7 +5,7 @@ import itertools
 from msgspec.structs import replace
 
 from common.model.node import Node
-from manager.dispatcher.liveness.manager_notices import AT_ONCE, FIRST_S, MOST_S, NoticeSchedule
+from manager.dispatcher.manager_notices import AT_ONCE, LOOK_S, MOST_S, NoticeSchedule
 from tests.support import build
 
 
@@ -17,7 +17,7 @@ def test_notices_to_a_node_become_less_frequent() -> None:
     schedule, apart = NoticeSchedule(), nodes(1)
     told = [second for second in range(300) if schedule.take(apart, float(second))]
     waits = [after - before for before, after in itertools.pairwise(told)]
-    assert waits[0] == FIRST_S
+    assert waits[0] == LOOK_S
     assert waits == sorted(waits)
     assert waits[-1] == MOST_S
 

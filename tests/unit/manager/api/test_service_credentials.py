@@ -14,6 +14,7 @@ from manager.specs import pull_credentials
 from manager.specs.task_dirty import is_dirty
 from node.api.cluster.services import _shown
 from tests.support import build
+from tests.support.assignments import load
 from tests.unit.manager.api.conftest import World
 from worker.agent.task_secrets import TaskFiles
 
@@ -81,7 +82,7 @@ def test_only_nodes_that_must_pull_an_image_get_its_credentials() -> None:
         for id, slot, state in (("t1", 1, TaskState.PREPARING), ("t2", 2, TaskState.RUNNING))
     )
     found = Assignments()
-    found.load([build.node("n1"), build.node("n2")], [], [service], [waiting, running])
+    load(found, [build.node("n1"), build.node("n2")], [], [service], [waiting, running])
     found.flush()
     first = found.connect("n1")
     assert first.credentials == {"t1": OLD}

@@ -10,9 +10,9 @@ from manager.allocator.allocator import Allocator
 from manager.control import loop as control
 from manager.dispatcher.admission import Admission
 from manager.dispatcher.liveness.liveness import Liveness
+from manager.dispatcher.nodes import Nodes
 from manager.dispatcher.requests.table import Requests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
-from manager.dispatcher.twins import Twins
 from manager.dispatcher.volume_reports import VolumeReports
 from manager.store.store import Store
 from tests.support import build
@@ -22,7 +22,6 @@ HELLO = Hello(description=NodeDescription(hostname="m1"), address="")
 
 
 def _admission(store: Store) -> Admission:
-    twins = Twins({}, Liveness(1.0), lambda *_: None)
     return Admission(
         volume_reports=VolumeReports(
             store, VolumeRequests(Ids(random.Random(1)), Requests(lambda *_: False))
@@ -30,9 +29,8 @@ def _admission(store: Store) -> Admission:
         store=store,
         ids=Ids(random.Random(1)),
         heard=lambda _: None,
-        managers=lambda: (),
+        nodes=Nodes(store, LoopClock(), Liveness(1.0)),
         now=LoopClock().now,
-        twin_refusal=twins.refusal,
     )
 
 

@@ -37,6 +37,7 @@ from common.protocol.endpoint_table import (
 )
 from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
+from tests.support.assignments import load
 from worker.network.dns.names import Found, Scope, lookup
 from worker.network.endpoint_table import Table
 
@@ -116,7 +117,7 @@ def task(
 @pytest.fixture
 def assignments() -> Assignments:
     assignments = Assignments()
-    assignments.load([node(1), node(2), node(3)], [network("a"), network("b")], [service("a")], [])
+    load(assignments, [node(1), node(2), node(3)], [network("a"), network("b")], [service("a")], [])
     assignments.flush()
     return assignments
 
@@ -380,7 +381,7 @@ def test_only_starts_and_released_stops_are_sent_ahead_of_the_table(
 
     stopping, third = replace(old, desired_state=S.SHUTDOWN), task(3, 1, "b", state=S.ASSIGNED)
     assert ahead(stopping, third) == {"task-1": S.RUNNING, "task-2": S.READY}
-    assert assignments.unsettled == {"task-1", "task-3"}
+    assert assignments.index.unsettled == {"task-1", "task-3"}
     flush = assignments.flush()
     assert [hold.task_id for hold in flush.holds] == ["task-1"]
     mirror.take(flush.increments["node-1"])
@@ -389,7 +390,7 @@ def test_only_starts_and_released_stops_are_sent_ahead_of_the_table(
     stopped = replace(stopping, status=TaskStatus(state=S.SHUTDOWN))
     assert ahead(stopped, replace(new, desired_state=S.RUNNING))["task-2"] is S.RUNNING
     assignments.observe(node(1, NodeState.DOWN), removed=False)
-    assert not assignments.unsettled
+    assert not assignments.index.unsettled
 
 
 def test_an_orphaned_task_is_removed_from_its_node(assignments: Assignments) -> None:
@@ -420,15 +421,15 @@ def test_incremental_and_complete_messages_give_the_same_result(seed: int) -> No
         mirrors[id].take(assign)
     fresh = Assignments()
     by_kind = {kind: [o for o in world.values() if isinstance(o, kind)] for kind in _KINDS}
-    fresh.load(by_kind[Node], by_kind[Network], by_kind[Service], by_kind[Task])  # type: ignore[arg-type]
+    load(fresh, by_kind[Node], by_kind[Network], by_kind[Service], by_kind[Task])  # type: ignore[arg-type]
     fresh.flush()
-    assert assignments.unsettled == fresh.unsettled
+    assert assignments.index.unsettled == fresh.index.unsettled
     for id, mirror in mirrors.items():
         number = int(id.removeprefix("node-"))
         wanted = connect(fresh, number)
         assert mirror.items == wanted.items
         assert mirror.tasks.keys() == wanted.tasks.keys()
-        assert assignments.digest(id) == digest(mirror.items.values())
+        assert assignments.feed.digest(id) == digest(mirror.items.values())
 
 
 _KINDS = (Node, Network, Service, Task)
@@ -484,7 +485,7 @@ def test_an_alias_of_a_service_resolves_to_its_vip_like_its_name(assignments: As
 def test_a_plain_containers_endpoint_is_inactive_after_a_reboot_of_its_node() -> None:
     """The endpoint exists as long as the container has an address."""
     assignments, mirrors = Assignments(), {id: Mirror() for id in ("node-1", "node-2")}
-    assignments.load([node(1), node(2)], [network("a")], [], [])
+    load(assignments, [node(1), node(2)], [network("a")], [], [])
     assignments.flush()
     for id, mirror in mirrors.items():
         mirror.take(assignments.connect(id))

@@ -7,6 +7,7 @@ from common.model.task import TaskState
 from common.protocol.layer_peers import HOLDERS_MAX, ImagePeer, source
 from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
+from tests.support.assignments import load
 
 
 def peer(number: int, *, has: bool = False) -> ImagePeer:
@@ -46,10 +47,10 @@ def test_nodes_learn_only_of_peers_with_the_same_service_and_image() -> None:
     ]  # fmt: skip
     found = Assignments()
     nodes = [build.node(f"n{number}") for number in range(1, 6)]
-    found.load(nodes, [], [web, other], tasks)
-    assert found.holders("n1", "t1") == {"n1": False, "n2": True}
-    assert found.holders("n2", "t1") == {}
-    assert found.holders("n1", "nothing") == {}
+    load(found, nodes, [], [web, other], tasks)
+    assert found.index.holders("n1", "t1") == {"n1": False, "n2": True}
+    assert found.index.holders("n2", "t1") == {}
+    assert found.index.holders("n1", "nothing") == {}
 
 
 def test_all_nodes_of_a_large_service_learn_of_the_same_few_peers() -> None:
@@ -60,7 +61,7 @@ def test_all_nodes_of_a_large_service_learn_of_the_same_few_peers() -> None:
         for number in numbers
     ]
     found = Assignments()
-    found.load([build.node(f"n{number}") for number in numbers], [], [web], tasks)
-    answers = {tuple(found.holders(task.node_id, task.id)) for task in tasks}
+    load(found, [build.node(f"n{number}") for number in numbers], [], [web], tasks)
+    answers = {tuple(found.index.holders(task.node_id, task.id)) for task in tasks}
     assert len(answers) == 1
     assert len(answers.pop()) == HOLDERS_MAX

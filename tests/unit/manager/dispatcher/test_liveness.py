@@ -134,11 +134,10 @@ def test_a_longer_heartbeat_period_applies_from_the_next_heartbeat() -> None:
 
 
 def test_the_fourth_registration_in_the_period_is_refused() -> None:
-    rate = RateLimit(period_s=8)
-    assert [rate.admit("a", now) for now in (0, 1, 2, 3)] == [True, True, True, False]
-    assert rate.admit("b", 3)
-    assert rate.admit("a", 8)
-    assert not rate.admit("a", 8.5)
+    rate = RateLimit()
+    assert [rate.admit(now, 5) for now in (0, 1, 2, 3)] == [True, True, True, False]
+    assert rate.admit(8, 5)
+    assert not rate.admit(8.5, 5)
 
 
 def test_the_message_limit_of_a_node_excludes_requested_messages() -> None:

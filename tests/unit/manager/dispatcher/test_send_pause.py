@@ -5,7 +5,7 @@ import pytest
 from manager.dispatcher.assignments.send_pause import FEW_NODES, LONGEST_S, SHARE, Pace
 
 
-@pytest.mark.parametrize(("count", "pause_s"), [(0, 0), (FEW_NODES, 0), (FEW_NODES + 1, LONGEST_S)])
+@pytest.mark.parametrize(("count", "pause_s"), [(0, 0), (FEW_NODES, 0), (50, 3), (1000, LONGEST_S)])
 def test_only_many_slow_agents_cause_a_pause(count: int, pause_s: float) -> None:
     pace, nodes = Pace(), [str(number) for number in range(count)]
     pace.sent(nodes, 10)

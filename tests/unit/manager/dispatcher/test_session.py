@@ -5,7 +5,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from common.protocol.dispatcher import EncodedAssign, HeartbeatAck, decode_to_agent
+from common.model.node import NodeDescription
+from common.protocol.dispatcher import EncodedAssign, HeartbeatAck, Hello, decode_to_agent
 from manager.dispatcher.session import Connection
 
 
@@ -40,7 +41,7 @@ class World:
             stream=self.peer,
             complete=self._complete,
             ask=self.asked.append,
-            digest="its own",
+            hello=Hello(description=NodeDescription(), address="", digest="its own"),
         )
         self.running = asyncio.get_running_loop().create_task(self.connection.run(HeartbeatAck()))
 

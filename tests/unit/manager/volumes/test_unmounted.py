@@ -24,7 +24,7 @@ async def test_unmounts_of_a_volume_on_many_nodes_are_stored_together() -> None:
     volume = build.volume("data", "multi", "all", publish_status=tuple(entries))
     await store.update(lambda tx: tx.put(volume))
     (before,) = store.view().find(ClusterVolume)
-    assignments.load([before])
+    assignments.observe(before, removed=False)
     running = asyncio.get_running_loop().create_task(assignments.run())
 
     def states() -> list[PublishState]:

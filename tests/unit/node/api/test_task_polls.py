@@ -36,7 +36,7 @@ async def test_only_traefik_delays_stops_and_only_of_its_services(
         store=SimpleNamespace(
             view=lambda: SimpleNamespace(count=lambda _: 0, get=lambda *_: service)
         ),
-        dispatcher=SimpleNamespace(sender=SimpleNamespace(polled=lambda *poll: polls.append(poll))),
+        dispatcher=SimpleNamespace(stops=SimpleNamespace(polled=lambda *poll: polls.append(poll))),
     )
     daemon: Any = SimpleNamespace(manager=manager)
     query = urlencode({"filters": json.dumps({"service": [service.id]})})

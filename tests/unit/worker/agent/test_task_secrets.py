@@ -18,6 +18,7 @@ from common.model.task import (
 from common.protocol.dispatcher import Assign
 from manager.dispatcher.assignments.assignments import Assignments
 from tests.support import build
+from tests.support.assignments import load
 from worker.agent.task_secrets import TaskFiles, wanted
 
 NODE = NodeDescription(hostname="m1")
@@ -117,8 +118,13 @@ def test_nodes_get_only_the_secrets_of_their_tasks() -> None:
     """If a secret does not exist, the other secrets are still sent."""
     assignments = Assignments()
     mine = task(("key",))
-    assignments.load(
-        [build.node("n1"), build.node("n2")], [], [], [mine], [secret("key"), secret("other")]
+    load(
+        assignments,
+        [build.node("n1"), build.node("n2")],
+        [],
+        [],
+        [mine],
+        [secret("key"), secret("other")],
     )
     assignments.flush()
     assert [found.id for found in assignments.connect("n1").secrets] == ["key"]

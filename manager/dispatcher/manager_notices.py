@@ -22,7 +22,6 @@ from manager.store.store import Store
 log = logging.getLogger(__name__)
 
 LOOK_S = 1.0  # seconds between two searches for nodes without a session with this manager
-FIRST_S = 1.0  # seconds between the first two notices to a node
 MOST_S = 60.0  # maximum number of seconds between two notices to a node
 AT_ONCE = 32  # maximum number of nodes that get a notice at the same time
 ANSWER_S = 2.0
@@ -43,7 +42,7 @@ class NoticeSchedule:
         known, self._waits = self._waits, {}
         due: list[Node] = []
         for node in apart:
-            at, backoff = known.get(node.id) or (now, Backoff(FIRST_S, MOST_S))
+            at, backoff = known.get(node.id) or (now, Backoff(LOOK_S, MOST_S))
             if at <= now and len(due) < AT_ONCE:
                 due.append(node)
                 at = now + backoff.next_s()

@@ -1,0 +1,154 @@
+"""Keeps the endpoint table and the route table in step with the store. Does no I/O."""
+
+from common.model.attachment import ContainerAttachment
+from common.model.base import Object
+from common.model.network import Network
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task
+from manager.dispatcher.assignments import endpoint_entries
+from manager.dispatcher.assignments.endpoint_entries import Topics
+from manager.dispatcher.assignments.endpoint_feed import EndpointFeed
+from manager.dispatcher.assignments.endpoint_table import (
+    Table,
+)
+from manager.dispatcher.assignments.route_table import RouteTable
+from manager.dispatcher.assignments.task_index import TaskIndex, discard
+from manager.dispatcher.assignments.task_lists import Proxies, possible_proxies
+
+
+class Endpoints:
+    """Knows which entries depend on which objects. Each change must already be in `index`."""
+
+    def __init__(self, index: TaskIndex) -> None:
+        self._index = index
+        self._table = Table()
+        self.feed = EndpointFeed(self._table)
+        self.routes = RouteTable(index.serving)
+        # Attachment id -> network attachment of a container that is not a task
+        self._containers: dict[str, ContainerAttachment] = {}
+        self._containers_on: dict[str, dict[str, None]] = {}  # node id -> attachment ids
+        self._networks: dict[str, Network] = {}
+        self._network_ids: dict[str, str] = {}  # by name
+        self._network_users: dict[str, dict[str, None]] = {}  # network id or name -> service ids
+        self._ingress: set[str] = set()  # ids of services that publish ports on all nodes
+
+    def objects(self) -> list[Object]:
+        """Return the known objects that the index does not have."""
+        return [*self._networks.values(), *self._containers.values()]
+
+    def topics_of(self, task: Task) -> Topics:
+        return self._table.topics(_owner(task))
+
+    def put_node(self, node: Node) -> None:
+        self._table.replace(_owner(node), endpoint_entries.node_entries(node))
+
+    def refresh_node(self, node_id: str) -> None:
+        """Update the endpoints on a node that has gone down, returned or rebooted."""
+        for task in self._index.tasks_on(node_id):
+            self._show_task(task)
+        for id in self._containers_on.get(node_id, ()):
+            self._show_container(self._containers[id])
+
+    def put_network(self, network: Network) -> None:
+        self._networks[network.id] = network
+        self._network_ids[network.spec.name] = network.id
+        self._table.replace(_owner(network), endpoint_entries.network_entries(network))
+        for service_id in sorted(self._users_of(network.id)):
+            self._put_service_entries(self._index.services[service_id])
+
+    def put_service(self, old: Service | None, service: Service) -> None:
+        if old is not None:
+            self._note_networks(old, wanted=False)
+        self._note_networks(service, wanted=True)
+        self._put_service_entries(service)
+        has_ports = bool(endpoint_entries.ingress_ports(service)) and not service.pending_delete
+        self._set_ingress(service.id, has_ports)
+
+    def put_task(self, old: Task | None, task: Task) -> None:
+        self._count(old, -1)
+        self._count(task, 1)
+        self._show_task(task)
+
+    def put_container(self, item: ContainerAttachment) -> None:
+        if item.id not in self._containers:
+            self.feed.count(item.node_id, [item.network_id], 1)
+            self._containers_on.setdefault(item.node_id, {})[item.id] = None
+        self._containers[item.id] = item
+        self._show_container(item)
+
+    def remove(self, old: Object) -> None:
+        """Remove the entries of an object. A task or service must be as it was last put."""
+        self._table.replace(_owner(old), ())
+        match old:
+            case Task():
+                self._count(old, -1)
+                self.routes.task_changed(old)
+            case Service():
+                self._note_networks(old, wanted=False)
+                self._set_ingress(old.id, False)
+            case Network() if self._networks.pop(old.id, None):
+                if self._network_ids.get(old.spec.name) == old.id:
+                    del self._network_ids[old.spec.name]
+            case ContainerAttachment() if self._containers.pop(old.id, None):
+                self.feed.count(old.node_id, [old.network_id], -1)
+                discard(self._containers_on, old.node_id, old.id)
+
+    def proxies(self, service_id: str, networks: frozenset[str]) -> Proxies:
+        """Return who may keep a list of the service's tasks on these networks."""
+        containers = {item.network_id for item in self._containers.values()}
+        neighbours = {
+            id: [self._index.services[other] for other in self._users_of(id) - {service_id}]
+            for id in networks
+        }
+        is_served = any(self._index.serving(service_id))
+        service = self._index.services.get(service_id)
+        return possible_proxies(service, neighbours, containers, is_served=is_served)
+
+    def _users_of(self, network_id: str) -> set[str]:
+        """Return the ids of the services that use a network."""
+        name = self._networks[network_id].spec.name if network_id in self._networks else ""
+        return {*self._network_users.get(network_id, ()), *self._network_users.get(name, ())}
+
+    def _put_service_entries(self, service: Service) -> None:
+        entries = endpoint_entries.service_entries(service, self._network_id)
+        self._table.replace(_owner(service), entries)
+
+    def _network_id(self, target: str) -> str:
+        return target if target in self._networks else self._network_ids.get(target, "")
+
+    def _note_networks(self, service: Service, *, wanted: bool) -> None:
+        for network in service.spec.task_template.networks or service.spec.networks:
+            if wanted:
+                self._network_users.setdefault(network.target, {})[service.id] = None
+            else:
+                discard(self._network_users, network.target, service.id)
+
+    def _show_container(self, item: ContainerAttachment) -> None:
+        rebooted = item.boot_id != self._index.boot_of(item.node_id)
+        active = not rebooted and not self._index.is_down(item.node_id)
+        entries = endpoint_entries.container_entries(item, active=active)
+        self._table.replace(_owner(item), entries)
+
+    def _count(self, task: Task | None, step: int) -> None:
+        """Add the networks of `task` to the counts of its node (`step` 1), or remove them (-1)."""
+        if task is not None and task.networks_attachments and endpoint_entries.has_endpoints(task):
+            networks = (attachment.network_id for attachment in task.networks_attachments)
+            self.feed.count(task.node_id, networks, step)
+            self.routes.count(task, step)
+
+    def _set_ingress(self, service_id: str, wanted: bool) -> None:
+        if wanted != (service_id in self._ingress):
+            self._ingress ^= {service_id}
+            for task in self._index.tasks_of_service(service_id):
+                self._show_task(task)
+
+    def _show_task(self, task: Task) -> None:
+        ingress, active = task.service_id in self._ingress, self._index.serves(task)
+        entries = endpoint_entries.task_entries(task, ingress=ingress, active=active)
+        self._table.replace(_owner(task), entries)
+        self.routes.task_changed(task)
+
+
+def _owner(object: Object) -> str:
+    return f"{type(object).__name__} {object.id}"

@@ -1,0 +1,101 @@
+"""Keeps the nodes, services and assigned tasks, as far as the dispatcher has followed the store."""
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+from common.model.node import Node, NodeState
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.protocol.layer_peers import HOLDERS_MAX
+from manager.dispatcher.assignments import endpoint_entries
+
+_LOOKED_AT = 256  # maximum number of tasks to check, to find nodes that have or pull an image
+
+
+class TaskIndex:
+    """Finds tasks by id, node and service. Only `Assignments` changes it."""
+
+    def __init__(self) -> None:
+        self.nodes: dict[str, Node] = {}
+        self.services: dict[str, Service] = {}
+        self.tasks: dict[str, Task] = {}  # those that have a node
+        self.unsettled: set[str] = set()  # tasks that start or stop on nodes that are not down
+        self._of_node: dict[str, dict[str, None]] = {}
+        self._of_service: dict[str, dict[str, None]] = {}
+
+    def put(self, task: Task) -> None:
+        """Add or replace a task. Call this again when its node goes down or returns."""
+        self.tasks[task.id] = task
+        self._of_node.setdefault(task.node_id, {})[task.id] = None
+        self._of_service.setdefault(task.service_id, {})[task.id] = None
+        if endpoint_entries.changes_state(task) and not self.is_down(task.node_id):
+            self.unsettled.add(task.id)
+        else:
+            self.unsettled.discard(task.id)
+
+    def remove(self, task: Task) -> None:
+        del self.tasks[task.id]
+        discard(self._of_node, task.node_id, task.id)
+        discard(self._of_service, task.service_id, task.id)
+        self.unsettled.discard(task.id)
+
+    def is_down(self, node_id: str) -> bool:
+        return node_id not in self.nodes or self.nodes[node_id].status.state is NodeState.DOWN
+
+    def boot_of(self, node_id: str) -> str:
+        return self.nodes[node_id].boot_id if node_id in self.nodes else ""
+
+    def serves(self, task: Task) -> bool:
+        """Whether the task can receive requests."""
+        boot_id = self.boot_of(task.node_id)
+        return endpoint_entries.serving(task, boot_id) and not self.is_down(task.node_id)
+
+    def serving(self, service_id: str) -> Iterator[Task]:
+        return filter(self.serves, self.tasks_of_service(service_id))
+
+    def tasks_on(self, node_id: str) -> list[Task]:
+        return [self.tasks[id] for id in self._of_node.get(node_id, ())]
+
+    def unsettled_beside(self, task_ids: Iterable[str]) -> list[str]:
+        """Return the unsettled tasks of the services to which `task_ids` belong."""
+        services = {self.tasks[id].service_id for id in task_ids if id in self.tasks}
+        return [id for id in self.unsettled if self.tasks[id].service_id in services]
+
+    def node_of(self, task_id: str) -> str:
+        """Return the node id of a task, or "" if it has no node."""
+        task = self.tasks.get(task_id)
+        return "" if task is None else task.node_id
+
+    def tasks_of_service(self, service_id: str) -> list[Task]:
+        """Return the tasks of the service that have a node."""
+        return [self.tasks[id] for id in self._of_service.get(service_id, ())]
+
+    def holders(self, node_id: str, task_id: str) -> dict[str, bool]:
+        """Return at most HOLDERS_MAX nodes where tasks of the same service use the task's image.
+
+        The result maps a node's id to True if the node has the complete image, and to False if it
+        may still be pulling it. `node_id` is the node that needs the image. If the task is not on
+        this node, the result is empty.
+        """
+        asking = self.tasks.get(task_id)
+        if asking is None or asking.node_id != node_id:
+            return {}
+        found: dict[str, bool] = {}
+        for id in islice(self._of_service.get(asking.service_id, ()), _LOOKED_AT):
+            task = self.tasks[id]
+            known = task.node_id in found or len(found) < HOLDERS_MAX
+            if (
+                known
+                and endpoint_entries.shares_image(task, asking)
+                and not self.is_down(task.node_id)
+            ):
+                has = task.status.state >= TaskState.READY
+                found[task.node_id] = found.get(task.node_id, False) or has
+        return found
+
+
+def discard(index: dict[str, dict[str, None]], at: str, id: str) -> None:
+    members = index.get(at, {})
+    members.pop(id, None)
+    if not members:
+        index.pop(at, None)

@@ -1,0 +1,91 @@
+"""Keeps the leader's record of each node, and sends messages by node id."""
+
+import asyncio
+import math
+from collections import defaultdict
+
+from common.clock import Clock
+from common.model.node import Node
+from common.protocol.attachments import AttachFailed
+from common.protocol.dispatcher import Manager, Redirect, Refused, Revoked, SessionUpdate
+from manager.ca import revocation, root_rotation
+from manager.dispatcher import node_status
+from manager.dispatcher.liveness.liveness import Liveness, MessageLimit, RateLimit
+from manager.dispatcher.session import Connection, QueuedMessage
+from manager.store.store import Store
+
+
+class NodeRecord:
+    """What the leader remembers of a node, across its sessions, until the node is removed."""
+
+    def __init__(self) -> None:
+        self.connection: Connection | None = None
+        self.sent = 0  # number of the last assignment
+        self.applied = 0  # number of the last assignment that the node has confirmed
+        self.listed: tuple[str, ...] | None = None  # `Applied.listed` of that confirmation
+        self.resynced_at = -math.inf
+        self.down_since: float | None = None  # None again when its tasks are orphaned
+        self.messages = MessageLimit(loop_time())
+        self.registrations = RateLimit()
+        self.twins: set[int] = set()  # hashes of the boot ids of its refused copies
+
+    def end_session(self, last: Refused | Redirect | None = None) -> None:
+        if self.connection is not None:
+            self.connection.end(last)
+
+
+class Nodes:
+    """The records of all nodes, and their deadlines in `liveness`."""
+
+    def __init__(self, store: Store, clock: Clock, liveness: Liveness) -> None:
+        self._store = store
+        self._clock = clock
+        self.liveness = liveness
+        self.records = defaultdict[str, NodeRecord](NodeRecord)
+        self.managers: tuple[Manager, ...] = ()
+
+    def connection(self, node_id: str) -> Connection | None:
+        return self.records[node_id].connection if node_id in self.records else None
+
+    def remove(self, node_id: str) -> None:
+        self.liveness.forget(node_id)
+        if node := self.records.pop(node_id, None):
+            node.end_session(Refused(reason="the node was removed from the cluster", removed=True))
+
+    def queue(self, node_id: str, message: QueuedMessage) -> bool:
+        connection = self.connection(node_id)
+        if connection is None:
+            return False
+        if not isinstance(message, AttachFailed):
+            self.records[node_id].messages.asked()
+        connection.queue(message)
+        return True
+
+    def on_stored(self, node_id: str, session_id: str, number: int) -> None:
+        connection = self.connection(node_id)
+        if connection is not None and connection.session_id == session_id:
+            connection.stored(number)
+
+    def update_sessions(self) -> None:
+        revoked = revocation.revoked(self._store.view(), self._clock.now())
+        for node_id in self.records:
+            self.update_session(node_id, revoked)
+
+    def update_session(self, node_id: str, revoked: Revoked | None = None, twin: str = "") -> None:
+        view = self._store.view()
+        node = view.get(Node, node_id)
+        if node is not None and (connection := self.connection(node_id)) is not None:
+            update = SessionUpdate(
+                role=node.spec.role.value,
+                managers=self.managers,
+                heartbeat_s=self.liveness.period_s,
+                trust=root_rotation.trust_update(view, node),
+                ingress=node_status.ingress(view),
+                revoked=revoked or revocation.revoked(view, self._clock.now()),
+                twin=twin,
+            )
+            connection.update(update)
+
+
+def loop_time() -> float:
+    return asyncio.get_running_loop().time()
