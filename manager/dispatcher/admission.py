@@ -10,6 +10,7 @@ from common.errors import Invalid, ShoalError
 from common.ids import Ids
 from common.model.cluster import Cluster, node_room
 from common.model.node import Node
+from common.protocol import validate
 from common.protocol.dispatcher import (
     PROTOCOL_VERSION,
     FromAgent,
@@ -22,7 +23,7 @@ from common.protocol.dispatcher import (
 from common.protocol.timing import ANSWER_S
 from manager.ca import revocation, root_rotation
 from manager.ca.authority import removed
-from manager.dispatcher import node_status, twins, validate
+from manager.dispatcher import node_status, twins
 from manager.dispatcher.nodes import Nodes, loop_time
 from manager.dispatcher.volume_reports import VolumeReports
 from manager.store.store import Store

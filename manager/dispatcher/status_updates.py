@@ -16,10 +16,10 @@ import msgspec
 
 from common import volume_wait
 from common.model.task import Task, TaskState, TaskStatus
+from common.protocol import validate
 from common.protocol.dispatcher import StatusReport
 from common.protocol.timing import GATHER_S
 from common.waiting import at_most
-from manager.dispatcher import validate
 from manager.store.store import Store, Tx
 
 STATUSES_MAX = 500  # maximum number of task statuses in one transaction

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from common.clock import Clock
 from common.errors import ShoalError
 from common.model.node import LostPath, Node, NodeChecks, NodeState
+from common.protocol import validate
 from common.protocol.path_checks import PathCheck, PathReport
 from common.protocol.timing import ANSWER_S, WORK_S
 from common.releases import is_older
-from manager.dispatcher import validate
 from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)

@@ -17,6 +17,7 @@ from common.clock import SystemClock
 from common.disk import files
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.model.node import NodeDescription
+from common.protocol import validate
 from common.protocol.dispatcher import Hello
 from common.protocol.local_volumes import (
     FETCH,
@@ -31,7 +32,6 @@ from common.protocol.local_volumes import (
     VolumeReport,
     VolumesChanged,
 )
-from manager.dispatcher import validate
 from node.api.server.route import API_VERSION_ASKED
 from node.api.system.prune import PruneRoutes
 from tests.unit.worker.volumes.test_volume_requests import Node
