@@ -30,6 +30,7 @@ from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.reaper import Reaper
 from manager.orchestrator.update import is_under_way
 from manager.scheduler.scheduler import Scheduler
+from manager.specs.task_dirty import is_dirty
 from tests.support import build
 from tests.support.agents_world import AgentsWorld, Machine
 from tests.support.memory_proposer import LoopClock
@@ -235,6 +236,8 @@ class Checks:
                 slots.add(new.slot)  # with start-first, a slot has two tasks for a while
         elif old is not None and self._is_replaced(old, new) and not _starts_first(service):
             slots.add(new.slot)
+        elif new.status.state is S.RUNNING and not is_dirty(service, new, None):
+            slots.discard(new.slot)  # a replacement from before the service was scaled
         self._engaged[service.id] = service.spec_version, slots
         most = service.spec.update_config.parallelism if service.spec.update_config else 1
         if most and len(slots) > most:
