@@ -183,7 +183,7 @@ def test_volumes_are_backed_up_and_restored(cluster):
     cluster.up(3, managers=1)
     manager, node, spare = cluster.machines
     cluster.load(images.busybox(cluster.directory / "busybox.tar"))
-    keep = ("service", "create", "--detach", "--constraint", "node.hostname==m2")
+    keep = ("service", "create", "-d", "--no-resolve-image", "--constraint", "node.hostname==m2")
     backup = "[ -e /repo/hang ] && sleep 1000; rm -rf /repo/last; cp -a /volumes /repo/last"
     job = ("--mode", "replicated-job", "--replicas", "0")
     repo = cluster.directory / "repo"  # all machines see it, like a directory of a file server
@@ -195,7 +195,7 @@ def test_volumes_are_backed_up_and_restored(cluster):
     )
     shoal(
         manager,
-        *("service", "create", "--detach", "--name", "keeper", *job),
+        *("service", "create", "-d", "--no-resolve-image", "--name", "keeper", *job),
         *(
             "--stop-signal",
             "KILL",

@@ -13,6 +13,7 @@ import socket
 import struct
 from collections.abc import Iterable
 
+from common.waiting import at_most
 from worker.network.controller.attached_networks import VXLAN_OVERHEAD
 from worker.network.ingress.nat_table import mac_key
 
@@ -83,12 +84,11 @@ class Probes:
             for _ in range(_ATTEMPTS):
                 for size in sizes:
                     self._send(mac_key(index), _PROBE, number, size)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_WAIT_S):
-                        while self._waiting[number][0] < full:
-                            await answered.wait()
-                            answered.clear()
-                        break
+                async with at_most(_WAIT_S):
+                    while self._waiting[number][0] < full:
+                        await answered.wait()
+                        answered.clear()
+                    break
                 sizes = [full, *(size for size in _SIZES if size < full)]
             return self._waiting[number][0]
         finally:

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from common.waiting import at_most
 from worker.network.dns import message, tcp
 
 _PORT = 53
@@ -93,9 +94,8 @@ class Upstream:
         try:
             for server in dict.fromkeys(servers):
                 asked.append(loop.create_task(self._ask_one(server, question, stream)))
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(self._patience_s(server)):
-                        await _wait(asked, until=asked[-1:])
+                async with at_most(self._patience_s(server)):
+                    await _wait(asked, until=asked[-1:])
                 if good := _good(asked):
                     return good
             await _wait(asked, until=asked)

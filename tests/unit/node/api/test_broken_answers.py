@@ -22,7 +22,7 @@ async def test_the_connection_breaks_if_a_blob_is_missing_while_saving_an_image(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with api_daemon(tmp_path, monkeypatch) as daemon:
-        monkeypatch.setattr(daemon.images, "save", _breaking)
+        monkeypatch.setattr(daemon.images.archives, "save", _breaking)
         runner = web.AppRunner(make_app(daemon))
         await runner.setup()
         await web.UnixSite(runner, str(tmp_path / "api.sock")).start()

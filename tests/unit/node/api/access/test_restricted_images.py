@@ -13,7 +13,6 @@ from tests.support import build
 from tests.unit.node.api.access.conftest import service, stack
 from tests.unit.node.api.access.test_backup_jobs import back_up_by
 from tests.unit.node.api.access.test_what_will_run import JOB, image
-from worker.agent import executor
 from worker.images.store.index import Record
 
 
@@ -90,4 +89,4 @@ async def test_a_backup_job_proves_its_right_as_the_stack_of_its_template(api):
     job = await back_up_by(api, "shop_saver")
     task = replace(build.task(job), service_annotations=Annotations(labels=job.spec.labels))
     assert task.spec.container_spec.restricted_image
-    assert executor._stack(task) == "shop"
+    assert task.stack == "shop"
