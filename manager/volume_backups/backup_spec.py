@@ -22,9 +22,10 @@ from manager.specs.local_volumes import Scope
 VOLUMES = "/volumes"  # directory in which each volume is mounted, under its name
 # Labels of the template are not copied to the job if they begin with one of these texts. Without
 # the label of its stack, a socket of the API would reach all stacks, and shoal.apart could mean the
-# services of others.
+# services of others. A restore would wait for ever for a service that it has stopped.
 _NOT_TAKEN = (
     labels.API, labels.SCHEDULE, labels.BACKUP, labels.STACK, labels.VOLUMES, labels.APART,
+    labels.NEAR, labels.DEPENDS_ON,
 )  # fmt: skip
 _ANY_NODE = Node(
     id="{{.Node.ID}}",
@@ -64,6 +65,9 @@ def backup_job(of: Service, template: ServiceSpec, nodes: Iterable[str]) -> Serv
             name: service.labels[name] for name in (labels.BACKUP_BEFORE,) if name in service.labels
         },
     }
+    # The job has no label of a stack, so it would not find the services that a compose file names.
+    if labels.DEPENDS_ON in template.labels and labels.STACK not in template.labels:
+        taken[labels.DEPENDS_ON] = template.labels[labels.DEPENDS_ON]
     job = _job(backup_name(service.name), service, template, nodes, mounts, taken)
     return replace(job, mode=ServiceMode(global_job=GlobalJob()))
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from common.errors import Conflict, Invalid
 from common.ids import Ids
 from common.model.cluster import Cluster
+from common.model.extension_labels import DEPENDS_ON, NEAR, STACK
 from common.model.mounts import Mount
 from common.model.service import (
     GlobalJob,
@@ -29,6 +30,7 @@ from manager.specs import extensions
 from manager.specs.task_dirty import constraints
 from manager.store.store import View
 from manager.volume_backups.backup_jobs import BackupJobs
+from manager.volume_backups.backup_spec import restore_job
 from manager.volume_backups.before_commands import BeforeCommands
 from tests.support import build
 from tests.support.fake_agents import until
@@ -247,3 +249,21 @@ async def test_backups_are_refused_until_all_managers_have_the_needed_release(
     await moving.world.put(replace(cluster, release="0.1.0"))
     with pytest.raises(Conflict, match=r"backups of volumes need release 0\.2\.0 on all managers"):
         await moving.world.create("db", **database_settings())
+
+
+@pytest.mark.parametrize("label", [DEPENDS_ON, NEAR])
+async def test_a_backup_runs_if_its_template_names_a_service_of_its_stack(
+    world: World, label: str
+) -> None:
+    template = backup_template(**{STACK: "shop", label: "db"})
+    await world.create("shop_db", **database_settings(**{STACK: "shop"}))
+    await world.services.create(replace(template, name="shop_restic"))
+    made = await wait_for_job(world, "shop_db-backup")
+    await asyncio.sleep(3700)
+    assert task_states(world, made) == [TaskState.COMPLETE]
+
+
+def test_a_restore_does_not_wait_for_the_service_that_it_has_stopped() -> None:
+    template = backup_template(**{DEPENDS_ON: "db", NEAR: "db", "shoal.backup.restore": "get"})
+    job = restore_job(build.service("db").spec, template, "n1", {"data": "new"}, "latest")
+    assert job.labels == {"shoal.backup.of": "db"}
