@@ -105,9 +105,6 @@ class Steps:
             # If the service has a job of its own, a second dump could spoil the one that it reads.
             if (command := wishes.before_backup) and wishes.backup is None:
                 what = f"shoal.backup.before of {service.spec.name}"
-                tasks = self._store.view().find(Task, service_id=service.id)
-                if any(task.status.state is TaskState.STARTING for task in tasks):
-                    raise Conflict(f"{what} cannot run, because the service is still starting")
                 self._tell(f"running {what}")
                 try:
                     await self._before(service, command)

@@ -88,10 +88,13 @@ class BeforeCommands:
 
     async def run_in(self, service: Service, command: str) -> None:
         """Run `command` in all running containers of `service`. Raises the errors of `_run`."""
+        found = self._store.view().find(Task, service_id=service.id)
+        tasks = [task for task in found if task.desired_state.to_run]
+        # Such a task writes already, so the backup would have changing files and an old dump.
+        if any(task.status.state is TaskState.STARTING for task in tasks):
+            raise Conflict("it cannot run, because the service is still starting")
         await gather_or_cancel(
-            self._run(task, command)
-            for task in self._store.view().find(Task, service_id=service.id)
-            if task.status.state is TaskState.RUNNING and task.desired_state.to_run
+            self._run(task, command) for task in tasks if task.status.state is TaskState.RUNNING
         )
 
     async def _run(self, task: Task, command: str) -> None:

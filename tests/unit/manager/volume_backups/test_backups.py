@@ -34,7 +34,7 @@ from manager.volume_backups.backup_spec import restore_job
 from manager.volume_backups.before_commands import BeforeCommands
 from tests.support import build
 from tests.support.fake_agents import until
-from tests.support.memory_proposer import LoopClock
+from tests.support.memory_proposer import LoopClock, memory_store
 from tests.unit.manager.local_volumes.test_volume_moves import Moving
 from tests.unit.manager.orchestrator.conftest import World
 
@@ -267,3 +267,16 @@ def test_a_restore_does_not_wait_for_the_service_that_it_has_stopped() -> None:
     template = backup_template(**{DEPENDS_ON: "db", NEAR: "db", "shoal.backup.restore": "get"})
     job = restore_job(build.service("db").spec, template, "n1", {"data": "new"}, "latest")
     assert job.labels == {"shoal.backup.of": "db"}
+
+
+async def test_the_command_before_a_backup_is_not_left_out_while_a_task_starts() -> None:
+    store, db = memory_store(), build.service("db")
+    containers: Any = Containers()
+    commands = BeforeCommands(store, containers)
+    task = build.task(db, node="n1", state=TaskState.STARTING)
+    await store.update(lambda tx: tx.put(task))
+    with pytest.raises(Conflict, match="still starting"):
+        await commands.run_in(db, "dump")
+    # A task on a lost node keeps its last state.
+    await store.update(lambda tx: tx.put(replace(task, desired_state=TaskState.SHUTDOWN)))
+    await commands.run_in(db, "dump")
