@@ -182,7 +182,7 @@ class SecretsAndConfigs(Generic[K, S]):
         number = max(known, default=0) + 1
         new = replace(self._made(self._ids.new(), spec), data_version=number)
         # Back to the data of a stack's deployment: services that still have it need no restart.
-        for item in versions:
+        for item in (item for item in versions if item.needed_by):
             if tx.has(Deployment, file=item.id) and _content(item.spec) == _content(spec):
                 new, number = replace(item, spec=spec, needed_by=()), item.data_version
         if old is None:

@@ -362,3 +362,10 @@ async def test_a_role_goes_back_to_an_image_that_another_stack_has_built_too(clu
         await cluster.deploy(built("s", digit))
     with acting_as(Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("s",))):
         assert (await cluster.roll_back()).state == "succeeded"
+
+
+async def test_a_deployed_secret_cannot_be_created_again_with_the_same_data(cluster):
+    await cluster.deploy(stack(1))
+    with pytest.raises(Conflict, match="already exists"):
+        await cluster.api.secrets.create(stack(1).secrets[0])
+    assert (await cluster.deploy(stack(2))).state == "succeeded"
