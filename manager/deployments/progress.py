@@ -105,6 +105,9 @@ def of_service(
         found = _of_job(view, service, tasks)
     else:
         tasks = [task for task in everything if not _is_old(view, service, task)]
+        if service.spec.mode.global_ is not None:  # a drained or lost node keeps its last task
+            places = _places(view, service, everything)
+            tasks = [task for task in tasks if task.node_id in places]
         found = _of_lasting(view, service, tasks, everything, now)
     return dataclasses.replace(found, service=service, tasks=tasks)
 

@@ -17,6 +17,7 @@ from common.model.caller import acting_as
 from common.model.deployment import Deployment, DeploymentRequest, RollbackRequest
 from common.model.extension_labels import DEPENDS_ON
 from common.model.network import Network, NetworkSpec
+from common.model.node import Availability
 from common.model.secret import Secret, SecretSpec
 from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
 from common.model.stack import StackSpec
@@ -25,6 +26,7 @@ from common.model.task import (
     ContainerSpec,
     FileTarget,
     NetworkAttachmentConfig,
+    RestartPolicy,
     SecretReference,
     Task,
     TaskState,
@@ -369,3 +371,27 @@ async def test_a_deployed_secret_cannot_be_created_again_with_the_same_data(clus
     with pytest.raises(Conflict, match="already exists"):
         await cluster.api.secrets.create(stack(1).secrets[0])
     assert (await cluster.deploy(stack(2))).state == "succeeded"
+
+
+def everywhere(**more):
+    return StackSpec(
+        name="s", services=(build.service("s_agent", global_=True, image="agent:1", **more).spec,)
+    )
+
+
+async def test_a_deployment_fails_if_a_global_service_has_lost_its_only_node(cluster):
+    spec = everywhere(constraints=["node.hostname==n1"])
+    await cluster.deploy(spec)
+    await cluster.put(build.node("n1", availability=Availability.DRAIN))
+    await asyncio.sleep(30)
+    assert (await cluster.deploy(spec)).state == "failed"
+
+
+async def test_a_completed_task_on_a_drained_node_does_not_hold_up_a_deployment(cluster):
+    spec = everywhere(restart=RestartPolicy(condition="none"))
+    await cluster.deploy(spec)
+    for task in cluster.tasks("agent"):
+        await cluster.put(replace(task, status=replace(task.status, state=TaskState.COMPLETE)))
+    await cluster.put(build.node("n1", availability=Availability.DRAIN))
+    await asyncio.sleep(30)
+    assert (await cluster.deploy(spec)).state == "succeeded"
