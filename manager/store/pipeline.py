@@ -19,7 +19,8 @@ from collections.abc import AsyncIterator
 from typing import Protocol
 
 from common.errors import Invalid, NotLeader, ProposalUncertain, ShoalError
-from manager.store.change import Event, encode_entry
+from common.model.service import Service
+from manager.store.change import PROVISIONAL, Event, encode_entry
 from manager.store.tables import Tables
 from manager.store.view import ENTRY_BYTES_MAX, ENTRY_CHANGES_MAX, Tx
 
@@ -211,7 +212,7 @@ class Pipeline:
                 f"this change has {size} bytes, but at most {TRANSACTION_BYTES_MAX} are possible"
             )
         self._overlay = tx.fork()
-        batch = self._open_batch(len(tx.events), size)
+        batch = self._open_batch(tx)
         batch.changes += tx.encoded
         batch.transactions.append(tx)
         batch.size += size
@@ -221,8 +222,9 @@ class Pipeline:
         self._schedule()
         return batch
 
-    def _open_batch(self, count: int, size: int) -> _Batch:
-        if not self._waiting or not self._waiting[-1].has_room(count, size):
+    def _open_batch(self, tx: Tx) -> _Batch:
+        has_room = self._waiting and self._waiting[-1].has_room(len(tx.events), tx.size)
+        if not has_room or _replaces_uncommitted_spec(tx):
             self._waiting.append(_Batch())
         return self._waiting[-1]
 
@@ -285,3 +287,15 @@ class Pipeline:
         self._waiting.clear()
         self._waiting_bytes = 0
         self._has_room.set()
+
+
+def _replaces_uncommitted_spec(tx: Tx) -> bool:
+    """In one entry, both specs would get one version, and tasks of the first would seem current."""
+    return any(
+        isinstance(old := event.old, Service)
+        and isinstance(new := event.object, Service)
+        and old.spec_version is not None
+        and old.spec_version.index >= PROVISIONAL
+        and old.spec_version != new.spec_version
+        for event in tx.events
+    )

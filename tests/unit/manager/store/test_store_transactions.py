@@ -482,3 +482,14 @@ async def test_after_a_refused_log_entry_dependent_entries_are_refused(
     )
     assert [type(outcome) for outcome in outcomes] == [Unavailable, NotLeader, NotLeader]
     assert choosy.calls == 1
+
+
+async def test_two_specs_of_a_service_never_share_a_version() -> None:
+    store, _ = leading()
+    await asyncio.gather(
+        store.update(lambda tx: tx.put(build.service("web", image="web:1"))),
+        store.update(lambda tx: tx.put(build.task(tx.find(Service)[0]))),
+        store.update(lambda tx: tx.put(build.service("web", image="web:2"))),
+    )
+    [service], [task] = store.view().find(Service), store.view().find(Task)
+    assert task.spec_version != service.spec_version
