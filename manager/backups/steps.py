@@ -161,7 +161,9 @@ class Steps:
         async with self._turn:
             status = self._store.view().get(BackupStatus, REPOSITORY) or BackupStatus(id="")
             found = await self._repository.snapshots(self._own_id)
-            ids = [one.id for one in retention.expired(self._plan, found)]
+            # The user may have chosen to keep more while this step was waiting.
+            plan = self._store.view().get(BackupPlan, self._plan.id) or self._plan
+            ids = [one.id for one in retention.expired(plan, found)]
             for start in range(0, len(ids) or 1, FORGET_MAX):
                 some = tuple(ids[start : start + FORGET_MAX])
                 await self._do(self._own_id, actions.FORGET, snapshot_ids=some)

@@ -1,6 +1,7 @@
 """The leader's side of backups, on simulated nodes and in simulated time."""
 
 import asyncio
+import datetime as dt
 
 import pytest
 from msgspec.structs import replace
@@ -329,3 +330,17 @@ async def test_the_dump_of_a_service_s_own_job_is_not_written_twice(disks, nodes
     await nodes.enable()
     assert (await nodes.run(), nodes.commands) == ("", [])
     assert [task.pause_s for task in nodes.done(actions.SAVE)] == [10]
+
+
+async def test_a_longer_retention_applies_to_a_backup_that_is_under_way(disks, nodes):
+    await disks.create()
+    await nodes.enable(keep="1d")
+    await nodes.run()
+    [first], [plan] = nodes.of("data"), nodes.store.view().find(BackupPlan)
+    old = replace(first, id="old", made_at=first.made_at - dt.timedelta(days=3))
+    nodes.snapshots.append(old)
+    steps = nodes.backups.save([])
+    await anext(steps)
+    await disks.world.put(replace(plan, keep="7d"))
+    assert await error_of(steps) == ""
+    assert old in nodes.snapshots
