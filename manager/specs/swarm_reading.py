@@ -10,7 +10,6 @@ from common import generic_resources
 from common.model.service import EndpointSpec, ServiceSpec
 from common.model.task import HealthConfig, PortConfig, ResourceRequirements, Resources, TaskSpec
 
-_MODES = ("ingress", "host")
 _TESTS = ("NONE", "CMD", "CMD-SHELL")
 
 
@@ -30,7 +29,7 @@ def _endpoint(spec: EndpointSpec) -> EndpointSpec:
 
 def _port(port: PortConfig) -> PortConfig:
     """Return `port` with its protocol in lower case, and mode ingress if its mode is unknown."""
-    mode = port.publish_mode if port.publish_mode in _MODES else "ingress"
+    mode = "host" if port.publish_mode.lower() == "host" else "ingress"
     return replace(port, protocol=port.protocol.lower(), publish_mode=mode)
 
 

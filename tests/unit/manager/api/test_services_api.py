@@ -629,3 +629,10 @@ async def test_a_refused_rollback_names_a_revision_to_return_to(world: World) ->
     await world.put(replace(two, previous_spec=None))
     with pytest.raises(Invalid, match="`service rollback --to 1 web`"):
         await world.api.services.update("web", two.version.index, spec(), rollback="previous")
+
+
+async def test_the_publish_mode_may_be_in_capitals(world: World) -> None:
+    port = PortConfig(target_port=80, publish_mode="Host")
+    made = await world.api.services.create(build.service(ports=[port]).spec)
+    assert made.spec.endpoint_spec is not None
+    assert made.spec.endpoint_spec.ports[0].publish_mode == "host"
