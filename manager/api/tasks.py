@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from common.docker.list_filters import has_label, parse_bool
 from common.errors import Conflict, Invalid
+from common.model.caller import acting_as
 from common.model.network import Network
 from common.model.node import Node
 from common.model.service import Service
@@ -60,7 +61,8 @@ class Tasks:
         view = self._store.view()
         filters = _by_id(view, filters)
         if not after or not self._ids:
-            self._ids = sorted(task.id for task in view.all(Task))
+            with acting_as(None):  # clients with other rights read their next pages from it
+                self._ids = sorted(task.id for task in self._store.view().all(Task))
         known = self._ids  # another thread may replace it
         ids = itertools.islice(known, bisect.bisect_right(known, after), None)
         there = (task for id in ids if (task := view.get(Task, id)) is not None)

@@ -9,6 +9,9 @@ from msgspec.structs import replace
 
 from common import generic_resources
 from common.errors import Conflict, Invalid, NotFound, NotSupported, ShoalError
+from common.model.access import AccessRole, Caller
+from common.model.caller import acting_as
+from common.model.extension_labels import STACK
 from common.model.mounts import BindOptions, Mount, TmpfsOptions
 from common.model.node import ManagerStatus
 from common.model.service import (
@@ -41,6 +44,7 @@ from common.model.task import (
     TaskSpec,
     TaskState,
 )
+from manager.access.guard import AccessGuard
 from manager.api.services import status_of
 from manager.specs import revisions
 from tests.support import build
@@ -636,3 +640,13 @@ async def test_the_publish_mode_may_be_in_capitals(world: World) -> None:
     made = await world.api.services.create(build.service(ports=[port]).spec)
     assert made.spec.endpoint_spec is not None
     assert made.spec.endpoint_spec.ports[0].publish_mode == "host"
+
+
+async def test_a_role_does_not_shorten_the_pages_of_another_client(world: World) -> None:
+    await world.put(build.task(id="a"), build.task(id="b"))
+    own = build.service("shop_web", labels={STACK: "shop"})
+    await world.put(own, build.task(own, id="c"))
+    world.store._guard = AccessGuard()
+    with acting_as(Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))):
+        assert [task.id for task in world.api.tasks.page({}, 9)] == ["c"]
+    assert [task.id for task in world.api.tasks.page({}, 9, "a")] == ["b", "c"]
