@@ -99,7 +99,8 @@ def write_files(page, directory):
     key = routes.certificate("app.example.com").decode()
     files = FILES | {"fullchain.pem": key, "privkey.pem": ""}
     if found := re.search(r"^    services:\n(    .+\n)+", manual.PAGES[page].read_text(), re.M):
-        files["compose.yaml"] = found[0]
+        # The lab's images listen on port 80.
+        files["compose.yaml"] = found[0].replace("app.example.com:8000", "app.test:80")
     (directory / "web").mkdir()
     for name, text in files.items():
         (directory / name).write_text(text)
