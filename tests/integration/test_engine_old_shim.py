@@ -1,6 +1,7 @@
 """Upgrades the daemon while the shim of an earlier release continues to run."""
 
 import asyncio
+import glob
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -17,7 +18,7 @@ from tests.integration.test_engine_renewal import code_of
 from tests.support import old_release
 from tests.support.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
-from worker.runtime import shim_client, shim_version
+from worker.runtime import cgroups, shim_client, shim_version
 
 pytestmark = pytest.mark.root
 MS = 1_000_000
@@ -136,6 +137,27 @@ async def test_an_old_shim_loads_the_new_code_and_keeps_its_containers(
     await node.engine.kill(upgraded.sleeper)
     assert await node.engine.wait(upgraded.sleeper) == 137
     assert [line.data async for line in node.engine.streams.logs(upgraded.sleeper)] == [b"before\n"]
+
+
+async def test_a_container_of_an_old_shim_is_entered_measured_paused_and_removed(
+    upgraded: Upgraded,
+) -> None:
+    """With cgroup v1, it shares some of its cgroups."""
+    await upgraded.node.restart(orderly=False)
+    engine, ref = upgraded.node.engine, upgraded.sleeper
+    container = engine.find(ref)
+    cgroup = engine.freezer.cgroup(container)
+    same = ("sh", "-ec", 'first=$(cat /proc/1/cgroup); test "$first" = "$(cat /proc/self/cgroup)"')
+    assert await engine.execs.run(container, same, 10.0, 100) == (0, b"")
+    assert (await engine.statistics.stats(ref))["pids_stats"]["current"] >= 1
+    await engine.pause(ref)
+    assert cgroups.detect().is_frozen(cgroup)
+    await engine.unpause(ref)
+    assert await engine.execs.run(container, same, 10.0, 100) == (0, b"")
+    await engine.remove(ref, force=True)
+    async with asyncio.timeout(10):
+        while glob.glob(f"{cgroups.ROOT}/*/{cgroup}"):  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize("version", [FIRST])
