@@ -129,7 +129,7 @@ function Page(): JSX.Element {
       <main>
         {lost !== "" && (
           <p class="error-text" role="alert">
-            Not up to date: {lost}. Trying again …
+            Out of date: {lost}. Reconnecting …
           </p>
         )}
         {caller === undefined || (!isLoaded && lost === "") ? (
@@ -156,7 +156,7 @@ function Page(): JSX.Element {
 function NoAccess({ error }: { error: string }): JSX.Element {
   return (
     <main class="no-access">
-      <h1>This page has no access</h1>
+      <h1>Not signed in</h1>
       <p>{error}</p>
       <p>
         Run <code>shoal console</code> and open the link that it prints.

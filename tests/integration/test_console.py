@@ -438,7 +438,7 @@ def test_a_standalone_container_shows_its_log_and_can_be_stopped_and_removed(pag
     expect(row).to_contain_text("exited (137)")
     press("Remove")
     expect(page.get_by_text("There are no standalone containers.")).to_be_visible()
-    expect(page.get_by_role("main")).to_contain_text(re.compile(r"m1 also runs \d+ tasks"))
+    expect(page.get_by_role("main")).to_contain_text(re.compile(r"m1 also runs \d+ service tasks"))
 
 
 def test_the_join_command_is_that_of_the_command_line(page, machine):
@@ -500,7 +500,7 @@ def test_a_used_link_gives_no_access(browser, link):
     other = browser.new_context()
     page = other.new_page()
     page.goto(link)
-    expect(page.get_by_role("heading")).to_have_text("This page has no access", timeout=WAIT_MS)
+    expect(page.get_by_role("heading")).to_have_text("Not signed in", timeout=WAIT_MS)
     other.close()
 
 

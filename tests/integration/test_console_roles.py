@@ -51,7 +51,7 @@ PLACES = {
     "stacks": "healthy",
     "stacks/shop": re.compile("succeeded.*open for business", re.S),
     "stack-logs/shop": "open for business",
-    "routes": "There are none",
+    "routes": "There are no routes",
     "nodes": "Only tasks of stack",
     "nodes/m1": "shop_web.1",
     "volumes": "shop_data",
@@ -235,7 +235,7 @@ def test_deploy_gets_the_buttons_for_its_own_objects(ci):
         "stacks/shop": ["Logs", "Roll back", "Remove", "Show the plan", "Deploy"],
         "audit": ["Refresh"],
         "files": ["New version", "Remove"],  # not for the lent ones
-        "resources": ["Look for newer images"],
+        "resources": ["Check for updates"],
         "task": ["Shell"],
     }
     ci.get_by_role("link", name="Shell").click()
@@ -337,6 +337,6 @@ def test_a_revoked_certificate_ends_the_page_and_starts_no_console(lab, browser)
         expect(page.get_by_role("navigation")).to_contain_text("bob role view, all stacks")
         expect(page.get_by_role("link", name="rival", exact=True).first).to_be_visible()
         lab.root("access", "rm", "bob")
-        expect(page.get_by_role("heading")).to_have_text(["This page has no access"])
+        expect(page.get_by_role("heading")).to_have_text(["Not signed in"])
         expect(page.get_by_role("main")).to_contain_text("this certificate was revoked")
     assert "this certificate was revoked" in lab.refusal(env)

@@ -59,7 +59,7 @@ export function Backups({ stack }: { stack?: string }): JSX.Element | null {
       ) : (
         data !== undefined && (
           <Empty>
-            Backups are not enabled. An admin enables them with: <Command text="shoal backup enable ADDRESS --kit FILE" />
+            Backups are not enabled. An admin can enable them with: <Command text="shoal backup enable ADDRESS --kit FILE" />
           </Empty>
         )
       )}

@@ -76,7 +76,7 @@ export function Deployments(props: { history: History; onRollback: ((to: number)
       {all.length === 0 && (
         <Empty>
           {isEnabled
-            ? "None is stored yet. The next one from this page or from shoal stack deploy will be."
+            ? "No deployments recorded yet. Deploy from this page, or with shoal stack deploy."
             : "Deployments are stored once all managers have Shoal 0.4.0."}
         </Empty>
       )}
@@ -108,7 +108,7 @@ function Entry(props: {
   const notes = [
     deployment.RolledBackBy && `Rolled back by deployment ${deployment.RolledBackBy}.`,
     end && `Ended after ${span((Date.parse(end) - Date.parse(start)) / 1000)}.`,
-    changedOf(deployment.Parts).length === 0 && "No spec differs from before.",
+    changedOf(deployment.Parts).length === 0 && "No specs changed.",
   ];
   return (
     <details class="panel deployment" open={props.isNewest}>

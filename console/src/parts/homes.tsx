@@ -45,7 +45,7 @@ export function Homes(props: { only(home: VolumeHome): boolean; when: unknown })
               </>
             ),
           },
-          { title: "If the home cannot take the task", value: (home) => POLICIES[home.Policy] ?? "–", isWide: true },
+          { title: "If the home is unavailable", value: (home) => POLICIES[home.Policy] ?? "–", isWide: true },
           { title: "Other copies", value: (home) => home.Copies.join(", ") || "–", isWide: true },
         ]}
       />
@@ -53,4 +53,4 @@ export function Homes(props: { only(home: VolumeHome): boolean; when: unknown })
   );
 }
 
-const POLICIES: Record<string, string> = { home: "it waits", anywhere: "it starts without its files" };
+const POLICIES: Record<string, string> = { home: "the task waits", anywhere: "the task starts without its data" };

@@ -26,7 +26,7 @@ export function JoinDialog({ onClose }: { onClose(): void }): JSX.Element {
         Role
         <select value={role} onChange={(event) => setRole(event.currentTarget.value)}>
           <option value="Worker">Worker: runs tasks</option>
-          <option value="Manager">Manager: also keeps the state</option>
+          <option value="Manager">Manager: also stores the cluster's state</option>
         </select>
       </label>
       <ErrorText error={error} />

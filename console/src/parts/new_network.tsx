@@ -9,7 +9,7 @@ import { messageOf } from "./load";
 
 const CHOICES = {
   encrypted: "Encrypt the traffic between nodes",
-  attachable: "Let containers that belong to no service connect",
+  attachable: "Allow standalone containers to attach",
   internal: "Do not route traffic out of this network",
 };
 

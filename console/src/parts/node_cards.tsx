@@ -10,7 +10,7 @@ import { bytes, compare, counted, cpus } from "./format";
 import { useLoaded, useTicks, type Loaded } from "./load";
 import { stateOf, taskName } from "./tasks";
 
-const USAGE_MS = 15_000; // nodes measure this often
+export const USAGE_MS = 15_000; // nodes measure this often
 const LOADED_MAX = 500; // with more tasks, the squares only show their number, which costs no request
 const NODES_MAX = 100; // more ids do not fit into a request
 const SQUARES_MAX = 60; // for one node

@@ -15,12 +15,12 @@ export const CHANGES: Record<NodeAction, { title(name: string): string; action: 
   active: {
     title: (name) => `Let ${name} run new tasks`,
     action: "Activate",
-    about: "Tasks come back with the next updates, or with: shoal node rebalance.",
+    about: "Tasks return as services are updated. To move them now, run: shoal node rebalance.",
   },
   pause: {
     title: (name) => `Place no new tasks on ${name}`,
     action: "Pause",
-    about: "Tasks that run there stay.",
+    about: "Its current tasks keep running.",
   },
   drain: {
     title: (name) => `Move all tasks of ${name} to other nodes`,
@@ -45,7 +45,7 @@ export const CHANGES: Record<NodeAction, { title(name: string): string; action: 
   demote: {
     title: (name) => `Make ${name} a worker`,
     action: "Demote",
-    about: "It no longer keeps the cluster's state.",
+    about: "It will no longer store the cluster's state.",
   },
 };
 
@@ -99,7 +99,7 @@ export function NodeChange(props: { node: NodeRow; kind: NodeAction; onClose(): 
       {kind === "remove" && <LostVolumes node={node} />}
       {kind === "label" && (
         <label>
-          Labels, one in each line: NAME=VALUE
+          Labels, one per line: NAME=VALUE
           <textarea
             rows={5}
             spellcheck={false}
@@ -116,10 +116,10 @@ function StayingVolumes({ node }: { node: NodeRow }): JSX.Element {
   const { data, error } = useLoaded(() => get<NodeVolume[]>(`/shoal/nodes/${node.ID}/volumes`), []);
   if (error !== "") return <ErrorText error={`The volumes of ${node.Name} are unknown: ${error}`} />;
   if (data === undefined) return <p>Looking for local volumes …</p>;
-  if (data.length === 0) return <p>No local volume stays on {node.Name}.</p>;
+  if (data.length === 0) return <p>{node.Name} has no local volumes.</p>;
   return (
     <div class="note">
-      Draining moves no files. These local volumes stay on {node.Name}:
+      Draining does not move data. These local volumes stay on {node.Name}:
       <ul class="plan">
         {data.map((volume) => (
           <li key={volume.Name}>

@@ -58,7 +58,7 @@ export function ServiceChange(props: { id: string; kind: ServiceAction; onClose(
   }, [id]);
   if (data !== undefined) return <LoadedChange {...data} kind={kind} onClose={onClose} />;
   return error === "" ? null : (
-    <Dialog title="The service cannot be read" onClose={onClose}>
+    <Dialog title="Cannot load the service" onClose={onClose}>
       <ErrorText error={error} />
     </Dialog>
   );

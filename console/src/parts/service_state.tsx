@@ -14,7 +14,7 @@ export const isJob = (row: ServiceRow): boolean => row.Mode.endsWith("-job");
 
 export const isUpdating = (row: ServiceRow): boolean => row.Update === "updating" || row.Update === "rollback_started";
 
-/** Return the ids of all that has an error. What passes by itself, such as a task that starts, is only a warning. */
+/** Return the ids of all objects with an error. A transient state, such as a starting task, is only a warning. */
 export const failingIds = ({ problems }: Cluster): Set<string> =>
   new Set(problems.filter((problem) => problem.Severity === "error").map((problem) => problem.ID));
 
@@ -39,8 +39,7 @@ export const portsOf = (row: ServiceRow, details: Service | undefined): string[]
 
 /** `details` come from `useDetails`. Only jobs need them. */
 export function TaskCount({ row, details }: { row: ServiceRow; details?: Service | undefined }): JSX.Element | null {
-  const { problems } = useCluster();
-  const isFailing = problems.some((problem) => problem.ID === row.ID && problem.Severity === "error");
+  const isFailing = failingIds(useCluster()).has(row.ID);
   if (isJob(row)) return details === undefined ? null : <JobState job={details} isFailing={isFailing} />;
   const name = row.Running >= row.Wanted ? "running" : row.Running === 0 && isFailing ? "failed" : "starting";
   return (

@@ -95,7 +95,7 @@ export function StackEditor(props: {
     <section>
       <h2>Compose file</h2>
       {deployed === undefined && !isNew && (
-        <p>Another client deployed this stack, and kept its file. What you deploy here replaces it.</p>
+        <p>No compose file is stored for this stack. Deploying one here replaces the whole stack.</p>
       )}
       <CodeEditor
         key={base}

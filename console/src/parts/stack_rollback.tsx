@@ -57,7 +57,7 @@ function LoadedRollback({ stack, to, history, onClose }: Props & { history: Hist
         </p>
       )}
       <p class="note">
-        Data is not rolled back: volumes and databases stay as they are, also what a migration has changed. One-time
+        Data is not rolled back: volumes and databases stay as they are, including changes made by migrations. One-time
         services do not run.
       </p>
       <StackParts parts={parts} />

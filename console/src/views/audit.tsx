@@ -83,7 +83,7 @@ export function Audit({ name }: { name: string }): JSX.Element {
       </form>
       <ErrorText error={error} />
       {data?.length === 0 && (
-        <Empty>{Object.values(wanted).some(Boolean) ? "No records match. Filters take whole names." : "There are no records yet."}</Empty>
+        <Empty>{Object.values(wanted).some(Boolean) ? "No records match. Filters match exact names." : "There are no records yet."}</Empty>
       )}
       {data !== undefined && data.length > 0 && (
         <ol class="events audit" aria-label="Records">

@@ -65,10 +65,10 @@ export function Containers(): JSX.Element {
     <>
       <h1>Containers on {connection?.node ?? "this node"}</h1>
       <p class="summary">
-        <span>This list has the containers {isAdmin ? "that belong to no service" : "of your services"}, and none of other nodes.</span>
+        <span>{isAdmin ? "Standalone containers" : "Your services' containers"} on this node only.</span>
         {isAdmin && tasks > 0 && connection !== undefined && (
           <a href={hrefOf("nodes", connection.node)}>
-            {connection.node} also runs {counted(tasks, "task")} of services.
+            {connection.node} also runs {counted(tasks, "service task")}.
           </a>
         )}
       </p>

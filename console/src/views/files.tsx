@@ -39,7 +39,7 @@ function FileList({ kind, title }: { kind: Kind; title: string }): JSX.Element {
         )}
       </header>
       <ErrorText error={error} />
-      {data !== undefined && files.length === 0 && <Empty>There are none yet.</Empty>}
+      {data !== undefined && files.length === 0 && <Empty>There are no {kind}s yet.</Empty>}
       {files.map((file) => (
         <details key={file.ID} class="file">
           <summary>

@@ -63,7 +63,7 @@ export function StackLogs({ name }: { name: string }): JSX.Element {
   if (rows.length > SERVICES_MAX) {
     return (
       <Empty>
-        {name} has {rows.length} services, and this view takes up to {SERVICES_MAX}.{" "}
+        {name} has {rows.length} services, but this page can show at most {SERVICES_MAX}.{" "}
         <a href={hrefOf("logs")}>Choose a service</a>.
       </Empty>
     );

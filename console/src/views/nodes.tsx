@@ -96,8 +96,8 @@ export function Node({ name }: { name: string }): JSX.Element {
       {node.Availability === "drain" && !isDown && stacks === undefined && (
         <p role="status">
           {node.Tasks === 0
-            ? "All tasks have left: the machine can be switched off."
-            : `${counted(node.Tasks, "task")} still to leave.`}
+            ? "Drained. You can shut the machine down."
+            : `Draining: ${counted(node.Tasks, "task")} remaining.`}
         </p>
       )}
       <NodeTasks node={node} />

@@ -16,13 +16,13 @@ const LAST_LINES = 5;
 
 export function Problems(): JSX.Element {
   const { problems, isTryingRoutes } = useCluster();
-  const none = isTryingRoutes ? "Trying the routes …" : "No problems";
+  const none = isTryingRoutes ? "Checking routes …" : "No problems";
   return (
     <>
       <header class="head">
         <h1>{problems.length === 0 ? none : counted(problems.length, "problem")}</h1>
       </header>
-      {problems.length === 0 && <Empty>All nodes are up, and all services have their tasks.</Empty>}
+      {problems.length === 0 && <Empty>All nodes are up, and all services are running.</Empty>}
       <ProblemCards problems={problems} />
       <BackupNote />
     </>

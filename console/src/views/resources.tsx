@@ -163,7 +163,7 @@ function ServiceImages({ services }: { services: Service[] }): JSX.Element | nul
         <h1>Service images</h1>
         {mayLook && (
           <button type="button" disabled={isBusy} onClick={() => void look()}>
-            Look for newer images
+            Check for updates
           </button>
         )}
       </header>
@@ -185,11 +185,11 @@ function ServiceImages({ services }: { services: Service[] }): JSX.Element | nul
 function Newest({ image, found }: { image: string; found: Found | undefined }): JSX.Element | null {
   if (found === undefined) return null;
   if (found.error !== "") return <small class="long">{found.error}</small>;
-  if (!image.includes("@")) return <small>each node looks the tag up</small>;
+  if (!image.includes("@")) return <small>not pinned to a digest</small>;
   return image.endsWith(found.digest) ? (
     <State name="ready">yes</State>
   ) : (
-    <State name="updating">there is a newer one</State>
+    <State name="updating">update available</State>
   );
 }
 
@@ -214,7 +214,7 @@ function NodeImages(): JSX.Element {
           name="images"
           rows={images}
           keyOf={(image) => image.Id}
-          empty="There are none."
+          empty="There are no images."
           columns={[
             { title: "Image", value: nameOf },
             { title: "Size", value: (image) => image.Size, cell: (image) => bytes(image.Size) },

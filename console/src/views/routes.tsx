@@ -41,7 +41,7 @@ export function Routes(): JSX.Element {
             name="routes"
             rows={routes.data}
             keyOf={(route) => route.Name}
-            empty="There are none. Give a service a label such as shoal.route=app.example.com:8000."
+            empty="There are no routes yet. Give a service a label such as shoal.route=app.example.com:8000."
             columns={[
               {
                 title: "Route",
@@ -68,7 +68,7 @@ export function Routes(): JSX.Element {
         )}
         {byRoute.size > 0 && (
           <p>
-            <small>Over all proxies that answer, since each last started or reloaded. Latency is the mean of recent requests.</small>
+            <small>Totals for all reachable proxies, since each last started or reloaded. Latency is the mean of recent requests.</small>
           </p>
         )}
       </section>

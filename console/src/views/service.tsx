@@ -11,6 +11,7 @@ import { Events } from "../parts/events";
 import { shortImage } from "../parts/format";
 import { Homes } from "../parts/homes";
 import { useLoaded, useTicks } from "../parts/load";
+import { USAGE_MS } from "../parts/node_cards";
 import { RouteLinks } from "../parts/route_links";
 import { ServiceChange, type ServiceAction } from "../parts/service_change";
 import { isJob, portsOf, TaskCount, useDetails } from "../parts/service_state";
@@ -20,7 +21,6 @@ import { useRights } from "../rights";
 import { hrefOf } from "../route";
 import { ProblemCards } from "./problems";
 
-const USAGE_MS = 15_000; // nodes measure this often
 const TABS = { "": "Tasks", spec: "Spec", revisions: "Revisions" };
 
 export function Service({ name, rest = "" }: { name: string; rest: string | undefined }): JSX.Element {
@@ -33,7 +33,11 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
     return <Empty>{cluster.isLoaded ? `There is no service ${name}.` : "Loading …"}</Empty>;
   }
   const problems = cluster.problems.filter((problem) => problem.ID === row.ID);
-  const isReplicated = row.Mode === "replicated";
+  const button = (title: string, action: ServiceAction): JSX.Element => (
+    <button type="button" class={action === "remove" ? "danger" : ""} onClick={() => setChange(action)}>
+      {title}
+    </button>
+  );
   return (
     <>
       <header class="head">
@@ -46,17 +50,15 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
           </a>
           {may("deploy") && (
             <>
-              {isJob(row) && <Action name="Run now" onClick={() => setChange("run")} />}
+              {isJob(row) && button("Run now", "run")}
               <a class="button" href={hrefOf("shell", row.Name)}>
                 Shell
               </a>
-              {isReplicated && <Action name="Scale" onClick={() => setChange("scale")} />}
-              <Action name="Change image" onClick={() => setChange("image")} />
-              {!isJob(row) && <Action name="Restart" onClick={() => setChange("restart")} />}
-              <Action name="Roll back" onClick={() => setChange("rollback")} />
-              <button type="button" class="danger" onClick={() => setChange("remove")}>
-                Remove
-              </button>
+              {row.Mode === "replicated" && button("Scale", "scale")}
+              {button("Change image", "image")}
+              {!isJob(row) && button("Restart", "restart")}
+              {button("Roll back", "rollback")}
+              {button("Remove", "remove")}
             </>
           )}
         </div>
@@ -123,14 +125,6 @@ function Runs({ job }: { job: ServiceObject }): JSX.Element {
       )}
       {job.RunSkipped === true && <span>The rollback of its stack did not run it again.</span>}
     </>
-  );
-}
-
-function Action({ name, onClick }: { name: string; onClick(): void }): JSX.Element {
-  return (
-    <button type="button" onClick={onClick}>
-      {name}
-    </button>
   );
 }
 

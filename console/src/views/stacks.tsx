@@ -108,7 +108,7 @@ export function Stack({ name }: { name: string }): JSX.Element {
               <button
                 type="button"
                 disabled={history.data.RollbackTo === 0}
-                title={history.data.RollbackTo === 0 ? "There is no good deployment to go back to." : undefined}
+                title={history.data.RollbackTo === 0 ? "There is no successful deployment to roll back to." : undefined}
                 onClick={() => setRollback({})}
               >
                 Roll back

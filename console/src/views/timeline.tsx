@@ -26,8 +26,8 @@ export function Timeline(): JSX.Element {
       <ErrorText error={events.error || usage.error} />
       {usage.data !== undefined && Object.keys(usage.data).length > 0 && (
         <div class="charts">
-          <UsageChart title="CPUs of all nodes" series={total(usage.data)} what="CPUs" />
-          <UsageChart title="Memory of all nodes" series={total(usage.data)} what="MemoryBytes" />
+          <UsageChart title="Total CPU usage" series={total(usage.data)} what="CPUs" />
+          <UsageChart title="Total memory usage" series={total(usage.data)} what="MemoryBytes" />
         </div>
       )}
       {events.data !== undefined && <Events events={shown} showNames />}

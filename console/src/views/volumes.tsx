@@ -14,10 +14,10 @@ import { hrefOf } from "../route";
 
 const MEANINGS: Record<string, string> = {
   home: "Services run where this copy is.",
-  "in use": "Tasks that run away from a home use this copy.",
+  "in use": "Tasks that are not on the volume's home node use this copy.",
   "per node": "Its services have their own files on each node.",
-  "left behind": "Tasks had to go on without these files.",
-  older: "Other files were chosen.",
+  "left behind": "Tasks were started on another node without this data.",
+  older: "Another copy was chosen instead.",
   "set aside": "A move or restore has kept these files under this name.",
   lost: "The files are gone from this node.",
   mounted: "It has options or a driver, so its files may be elsewhere.",
@@ -29,6 +29,7 @@ export function Volumes(): JSX.Element {
   return (
     <>
       <h1>Volumes</h1>
+      <p class="quiet-line">To move, restore or remove a volume, see <code>shoal volume --help</code>.</p>
       <section>
         <h2>Copies on all nodes</h2>
         <VolumeTable />
@@ -85,7 +86,7 @@ export function VolumeTable({ nodeId }: { nodeId?: string }): JSX.Element {
         name="volumes"
         rows={rows}
         keyOf={keyOf}
-        empty="There are none."
+        empty="There are no volumes."
         columns={[
           { title: "Volume", value: (copy) => copy.Name },
           {
@@ -111,7 +112,7 @@ export function VolumeTable({ nodeId }: { nodeId?: string }): JSX.Element {
             title: "Size",
             value: (copy) => copy.Size,
             cell: (copy) =>
-              copy.Size < 0 ? "–" : copy.IsMeasured ? bytes(copy.Size) : <span title="The last size known">~{bytes(copy.Size)}</span>,
+              copy.Size < 0 ? "–" : copy.IsMeasured ? bytes(copy.Size) : <span title="Last known size">~{bytes(copy.Size)}</span>,
           },
           {
             title: "Changed",
