@@ -6,13 +6,14 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import pytest
 
 from common.model.routes import HEALTH_PATH, NETWORK_NAME, PROXY
 from lab import routes
-from lab.api import wait_until
+from lab.api import UnixConnection, patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.routes import Client, service
@@ -136,6 +137,28 @@ def test_users_see_the_routes_and_why_one_does_not_answer(lab: Cluster) -> None:
     wait_until(is_counted, "the error is counted", 90, 0.2)
     rows = [line.split()[:6] for line in shoal(lab, "route", "ls").stdout.splitlines()]
     assert ["chat.safe.test", "chat_room", "8000", "1", "valid", "until"] in rows
+
+
+def test_why_and_the_console_report_a_frozen_proxy(lab: Cluster) -> None:
+    manager, worker = lab.machines
+    [proxy] = containers(worker, PROXY)
+    top = worker.api.get(f"/containers/{proxy['Id']}/top")
+    pids = [row[top["Titles"].index("PID")] for row in top["Processes"]]
+    text = f"does not answer on {worker.name}"
+    with closing(UnixConnection(manager.api.path, 60 * patience())) as console:
+        worker.exec("kill", "-STOP", *pids)
+        try:
+            console.request("GET", "/shoal/watch")
+            changes = map(json.loads, console.getresponse())
+            probed = next(one for one in changes if one.get("TryingRoutes") is False)
+            assert text in str(probed.get("Problems"))
+            for subject in ((), ("chat",)):
+                done = shoal(lab, "why", "--check", *subject)
+                assert (done.returncode, f"{PROXY}: {text}" in done.stdout) == (1, True)
+        finally:
+            worker.exec("kill", "-CONT", *pids)
+        assert any(one.get("Problems") is not None and text not in str(one) for one in changes)
+    assert text not in shoal(lab, "why").stdout
 
 
 def test_only_named_addresses_may_forward(lab: Cluster) -> None:
