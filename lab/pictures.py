@@ -3,7 +3,6 @@
 Needs root, Debian's chromium, and the console's page (`make console`).
 """
 
-import os
 import re
 import shutil
 import subprocess
@@ -12,7 +11,6 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 from playwright.sync_api import Page, sync_playwright
 
@@ -21,8 +19,23 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 
 PICTURES = Path(__file__).parents[1] / "docs/pictures"
-VIEWS = {"overview": "", "problems": "problems", "service": "services/shop_web"}
-SIZE = {"width": 1200, "height": 680}
+VIEWS = {
+    "overview": "",
+    "problems": "problems",
+    "stack": "stacks/shop",
+    "service": "services/shop_web",
+}
+SIZE = {"width": 1200, "height": 800}
+_SHOAL = (sys.executable, "-m", "cli.main")
+_SHOP = """
+services:
+  web:
+    image: web:VERSION
+    deploy: {replicas: 3, labels: {shoal.route: "shop.example.com:80"}}
+  worker: {image: "web:VERSION", deploy: {replicas: 2}}
+  db: {image: "db:1", volumes: ["data:/data"]}
+volumes: {data: {}}
+"""
 _SETTLE_MS = 1500  # time to wait until the page shows all numbers and charts, in ms
 
 
@@ -46,53 +59,32 @@ def main() -> None:
 
 
 def _deploy(cluster: Cluster) -> None:
-    """Create a working stack and a service that fails, and update a service of the stack."""
-    api = cluster.machines[0].api
-    for name, replicas, more in (
-        ("shop_web", 4, {}),
-        ("shop_api", 3, {}),
-        ("shop_db", 1, {}),
-        ("reports", 1, {"Command": ["sh", "-c", "echo 'no table orders'; exit 1"]}),
-    ):
-        api.post("/services/create", _spec(name, "web:1", replicas, more))
+    """Deploy two versions of a stack with a route and a database, and a service that fails."""
+    first = cluster.machines[0]
 
-    def runs() -> bool:
-        return all(
-            service["ServiceStatus"]["RunningTasks"] == service["ServiceStatus"]["DesiredTasks"]
-            for service in api.get("/services", status=True)
-            if service["Spec"]["Name"] != "reports"
-        )
+    def shoal(*words: str, given: str = "") -> None:
+        subprocess.run([*_SHOAL, "-H", first.host, *words], input=given, text=True, check=True)
 
-    wait_until(runs, "the services run", 60)
-    found = api.get("/services/shop_web")
-    api.post(
-        f"/services/{found['ID']}/update",
-        _spec("shop_web", "web:2", 4, {}),
-        version=found["Version"]["Index"],
-    )
-    wait_until(
-        lambda: api.get("/services/shop_web").get("UpdateStatus", {}).get("State") == "completed",
-        "the update is completed",
-        120,
-    )
+    for machine in cluster.machines:
+        machine.api.post("/images/web:1/tag", repo="db", tag="1")
+    shoal("certificate", "disable")  # a lab reaches no certificate authority
+    deploy = "stack", "deploy", "--resolve-image", "never", "-f", "-", "shop"
+    for version, message in (("1", "Open the shop"), ("2", "Add gift cards")):
+        shoal(*deploy, "--message", message, given=_SHOP.replace("VERSION", version))
+    fails = "web:2", "sh", "-c", "echo 'no such table: orders'; exit 1"
+    shoal("service", "create", "--detach", "--no-resolve-image", "--name", "reports", *fails)
 
+    def has_charts() -> bool:
+        return None not in first.api.get("/shoal/usage-history", service="shop_web")["CPUs"][-4:]
 
-def _spec(name: str, image: str, replicas: int, more: dict[str, Any]) -> dict[str, Any]:
-    stack = {"com.docker.stack.namespace": "shop"} if name.startswith("shop") else {}
-    return {
-        "Name": name,
-        "Labels": stack,
-        "TaskTemplate": {"ContainerSpec": {"Image": image, **more}},
-        "Mode": {"Replicated": {"Replicas": replicas}},
-    }
+    wait_until(has_charts, "the nodes have measured their usage for a minute", 120)
 
 
 @contextmanager
 def _console(host: str) -> Iterator[str]:
     """Run `shoal console` within this context, and yield its URL."""
-    command = [sys.executable, "-m", "cli.main", "console", "--no-open"]
-    env = {**os.environ, "SHOAL_HOST": host}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as console:
+    command = [*_SHOAL, "-H", host, "console", "--no-open"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
         assert console.stdout is not None, "it was asked for"
         lines = (re.search(r"http://\S+", line) for line in console.stdout)
         link = next((found.group() for found in lines if found is not None), "")
