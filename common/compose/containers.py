@@ -161,8 +161,11 @@ def mounts(section: Section, volumes: Mapping[str, Spec | None]) -> list[Spec]:
     for item, keys in section.items("volumes"):
         if isinstance(item, dict):
             mount = _long_mount(Section(item, keys, section.problems))
-        else:
+        elif isinstance(item, str):
             mount = _short_mount(section, keys, item)
+        else:
+            section.problems.add(keys, "write SOURCE:TARGET, or TARGET alone")
+            continue
         if mount["Type"] == "cluster":  # the compose file need not define a cluster volume
             named = volumes.get(mount.get("Source", "")) or {}
             mount["Source"] = named.get("Source", mount.get("Source"))

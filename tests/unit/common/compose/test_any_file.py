@@ -6,7 +6,7 @@ import os
 import re
 from pathlib import Path
 
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from common import compose
@@ -54,6 +54,7 @@ parts = st.dictionaries(st.sampled_from(KEYS), values, max_size=5)
     suppress_health_check=list(HealthCheck),
 )
 @given(service=parts, top=parts)
+@example(service={"image": "a", "volumes": [None, []]}, top={})
 def test_any_compose_file_gives_a_stack_or_an_error(
     directory: Directory, service: object, top: dict[str, object]
 ) -> None:
