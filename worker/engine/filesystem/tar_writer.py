@@ -175,7 +175,7 @@ def pack(
     fd = find(root, path)
     try:
         with tar_stream(out) as tar:
-            _Packer(tar, volumes, ids).add(fd, "" if name == "/" else name, true_path(fd))
+            _Packer(tar, root, volumes, ids).add(fd, "" if name == "/" else name, true_path(fd))
     finally:
         os.close(fd)
 
@@ -183,7 +183,8 @@ def pack(
 def pack_root(root: int, out: IO[bytes]) -> None:
     """Write everything under `root` as a tar, without the contents of mounts."""
     with tar_stream(out) as tar:
-        _Packer(tar, frozenset(), NO_MAPPING).add_content(root, "", "/", os.fstat(root).st_dev)
+        packer = _Packer(tar, root, frozenset(), NO_MAPPING)
+        packer.add_content(root, "", "/", os.fstat(root).st_dev)
 
 
 @contextlib.contextmanager
@@ -211,8 +212,11 @@ def tar_stream(out: IO[bytes]) -> Iterator[tarfile.TarFile]:
 class _Packer:
     """Writes a tar from open descriptors."""
 
-    def __init__(self, tar: tarfile.TarFile, volumes: frozenset[str], ids: Mapping) -> None:
+    def __init__(
+        self, tar: tarfile.TarFile, root: int, volumes: frozenset[str], ids: Mapping
+    ) -> None:
         self._tar = tar
+        self._root = root
         self._ids = ids
         self._volumes = volumes
         self._links: dict[tuple[int, int], str] = {}
@@ -269,10 +273,23 @@ class _Packer:
     def _add_entry(self, fd: int, name: str, path: str, device: int, depth: int) -> None:
         info = os.fstat(fd)
         mounted = stat.S_ISDIR(info.st_mode) and info.st_dev != device
-        if not mounted or path in self._volumes:
+        if not mounted or path in self._volumes or path in self._resolved_volumes():
             self.add(fd, name, path, depth + 1)
         elif (member := self._header(fd, info, name)) is not None:
             self._tar.addfile(member)
+
+    def _resolved_volumes(self) -> Iterator[str]:
+        """Yield where the volumes are mounted. A target may lead through a link, like /var/run."""
+        for target in self._volumes:
+            try:
+                fd = open_inside(self._root, target, os.O_PATH)
+            except OSError:
+                continue
+            try:
+                path = true_path(fd)
+            finally:
+                os.close(fd)
+            yield path
 
     def _header(self, fd: int, info: os.stat_result, name: str) -> tarfile.TarInfo | None:
         member = header(fd, info, name)

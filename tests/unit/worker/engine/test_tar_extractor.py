@@ -1,3 +1,5 @@
+"""Tests how files are copied into and out of a container."""
+
 import errno
 import io
 import os
@@ -7,7 +9,7 @@ import tarfile
 import pytest
 
 from common.errors import Invalid, Unavailable
-from worker.engine.filesystem import tar_extractor
+from worker.engine.filesystem import tar_extractor, tar_writer
 
 
 def test_a_copied_pipe_keeps_its_mode_with_any_umask_of_the_daemon(tmp_path):
@@ -61,3 +63,26 @@ def test_only_regular_files_are_opened_to_find_a_user(tmp_path, monkeypatch):
     finally:
         os.close(root)
     assert (owner.uid, owner.gid, opened) == (7, 50, [os.O_PATH] * 2)
+
+
+def test_a_volume_is_copied_if_its_target_leads_through_a_link(tmp_path, monkeypatch):
+    mounts = set()
+    for name in ("volume", "tmpfs"):
+        directory = tmp_path / "run" / name
+        directory.mkdir(parents=True)
+        (directory / "file").touch()
+        mounts.add(directory.stat().st_ino)
+    (tmp_path / "link").symlink_to("/run")
+
+    def fstat(fd):
+        info = os.stat(fd)
+        return os.stat_result((*info[:2], info.st_dev + (info.st_ino in mounts), *info[3:]))
+
+    out, root = io.BytesIO(), os.open(tmp_path, os.O_PATH)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fstat", fstat)
+        tar_writer.pack(root, "/run", out, frozenset({"/link/volume", "/missing"}))
+    os.close(root)
+    out.seek(0)
+    with tarfile.open(fileobj=out) as tar:
+        assert tar.getnames() == ["run", "run/tmpfs", "run/volume", "run/volume/file"]
