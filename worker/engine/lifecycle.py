@@ -418,8 +418,7 @@ class Lifecycle:
     ) -> None:
         async with self.freezer.changing(container):
             await self._signal(container, number)
-            if container.state == "paused":
-                await self.freezer.unpause(container)
+            await self._thaw(container)
             if not await self._ends(container, seen, self._grace(container, timeout_s)):
                 await self._kill(container, seen)
 
@@ -460,8 +459,7 @@ class Lifecycle:
     async def _kill(self, container: Container, seen: int) -> None:
         async with self.freezer.changing(container):
             await self._signal(container, 9)
-        if container.state == "paused":
-            await self.freezer.unpause(container)
+        await self._thaw(container)
         if not await self._ends(container, seen, _KILL_S):
             raise Unavailable(
                 f"container {container.name} did not end {_KILL_S:g} s after SIGKILL: a process "
@@ -482,9 +480,14 @@ class Lifecycle:
             )
         else:
             await self._signal(container, number)
-            if number == stop_signal and container.state == "paused":  # or it could not end
-                with contextlib.suppress(Conflict):  # with cgroup v2, it may have ended
-                    await self.freezer.unpause(container)
+            if number == stop_signal:
+                await self._thaw(container)
+
+    async def _thaw(self, container: Container) -> None:
+        """Let a paused container act on the signal that should end it."""
+        if container.state == "paused":
+            with contextlib.suppress(Conflict):  # the signal has ended it already
+                await self.freezer.unpause(container)
 
     async def _signal(self, container: Container, number: int) -> None:
         try:

@@ -493,3 +493,33 @@ async def test_network_modes_host_and_none_show_the_id_of_their_network(
     ref = await engine.create(ContainerCreate(image="img", host_config=host))
     for shown in (engine.inspect(ref), engine.summary(engine.find(ref))):
         assert shown["NetworkSettings"]["Networks"][mode]["NetworkID"] == f"id of {mode}"
+
+
+@pytest.mark.parametrize("action", ["stop", "kill", "restart"])
+async def test_a_paused_container_may_end_before_it_is_thawed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    engine = fake_engine(tmp_path, Kept(), monkeypatch)
+    await engine.open()
+    container = engine.find(await engine.create(ContainerCreate(image="img")))
+    await engine.start(container.id)
+    container.current.status = "paused"
+
+    def gone(*_: object) -> None:
+        raise FileNotFoundError("cgroup")
+
+    monkeypatch.setattr(engine._hierarchy, "freeze", gone)
+    # The lock keeps the end from being recorded before the thaw.
+    await container.lock.acquire()
+    unpause = engine.freezer.unpause
+
+    async def thaw(_: object) -> None:
+        try:
+            await unpause(container)
+        finally:
+            container.lock.release()
+
+    monkeypatch.setattr(engine.freezer, "unpause", thaw)
+    await getattr(engine, action)(container.id, signal="SIGKILL")
+    assert container.state == ("running" if action == "restart" else "exited")
+    await engine.close()
