@@ -90,10 +90,14 @@ class EventBus:
             for event in past:
                 if passes(event, filters or {}) and not 0 < until_ns < event["timeNano"]:
                     yield event
-            async with asyncio.timeout(self._remaining(until_ns)):
-                while (news := await queue.get()) is not None:
-                    if passes(news, filters or {}):
-                        yield news
+            while True:
+                # A timeout around the yield would cancel the caller.
+                async with asyncio.timeout(self._remaining(until_ns)):
+                    news = await queue.get()
+                if news is None or 0 < until_ns < news["timeNano"]:
+                    return
+                if passes(news, filters or {}):
+                    yield news
         except TimeoutError:
             return
         finally:

@@ -12,6 +12,7 @@ from common.clock import SystemClock
 from common.errors import Conflict, Invalid
 from common.model.container import RestartPolicy
 from common.model.task import SECOND, HealthConfig
+from tests.support.memory_proposer import LoopClock
 from worker.engine import restart_policy
 from worker.engine.container_table import Names
 from worker.engine.events import EventBus, passes
@@ -178,3 +179,16 @@ def test_container_names_are_checked_and_unique() -> None:
 )  # fmt: skip
 def test_durations_are_written_like_in_docker(seconds: int, text: str) -> None:
     assert duration(dt.timedelta(seconds=seconds)) == text
+
+
+async def test_a_slow_subscriber_gets_the_events_up_to_its_end_time() -> None:
+    clock = LoopClock()
+    bus = EventBus(clock)
+    loop = asyncio.get_running_loop()
+    for at, name in ((1, "a"), (2, "b"), (15, "late")):
+        loop.call_later(at, bus.publish, "volume", "create", name)
+    seen = []
+    async for event in bus.subscribe(until_ns=int(clock.now().timestamp() + 10) * 10**9):
+        await asyncio.sleep(20)
+        seen.append(event["Actor"]["ID"])
+    assert seen == ["a", "b"]
