@@ -236,6 +236,7 @@ class Execs:
         entry = self._execs.get(exec_id)
         if entry is None or entry.ended.is_set():
             return
+        self._execs[exec_id] = self._execs.pop(exec_id)  # `_drop_old` keeps the last ones
         entry.running, entry.exit_code = False, code
         entry.ended.set()
         if entry.pipes is not None:
