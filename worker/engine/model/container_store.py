@@ -164,6 +164,7 @@ def _link_mtab(own: Path, images: list[Path]) -> None:
     ):
         return
     own.mkdir()
+    own.chmod(0o755)  # whatever the daemon's umask is
     if there:
         info = there[0].stat()
         os.chown(own, info.st_uid, info.st_gid)

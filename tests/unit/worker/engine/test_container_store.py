@@ -252,3 +252,12 @@ def test_monitoring_finds_container_files_where_docker_has_them(store, left):
     assert (root / "overlay2" / name / "diff/answer").read_text() == "42"
     store.remove(ID)
     assert list((root / "image/overlay2/layerdb/mounts").iterdir()) == []
+
+
+def test_all_users_can_read_etc_even_if_the_image_has_none(tmp_path):
+    store, before = Disk(tmp_path), os.umask(0o027)
+    try:
+        store.create(CONTAINER)
+    finally:
+        os.umask(before)
+    assert (store.directory(ID) / "upper/etc").stat().st_mode & 0o777 == 0o755
