@@ -4,6 +4,7 @@ import random
 
 from common.backoff import Backoff
 
+CONNECT_S = 2.0  # for a peer that may be gone; short, because others wait to be tried
 ANSWER_S = 10.0  # for a peer to read a message, or to send one that takes no work
 WORK_S = 30.0  # for an answer that takes work, such as a commit or a read from disk
 MISSED_BEATS = 3  # a peer counts as lost after this many heartbeat periods without a message

@@ -15,6 +15,7 @@ from common.backoff import Backoff
 from common.errors import NotLeader, ShoalError
 from common.model.node import Node
 from common.protocol.manager_notice import PATH, ManagerNotice, NoticeAnswer
+from common.protocol.timing import CONNECT_S
 from common.wire import rpc
 from manager.dispatcher.node_status import managers
 from manager.store.store import Store
@@ -24,7 +25,6 @@ log = logging.getLogger(__name__)
 LOOK_S = 1.0  # seconds between two searches for nodes without a session with this manager
 MOST_S = 60.0  # maximum number of seconds between two notices to a node
 AT_ONCE = 32  # maximum number of nodes that get a notice at the same time
-ANSWER_S = 2.0
 
 
 class NoticeSchedule:
@@ -106,7 +106,7 @@ async def send(client: rpc.Client, node: Node, notice: ManagerNotice) -> str:
     Raises ShoalError.
     """
     answer = await client.call(
-        node.listener, "POST", PATH, notice, host=node.id, timeout_s=ANSWER_S
+        node.listener, "POST", PATH, notice, host=node.id, timeout_s=CONNECT_S
     )
     try:
         return msgspec.json.decode(answer, type=NoticeAnswer).connected_to

@@ -36,7 +36,7 @@ from common.protocol.exec import ExecRequest, FromAgentExec
 from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesChanged
 from common.protocol.path_checks import PathCheck, PathReport
 from common.protocol.task_usage import UsageReport
-from common.protocol.timing import WORK_S, retries
+from common.protocol.timing import CONNECT_S, WORK_S, retries
 from common.waiting import wait_set
 from common.wire.message_stream import Stream
 from worker.agent.api_sockets import ApiSockets
@@ -48,6 +48,7 @@ from worker.agent.node_tasks import NodeTasks
 from worker.agent.remotes import Remotes
 from worker.agent.session import Ended, Session
 from worker.agent.task_secrets import TaskFiles
+from worker.agent.timing import POLL_MAX_S
 from worker.network.controller.attachable import Attachments
 from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
@@ -55,12 +56,9 @@ from worker.volumes.volume_requests import VolumeRequestHandler
 
 log = logging.getLogger(__name__)
 
-# timeout for connecting to a manager; short, because another manager may answer at once
-CONNECT_S = 2.0
 # After this many timeouts without a connection, each further attempt gets twice as much time as the
 # one before, up to `WORK_S`, because this machine may be slow.
 TIMEOUTS_MAX = 4
-ELECTION_S = 1.0  # longest wait before the next connection while the managers elect a leader
 DESCRIBE_S = 5.0  # at most twice this time passes between two checks of the node's description
 # A changed node description needs a new session. This waits while clients use the present session,
 # for a shell in a container for example, but at most this many seconds.
@@ -222,7 +220,7 @@ class Agent:
                 # A manager redirects nodes if it is not the leader. If no leader was found that
                 # way, the managers are probably electing one, which does not take long.
                 electing = isinstance(answer, Redirect)
-                most_s = ELECTION_S if electing else None
+                most_s = POLL_MAX_S if electing else None
                 await wait_set(self._hinted, self._backoff.next_s(most_s))
                 self._hinted.clear()
 

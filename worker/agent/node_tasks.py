@@ -16,10 +16,11 @@ from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Assign, task_fingerprint
 from common.protocol.endpoint_table import Digest
 from common.protocol.task_usage import TaskUsage
+from common.protocol.timing import WORK_S
 from worker.agent.executor import Executor
 from worker.agent.reporter import Reporter, is_unsettled, may_wait
 from worker.agent.task_db import TaskDatabase
-from worker.agent.task_manager import TURN_S, TaskManager, remove_leftover
+from worker.agent.task_manager import TaskManager, remove_leftover
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
 
@@ -46,7 +47,7 @@ class NodeTasks:
           that should run are started again.
         - `starts`: how many containers can be created or started at the same time; 0: twice the
           number of CPUs. Containers with different volume drivers are counted separately. If a
-          start takes more than `TURN_S` seconds, it does not count any more.
+          start takes more than `WORK_S` seconds, it does not count any more: a plugin may hang.
         """
         self.reporter = Reporter()
         self._executor = executor
@@ -203,7 +204,7 @@ class NodeTasks:
         drivers = container.volume_drivers if container is not None else frozenset()
         if task.volumes:
             drivers |= {_CLUSTER}
-        return self._starts.setdefault(drivers, Slots(TURN_S, self._starts_max))
+        return self._starts.setdefault(drivers, Slots(WORK_S, self._starts_max))
 
     def _drop(self, task_id: str) -> None:
         """Remove a task that is no longer assigned to this node."""

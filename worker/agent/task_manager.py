@@ -33,9 +33,6 @@ log = logging.getLogger(__name__)
 
 TRIES = 4  # number of attempts at an operation that fails with Unavailable
 RETRY_S = 0.5  # seconds before a failed step is tried again; later waits may be longer
-# If it takes longer than this many seconds to create or start a container, the next container does
-# not have to wait any longer. A plugin may hang, for example.
-TURN_S = 30.0
 _STEPS_TO_START = (Step.PREPARE, Step.REPORT_READY, Step.START)
 
 

@@ -13,10 +13,11 @@ from msgspec.structs import replace
 from common.errors import Unavailable
 from common.model import port_wait
 from common.model.task import Task, TaskState, TaskStatus
+from common.protocol.timing import WORK_S
 from tests.support import build
 from tests.support.fake_engine import FakeEngine
 from tests.support.memory_proposer import LoopClock
-from worker.agent.task_manager import TURN_S, TaskManager, remove_leftover
+from worker.agent.task_manager import TaskManager, remove_leftover
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.slots import Slots
 
@@ -55,7 +56,7 @@ async def run_task(
         TASK,
         TASK.status,
         engine,
-        Slots(TURN_S),
+        Slots(WORK_S),
         LoopClock(),
         lambda _, status: statuses.append(status),
         may_start=may_start,
@@ -105,7 +106,7 @@ async def test_the_timeout_of_a_file_server_is_not_reported_as_a_container_that_
         TASK,
         TASK.status,
         engine,
-        Slots(TURN_S),
+        Slots(WORK_S),
         LoopClock(),
         lambda _, status: statuses.append(status),
         may_start=may_start,
